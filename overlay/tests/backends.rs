@@ -6,9 +6,10 @@
 
 mod support;
 
+use std::path::Path;
 use std::time::Duration;
 
-use support::{Hosts, exit_code};
+use support::{Hosts, Ping, exit_code};
 use weft_test_support::process::Process;
 use weft_test_support::wait::eventually;
 
@@ -105,6 +106,27 @@ fn each_backend_takes_the_place_of_the_one_before() {
     assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
 }
 
+/// Who deletes the first host's key gets a new one, and packets wait until the other host knows it. Returns the new daemon.
+fn takes_a_new_key_without_loss(hosts: &Hosts, mut daemon: Process, args: &[&str], key: &Path) -> Process {
+    let [a, b] = [0, 1].map(|host| hosts.subnet(host));
+    let lease = || hosts.get(&format!("subnets/{a}-24")).unwrap();
+    let mut received = Vec::new();
+    // Only 128 packets wait, which may be too few where other tests keep the machine busy.
+    while received.len() < 4 {
+        let before = lease();
+        let pings = [hosts.background_ping(0, &b, 200), hosts.background_ping(1, &a, 200)];
+        drop(daemon);
+        std::fs::remove_file(key).unwrap();
+        daemon = hosts.ready(0, args).0;
+        assert_ne!(lease(), before);
+        received.push(pings.map(Ping::received));
+        if received.last() == Some(&[200, 200]) {
+            return daemon;
+        }
+    }
+    panic!("of 200 echoes each way, these were answered: {received:?}");
+}
+
 /// Whether packets that reach an address can be read between the hosts.
 fn can_be_read(hosts: &Hosts, to: &str) -> bool {
     let file = hosts.dir.path().join("wire.pcap");
@@ -174,14 +196,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
     assert_eq!(pings.received(), 300);
 
-    // Who deletes the key gets a new one, which the other host is told.
-    drop(first);
-    std::fs::remove_file(kept.join("overlayd.wgkey")).unwrap();
-    let (first, _) = hosts.ready(0, &args);
-    assert_ne!(hosts.get(&format!("subnets/{a}-24")).unwrap(), lease);
-    eventually("the new key is known", SOON, || {
-        hosts.try_exec(1, &["ping", "-c", "1", "-W", "1", &a]).ok().is_ok().then_some(())
-    });
+    let first = takes_a_new_key_without_loss(&hosts, first, &args, &kept.join("overlayd.wgkey"));
     drop((first, second));
 
     // After a reboot containers start before the store answers, but nothing they send leaves for the router.

@@ -1,4 +1,4 @@
-//! Two hosts of a network that gets IPv6 beside IPv4, and then has it alone.
+//! Two hosts of a network that has IPv6: beside IPv4, alone, and inside IPv4.
 
 #![allow(missing_docs, reason = "a test")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
@@ -7,7 +7,7 @@ mod support;
 
 use std::time::Duration;
 
-use support::{Hosts, PREFIX, exit_code};
+use support::{Hosts, PREFIX, Ping, exit_code};
 use weft_test_support::process::Process;
 use weft_test_support::wait::eventually;
 
@@ -17,15 +17,18 @@ const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
 /// Two hosts whose own addresses are of both families.
 fn hosts(config: &str) -> Hosts {
     let hosts = Hosts::new(config);
-    for (host, address) in ["fd99::2/64", "fd99::3/64"].into_iter().enumerate() {
-        hosts.exec(host, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
-        hosts.ip(host, &["addr", "add", address, "dev", "eth0", "nodad"]);
-        // As at a site with a router to networks of its own.
-        for to in ["default", "fd00::/8"] {
-            hosts.ip(host, &["-6", "route", "add", to, "via", "fd99::1", "dev", "eth0"]);
-        }
-    }
+    add_ipv6(&hosts, 0);
+    add_ipv6(&hosts, 1);
     hosts
+}
+
+fn add_ipv6(hosts: &Hosts, host: usize) {
+    hosts.exec(host, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
+    hosts.ip(host, &["addr", "add", ["fd99::2/64", "fd99::3/64"][host], "dev", "eth0", "nodad"]);
+    // As at a site with a router to networks of its own.
+    for to in ["default", "fd00::/8"] {
+        hosts.ip(host, &["-6", "route", "add", to, "via", "fd99::1", "dev", "eth0"]);
+    }
 }
 
 /// The base of a host's IPv6 subnet.
@@ -113,4 +116,46 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     let _daemon = start(&hosts, 0);
     let left = hosts.ip(0, &["-6", "route", "show", "proto", "70"]) + &hosts.ip(0, &["link"]);
     assert!(!left.contains("fd00:17") && !left.contains("flannel-wg-v6"), "{left}");
+}
+
+#[test]
+fn one_tunnel_of_wireguard_carries_both_families() {
+    let config = |mode: &str| {
+        format!(r#"{{"Network":"172.17.0.0/16",{IPV6},"Backend":{{"Type":"wireguard","Mode":"{mode}"}}}}"#)
+    };
+    // These hosts have no IPv6 addresses.
+    let hosts = Hosts::new(&config("ipv4"));
+    let reach_by_both = |device: &str| {
+        let daemons = [start(&hosts, 0), start(&hosts, 1)];
+        reach_each_other(&hosts, &format!("dev {device} "));
+        let ping = ["ping", "-c", "1", "-W", "1", &hosts.subnet(1)];
+        eventually("an echo by IPv4", SOON, || hosts.try_exec(0, &ping).ok().is_ok().then_some(()));
+        assert_eq!(hosts.ip(0, &["link"]).contains("flannel-wg-v6"), device == "flannel-wg-v6");
+        daemons
+    };
+    let [first, second] = reach_by_both("flannel-wg");
+
+    // A restart takes neither subnet away from the other host's key.
+    let pings = [hosts.subnet(0), ipv6_subnet(&hosts, 0)].map(|to| hosts.background_ping(1, &to, 150));
+    drop(first);
+    let first = start(&hosts, 0);
+    assert_eq!(pings.map(Ping::received), [150, 150]);
+    drop((first, second));
+
+    // Only one host has an IPv6 address, and the other does without.
+    hosts.set("config", &config("auto"));
+    add_ipv6(&hosts, 0);
+    drop(reach_by_both("flannel-wg"));
+
+    add_ipv6(&hosts, 1);
+    hosts.set("config", &config("separate"));
+    drop(reach_by_both("flannel-wg-v6"));
+
+    hosts.set("config", &config("ipv6"));
+    hosts.exec(1, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP"]);
+    // Where a host was heard last counts for more than a lease that has not changed.
+    for host in [0, 1] {
+        hosts.ip(host, &["link", "delete", "flannel-wg"]);
+    }
+    drop(reach_by_both("flannel-wg"));
 }

@@ -444,7 +444,7 @@ pub(super) fn encryption(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
 /// Names hosts that no other one reaches by IPv6.
 pub(super) fn ipv6(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
     let without = hosts.iter().filter(|(_, seen)| !seen.facts.has_ipv6);
-    let text = "it has no IPv6 address, or no IPv6 default route, which --ipv6-network needs: give it both, or leave out that option";
+    let text = "it has no IPv6 address, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 

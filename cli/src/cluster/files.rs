@@ -135,16 +135,20 @@ fn valid(config: &str) -> Result<(), String> {
 }
 
 /// The configuration of a new network, whose hosts lose packets that are longer than `mtu`. Encrypted packets take VXLAN's port, so that hosts
-/// need no other open ports, but for those of IPv6.
+/// need no other open ports. One tunnel carries both families, so that they need no IPv6 addresses either.
 pub(super) fn network_config(
     network: Subnet,
     ipv6: Option<Subnet>,
     mtu: Option<u16>,
     encrypt: bool,
 ) -> String {
+    let backend = match (encrypt, ipv6) {
+        (false, _) => r#""vxlan""#,
+        (true, None) => r#""wireguard", "ListenPort": 8472"#,
+        (true, Some(_)) => r#""wireguard", "ListenPort": 8472, "Mode": "ipv4""#,
+    };
     let ipv6 =
         ipv6.map_or(String::new(), |ipv6| format!(", \"EnableIPv6\": true, \"IPv6Network\": \"{ipv6}\""));
-    let backend = if encrypt { "\"wireguard\", \"ListenPort\": 8472" } else { "\"vxlan\"" };
     let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
     format!("{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}{mtu}}}}}")
 }
@@ -271,7 +275,7 @@ mod tests {
         for (encrypt, mtu) in [(true, None), (false, None), (true, Some(1400)), (false, Some(1400))] {
             let config = NetworkConfig::parse(&network_config(network, None, mtu, encrypt)).unwrap();
             assert_eq!(
-                (config.network, config.backend.is_encrypted(), config.backend.port()),
+                (config.network, config.backend.is_encrypted(), config.backend.port(network.family())),
                 (network, encrypt, 8472)
             );
         }
@@ -282,6 +286,8 @@ mod tests {
         let [network, ipv6] = ["172.17.0.0/16", "fd00:17::/48"].map(|text| text.parse().unwrap());
         let config = NetworkConfig::parse(&network_config(network, Some(ipv6), None, true)).unwrap();
         assert_eq!((config.network, config.ipv6.unwrap().0), (network, ipv6));
+        assert_eq!(config.backend.port(ipv6.family()), 8472);
+        assert_eq!(config.backend.underlays_of_ipv6(), [network.family()]);
         assert_eq!((ipv4_network("172.17.0.0/16"), ipv6_network("fd00:17::/48")), (Ok(network), Ok(ipv6)));
         for wrong in ["fd00:17::/48", "10.0.0.0/30", "10.0.0.0"] {
             ipv4_network(wrong).unwrap_err();

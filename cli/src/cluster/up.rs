@@ -213,8 +213,7 @@ fn unable(asked: &NetworkArgs, hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
     }
     if asked.encrypt {
         found.extend(checks::encryption(hosts));
-    }
-    if asked.ipv6_network.is_some() {
+    } else if asked.ipv6_network.is_some() {
         found.extend(checks::ipv6(hosts));
     }
     found

@@ -76,10 +76,6 @@ pub enum DeviceError {
     NoWireGuard,
     #[error("the kernel has no WireGuard, and wireguard-go cannot start: {0}")]
     WireGuardGo(String),
-    #[error(
-        "Backend.Mode \"ipv4\" carries IPv6 in the same tunnel, which overlayd does not do: set \"separate\" in the network config"
-    )]
-    OneTunnel,
     #[error("{0}")]
     Family(&'static str),
     #[error(
@@ -374,13 +370,25 @@ pub(super) fn inner_mtu(
     let outer = configured.unwrap_or(*carried).min(*carried);
     let inner =
         outer.inside(bytes).map_err(|error| DeviceError::Mtu { name: name.clone(), tunnel, bytes, error })?;
-    if external.address.is_ipv6() && inner < Mtu::IPV6_MIN {
-        return Err(DeviceError::Ipv6Mtu {
-            name: name.clone(),
-            tunnel,
-            inner,
-            needed: Mtu::IPV6_MIN.get() + bytes,
-        });
+    if external.address.is_ipv6() {
+        check_ipv6_fits(inner, external, (tunnel, bytes))?;
     }
     Ok(inner)
+}
+
+/// Checks that a tunnel with the MTU `inner` can carry IPv6.
+pub(super) fn check_ipv6_fits(
+    inner: Mtu,
+    external: &External,
+    (tunnel, bytes): (&'static str, u16),
+) -> Result<(), DeviceError> {
+    if inner >= Mtu::IPV6_MIN {
+        return Ok(());
+    }
+    Err(DeviceError::Ipv6Mtu {
+        name: external.name.clone(),
+        tunnel,
+        inner,
+        needed: Mtu::IPV6_MIN.get() + bytes,
+    })
 }

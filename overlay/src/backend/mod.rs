@@ -53,14 +53,19 @@ pub trait Backend: fmt::Debug + Send + Sync {
         Vni::DEFAULT
     }
 
-    /// The UDP port at which other hosts' packets arrive; 0 if they are no UDP.
-    fn port(&self) -> u16 {
+    /// The UDP port at which other hosts' packets of this family arrive; 0 if they are no UDP.
+    fn port(&self, _family: Family) -> u16 {
         0
     }
 
     /// Why it carries no packets of this family, and what to do, if so.
     fn lacks(&self, _family: Family) -> Option<&'static str> {
         None
+    }
+
+    /// In a network with both families: by which of this host's addresses its IPv6 containers are reached. The first that it has counts.
+    fn underlays_of_ipv6(&self) -> &'static [Family] {
+        &[Family::V6]
     }
 
     /// Whether one route takes all packets for the network, also those to addresses that the host reaches by its default route.
@@ -85,6 +90,27 @@ pub trait Backend: fmt::Debug + Send + Sync {
 
     /// Sets up what carries the packets, without peers.
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>>;
+
+    /// The same for a network with both families. Whenever the first gets its peers, the second gets its own afterwards.
+    fn open_both(
+        &self,
+        ipv4: HostSetup,
+        ipv6: HostSetup,
+    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+        open_each(self, ipv4, ipv6)
+    }
+}
+
+/// What carries IPv4, and what carries IPv6.
+pub type BothFamilies = [Box<dyn DataPath>; 2];
+
+/// Sets up two data paths that know nothing of each other.
+fn open_each<B: Backend + ?Sized>(
+    backend: &B,
+    ipv4: HostSetup,
+    ipv6: HostSetup,
+) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+    Box::pin(async move { Ok([backend.open(ipv4).await?, backend.open(ipv6).await?]) })
 }
 
 /// Where a backend is set up.

@@ -63,7 +63,7 @@ impl Backend for Udp {
         true
     }
 
-    fn port(&self) -> u16 {
+    fn port(&self, _: Family) -> u16 {
         self.port
     }
 

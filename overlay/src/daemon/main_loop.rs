@@ -124,7 +124,8 @@ impl MainLoop {
         let mut next = None;
         for stack in &mut self.stacks {
             let change = stack.refresh();
-            if change == PeerChange::None && !is_first {
+            // The second may share a device with the first.
+            if change == PeerChange::None && !is_first && next.is_none() {
                 continue;
             }
             self.upkeep.keeper.handle_skipped(stack.skipped());

@@ -286,12 +286,11 @@ async fn start(
             backend.take_new_id(&mut host.setup).await?;
         }
     }
-    let datapath = backend.open(host_setup).await?;
-    carries.send_replace(Some(datapath.source()));
-    let second = match ipv6_host {
-        Some(host) => Some(host.open(&*backend).await?),
-        None => None,
+    let (datapath, second) = match ipv6_host {
+        Some(host) => host.open(&*backend, host_setup).await.map(|(first, second)| (first, Some(second)))?,
+        None => (backend.open(host_setup).await?, None),
     };
+    carries.send_replace(Some(datapath.source()));
 
     let value = LeaseValue {
         public_ip,
@@ -372,7 +371,7 @@ async fn start(
         network: network.network,
         vni: backend.vni(),
         device,
-        port: backend.port(),
+        port: backend.port(family),
         is_encrypted: backend.is_encrypted(),
         mtu,
         bridge,
@@ -380,7 +379,7 @@ async fn start(
     let heard = probe::SharedSenders::default();
     tasks.spawn(probe::respond(me.clone(), heard.clone()));
     let second = probed_by_ipv6.map(|(network, subnet, targets)| {
-        let me = Identity { subnet, network, ..me.clone() };
+        let me = Identity { subnet, network, port: backend.port(Family::V6), ..me.clone() };
         tasks.spawn(probe::respond(me.clone(), heard.clone()));
         Ipv6Mesh { me, targets }
     });

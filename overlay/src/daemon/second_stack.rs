@@ -30,7 +30,7 @@ impl Ipv6Host {
     /// Looks at the host. `left` is the `subnet.env` of an earlier run.
     ///
     /// # Errors
-    /// When it has no IPv6 address to use.
+    /// When it has no address that the backend can use.
     pub(super) async fn find(
         netlink: &Netlink,
         config: &Config,
@@ -40,7 +40,12 @@ impl Ipv6Host {
         backend: &dyn Backend,
         (local, resumed): (HostOptions, Option<RustVxlan>),
     ) -> Result<Self, DaemonError> {
-        let (mut surroundings, endpoint) = HostWatch::new(netlink, config, Family::V6).await?;
+        let underlays = backend.underlays_of_ipv6();
+        let mut found = HostWatch::over(netlink, config, Family::V6, underlays[0]).await;
+        if let (Err(_), Some(other)) = (&found, underlays.get(1)) {
+            found = HostWatch::over(netlink, config, Family::V6, *other).await;
+        }
+        let (mut surroundings, endpoint) = found?;
         let host = surroundings.survey(network, backend.vni(), registry).await?.clone();
         surroundings.check().await?;
         let previous = Previous::of(Family::V6, left);
@@ -62,18 +67,23 @@ impl Ipv6Host {
         &self.settings.host
     }
 
-    /// Opens the device.
+    /// Opens the devices of both families. Returns that of IPv4, and this half.
     ///
     /// # Errors
     /// As [`Backend::open`].
-    pub(super) async fn open(self, backend: &dyn Backend) -> Result<SecondStack, DaemonError> {
+    pub(super) async fn open(
+        self,
+        backend: &dyn Backend,
+        ipv4: HostSetup,
+    ) -> Result<(Box<dyn DataPath>, SecondStack), DaemonError> {
         let Self { surroundings, public_ip, settings, setup } = self;
-        let datapath = backend.open(setup).await?;
+        let [first, datapath] = backend.open_both(ipv4, setup).await?;
         let (backend_type, backend_data) = (backend.lease_type().to_owned(), datapath.lease_data());
         let value = LeaseValue { public_ip, backend_type, backend_data, ipv6: None };
         let id = value.host_id().unwrap_or(HostId::Address);
-        let half = Ipv6Half { public_ip: value.public_ip, backend_data: value.backend_data };
-        Ok(SecondStack { surroundings, datapath, settings, half, id })
+        let half =
+            Ipv6Half { public_ip: Some(public_ip).filter(IpAddr::is_ipv6), backend_data: value.backend_data };
+        Ok((first, SecondStack { surroundings, datapath, settings, half, id }))
     }
 }
 

@@ -57,10 +57,22 @@ impl HostWatch {
         config: &Config,
         family: Family,
     ) -> Result<(Self, Endpoint), DaemonError> {
-        let netlink = netlink.of(family);
-        let wishes =
-            Wishes { interface: config.interface.clone(), public_ip: config.public_ip(family), family };
-        let host = netlink.host_state(wishes.interface.can_reach, None).await?;
+        Self::over(netlink, config, family, family).await
+    }
+
+    /// The same where packets of this family travel in packets of the family `underlay`.
+    pub(super) async fn over(
+        netlink: &Netlink,
+        config: &Config,
+        family: Family,
+        underlay: Family,
+    ) -> Result<(Self, Endpoint), DaemonError> {
+        let wishes = Wishes {
+            interface: config.interface.clone(),
+            public_ip: config.public_ip(underlay),
+            family: underlay,
+        };
+        let host = netlink.of(underlay).host_state(wishes.interface.can_reach, None).await?;
         let endpoint = choose(&wishes, &host)?;
         let Endpoint { external, public_ip } = &endpoint;
         info!("Using interface with name {} and address {}", external.name, external.address);
@@ -73,7 +85,7 @@ impl HostWatch {
             warn!(
                 "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
                  drop them: give -iface {public_ip}, or leave out -iface",
-                public_ip_flag(family),
+                public_ip_flag(underlay),
                 external.address
             );
         }
@@ -83,7 +95,7 @@ impl HostWatch {
             debug!("{}: accept_ra cannot be set: {error}", external.name);
         }
         let surroundings = Self {
-            netlink,
+            netlink: netlink.of(family),
             wishes,
             watch: Watch::new(endpoint.clone()),
             network: Subnet::all(family),
@@ -345,7 +357,12 @@ impl HostWatch {
     }
 
     async fn host(&self) -> Result<HostInterfaces, NetlinkError> {
-        self.netlink.host_state(self.wishes.interface.can_reach, Some(self.network)).await
+        let (can_reach, underlay) = (self.wishes.interface.can_reach, self.wishes.family);
+        let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
+        if underlay != self.network.family() {
+            host.default = self.netlink.of(underlay).host_state(None, None).await?.default;
+        }
+        Ok(host)
     }
 
     async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {

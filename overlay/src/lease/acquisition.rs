@@ -187,7 +187,7 @@ impl Keeper {
         let leased: Vec<Subnet> = leased.filter(|subnet| peers::is_possible(*subnet, *network)).collect();
         // Packets between the hosts must not be routed into the overlay.
         let ours = &self.settings.value;
-        let ours = [Some(ours.public_ip), ours.ipv6.as_ref().map(|ipv6| ipv6.public_ip)];
+        let ours = [Some(ours.public_ip), ours.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip)];
         let hosts = leases.iter().map(|l| l.value.public_ip).chain(ours.into_iter().flatten());
         let hosts = hosts.map(Subnet::host);
         let of_host = host.taken().map(|r| r.network).chain(host.elsewhere());

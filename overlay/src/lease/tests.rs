@@ -59,7 +59,7 @@ fn with_ipv6(settings: KeeperSettings, subnets: u16) -> KeeperSettings {
     let network = "fd00:17::/48".parse().unwrap();
     let (min, max) = (ipv6_subnet(1).base(), ipv6_subnet(subnets).base());
     let range = Range { min, max, len: 64 };
-    let half = Ipv6Half { public_ip: "fd99::1".parse().unwrap(), backend_data: None };
+    let half = Ipv6Half { public_ip: "fd99::1".parse().ok(), backend_data: None };
     KeeperSettings {
         ipv6: Some(Ipv6Settings { network, range, host: HostNetworks::default(), previous: None }),
         value: LeaseValue { ipv6: Some(half), ..settings.value },

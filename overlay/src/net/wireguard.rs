@@ -1,7 +1,7 @@
 //! Reads and sets the keys and peers of a WireGuard device: the kernel's by generic netlink, that of a program such as `wireguard-go` through
 //! the program's socket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
@@ -35,12 +35,21 @@ const PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedPeer {
     pub key: WireGuardKey,
-    /// `None` leaves it as it is.
-    pub endpoint: Option<SocketAddr>,
-    pub subnet: Subnet,
+    pub endpoint: SocketAddr,
+    pub subnets: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
     /// Seconds between packets that keep a way through NAT open; 0 for none.
     pub keepalive_s: u16,
+    /// Whether the device asks it for a session at once, and not when there is something to send.
+    pub greet: bool,
+}
+
+impl WantedPeer {
+    /// The values that its keepalive gets, one after the other. There is no request for a session, but a keepalive is sent as soon as it is
+    /// turned on.
+    fn keepalives(&self) -> impl Iterator<Item = u16> {
+        self.greet.then_some(1).into_iter().chain([self.keepalive_s])
+    }
 }
 
 /// A change to a device. `None` leaves a value as it is.
@@ -48,15 +57,16 @@ pub struct WantedPeer {
 pub struct DeviceChange {
     pub private_key: Option<[u8; 32]>,
     pub port: Option<u16>,
-    pub gone: Vec<WireGuardKey>,
     pub peers: Vec<WantedPeer>,
+    /// Are removed last, so that a subnet which gets another key is never without one.
+    pub gone: Vec<WireGuardKey>,
 }
 
 /// A peer as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerState {
     pub endpoint: Option<SocketAddr>,
-    pub allowed: Vec<Subnet>,
+    pub allowed: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
     pub keepalive_s: u16,
     /// How long ago both have last agreed on a key.
@@ -188,31 +198,39 @@ fn messages(device: &str, change: &DeviceChange) -> Vec<WireguardMessage> {
         let flags = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![WireguardPeerAttribute::PublicKey(key.0), flags])
     });
-    let peers: Vec<WireguardPeer> = gone.chain(change.peers.iter().map(of_peer)).collect();
+    let peers: Vec<WireguardPeer> = change.peers.iter().flat_map(of_peer).chain(gone).collect();
     let own = (!own.is_empty()).then(|| message(own));
     let peers =
         peers.chunks(PEERS_AT_ONCE).map(|some| message(vec![WireguardAttribute::Peers(some.to_vec())]));
     own.into_iter().chain(peers).collect()
 }
 
-fn of_peer(peer: &WantedPeer) -> WireguardPeer {
-    let allowed = WireguardAllowedIp(vec![
-        WireguardAllowedIpAttr::Family(match peer.subnet.family() {
-            Family::V4 => WireguardAddressFamily::Ipv4,
-            Family::V6 => WireguardAddressFamily::Ipv6,
-        }),
-        WireguardAllowedIpAttr::IpAddr(peer.subnet.base()),
-        WireguardAllowedIpAttr::Cidr(peer.subnet.len()),
-    ]);
-    let mut attributes = vec![
-        WireguardPeerAttribute::PublicKey(peer.key.0),
+fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
+    let allowed = |subnet: &Subnet| {
+        WireguardAllowedIp(vec![
+            WireguardAllowedIpAttr::Family(match subnet.family() {
+                Family::V4 => WireguardAddressFamily::Ipv4,
+                Family::V6 => WireguardAddressFamily::Ipv6,
+            }),
+            WireguardAllowedIpAttr::IpAddr(subnet.base()),
+            WireguardAllowedIpAttr::Cidr(subnet.len()),
+        ])
+    };
+    // Only the first entry has them.
+    let mut settings = vec![
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
         WireguardPeerAttribute::PresharedKey(peer.shared_key.unwrap_or_default()),
-        WireguardPeerAttribute::PersistentKeepalive(peer.keepalive_s),
-        WireguardPeerAttribute::AllowedIps(vec![allowed]),
+        WireguardPeerAttribute::Endpoint(peer.endpoint),
+        WireguardPeerAttribute::AllowedIps(peer.subnets.iter().map(allowed).collect()),
     ];
-    attributes.extend(peer.endpoint.map(WireguardPeerAttribute::Endpoint));
-    WireguardPeer(attributes)
+    peer.keepalives().map(move |seconds| {
+        let mut attributes = vec![
+            WireguardPeerAttribute::PublicKey(peer.key.0),
+            WireguardPeerAttribute::PersistentKeepalive(seconds),
+        ];
+        attributes.append(&mut settings);
+        WireguardPeer(attributes)
+    })
 }
 
 /// Sends a message to the kernel's WireGuard and returns what it answers.
@@ -303,7 +321,7 @@ fn read_from_program(pairs: &[(String, String)]) -> io::Result<DeviceState> {
             let key =
                 WireGuardKey(from_hex(value).ok_or_else(|| io::Error::other(format!("public_key={value}")))?);
             current = Some(key);
-            state.peers.insert(key, PeerState::default());
+            state.peers.entry(key).or_default();
             continue;
         }
         let Some(peer) = current.and_then(|key| state.peers.get_mut(&key)) else {
@@ -339,19 +357,24 @@ fn in_words(change: &DeviceChange) -> String {
     if let Some(port) = change.port {
         line("listen_port", &port);
     }
-    for key in &change.gone {
-        line("public_key", &hex(&key.0));
-        line("remove", &true);
-    }
     for peer in &change.peers {
         line("public_key", &hex(&peer.key.0));
         line("preshared_key", &hex(&peer.shared_key.unwrap_or_default()));
-        if let Some(endpoint) = peer.endpoint {
-            line("endpoint", &endpoint);
-        }
-        line("persistent_keepalive_interval", &peer.keepalive_s);
+        line("endpoint", &peer.endpoint);
+        // The program starts a new peer at the next key, and would drop packets for it until then.
+        line("public_key", &hex(&peer.key.0));
         line("replace_allowed_ips", &true);
-        line("allowed_ip", &peer.subnet);
+        for subnet in &peer.subnets {
+            line("allowed_ip", subnet);
+        }
+        for seconds in peer.keepalives() {
+            line("public_key", &hex(&peer.key.0));
+            line("persistent_keepalive_interval", &seconds);
+        }
+    }
+    for key in &change.gone {
+        line("public_key", &hex(&key.0));
+        line("remove", &true);
     }
     text.push('\n');
     text
@@ -383,10 +406,13 @@ mod tests {
     fn peer(n: u8) -> WantedPeer {
         WantedPeer {
             key: WireGuardKey([n; 32]),
-            endpoint: Some(([10, 0, 0, n], 51820).into()),
-            subnet: Subnet::new([172, 17, n, 0].into(), 24).unwrap(),
+            endpoint: ([0xfd99, 0, 0, 0, 0, 0, 0, n.into()], 51820).into(),
+            subnets: [format!("172.17.{n}.0/24"), format!("fd00:17:0:{n}::/64")]
+                .map(|subnet| subnet.parse().unwrap())
+                .into(),
             shared_key: Some([7; 32]),
             keepalive_s: 25,
+            greet: n == 2,
         }
     }
 
@@ -406,8 +432,8 @@ mod tests {
         let state = read_from_program(&pairs).unwrap();
         assert_eq!((state.private_key, state.port, state.peers.len()), (Some([3; 32]), 51820, 2));
         let second = &state.peers[&WireGuardKey([2; 32])];
-        assert_eq!((second.allowed.as_slice(), second.keepalive_s), (&[peer(2).subnet][..], 25));
-        assert_eq!((second.endpoint, second.handshake), (peer(2).endpoint, None));
+        assert_eq!((&second.allowed, second.keepalive_s), (&peer(2).subnets, 25));
+        assert_eq!((second.endpoint, second.handshake), (Some(peer(2).endpoint), None));
     }
 
     #[test]

@@ -47,7 +47,8 @@ pub struct LeaseValue {
 /// How to reach a dual-stack host by IPv6.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ipv6Half {
-    pub public_ip: IpAddr,
+    /// `None` if its IPv6 packets travel in IPv4, which WireGuard can do.
+    pub public_ip: Option<IpAddr>,
     pub backend_data: Option<Value>,
 }
 
@@ -128,8 +129,10 @@ impl LeaseValue {
         let (ipv4, ipv6) = (gojson::ipv4(&map, "PublicIP")?, gojson::ipv6(&map, "PublicIPv6")?);
         let backend_type = gojson::string(&map, "BackendType")?.unwrap_or_default();
         let backend_data = data("BackendData");
-        let half = ipv6.map(|ip| Ipv6Half { public_ip: ip.into(), backend_data: data("BackendV6Data") });
-        if let Some(Ipv6Half { public_ip, backend_data }) =
+        let half = Ipv6Half { public_ip: ipv6.map(IpAddr::from), backend_data: data("BackendV6Data") };
+        let half =
+            (ipv6.is_some() || backend_type == WIREGUARD && half.backend_data.is_some()).then_some(half);
+        if let Some(Ipv6Half { public_ip: Some(public_ip), backend_data }) =
             half.clone().filter(|_| backend_data.is_none() && ipv4.is_none_or(|ip| ip.is_unspecified()))
         {
             return Ok(Self { public_ip, backend_type, backend_data, ipv6: None });
@@ -151,7 +154,7 @@ impl LeaseValue {
         } else {
             Written {
                 public_ip: self.public_ip,
-                public_ipv6: self.ipv6.as_ref().map(|ipv6| ipv6.public_ip),
+                public_ipv6: self.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip),
                 backend_type,
                 backend_data: own,
                 backend_v6_data: self.ipv6.as_ref().and_then(|ipv6| ipv6.backend_data.as_ref()),
@@ -227,6 +230,7 @@ impl Lease {
     pub fn of_ipv6(&self) -> Option<Self> {
         let LeaseName { subnet, rest } = self.name().of_ipv6()?;
         let Ipv6Half { public_ip, backend_data } = self.value.ipv6.clone()?;
+        let public_ip = public_ip.unwrap_or(self.value.public_ip);
         let value = LeaseValue { public_ip, backend_data, ipv6: None, ..self.value.clone() };
         Some(Self { subnet, rest, value, ..self.clone() })
     }
@@ -279,6 +283,16 @@ mod tests {
             ("fd00:17:0:58::/64", "fd99::2".parse().unwrap())
         );
         assert_eq!(half.value.vtep_mac().unwrap().to_string(), "22:a6:45:a8:a1:2f");
+
+        // One tunnel of WireGuard carries both families, so the host needs no IPv6 address.
+        let key = r#"{"PublicKey":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="}"#;
+        let one = format!(
+            r#"{{"PublicIP":"10.99.0.2","BackendType":"wireguard","BackendData":{key},"BackendV6Data":{key}}}"#
+        );
+        let value = LeaseValue::parse(&one).unwrap();
+        assert_eq!(value.to_json(), one);
+        let half = Lease { value, ..lease }.of_ipv6().unwrap();
+        assert_eq!(half.value.public_ip.to_string(), "10.99.0.2");
 
         let alone = r#"{"PublicIP":"0.0.0.0","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
         let value = LeaseValue::parse(alone).unwrap();

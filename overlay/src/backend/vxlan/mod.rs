@@ -68,7 +68,7 @@ impl Backend for Vxlan {
         self.config.vni
     }
 
-    fn port(&self) -> u16 {
+    fn port(&self, _: Family) -> u16 {
         self.config.udp_port()
     }
 

@@ -1,0 +1,403 @@
+//! `wireguard`: encrypted, in UDP. The device finds out by itself which host has an address, and takes from each host only what comes from its
+//! subnet.
+//!
+//! A network with both address families has a device for each, or one for both: see [`Mode`].
+//!
+//! Departures from flannel: the device stays when the daemon ends, so a restart interrupts nothing; the private key outlives a reboot.
+//! Where the kernel has no WireGuard the program `wireguard-go` does the same, if it is installed.
+
+mod key;
+mod peers;
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use nix::errno::Errno;
+use serde_json::{Map, Value};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use self::key::{OwnKey, key_file};
+use self::peers::{Hosts, Mode};
+use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
+use super::routed::{Routed, Way};
+use super::status::DeviceStatus;
+use super::tunnel::{self, Tunnel};
+use super::{Backend, BackendError, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
+use crate::datapath::capture::Capture;
+use crate::datapath::counters::PeerSnapshot;
+use crate::datapath::status::{PeerReport, Report, Source};
+use crate::net::netlink::Netlink;
+use crate::net::wireguard::{self, DeviceChange};
+use crate::plan::{Change, KindSpec, LinkSpec};
+use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
+use crate::wire::gojson;
+use crate::wire::lease::WIREGUARD;
+
+/// What WireGuard over IPv6 adds to a packet, in bytes. flannel takes it off for IPv4 as well, which needs 20 less.
+const OVERHEAD: (&str, u16) = ("WireGuard", 80);
+/// flannel's and WireGuard's usual port, and flannel's for the IPv6 device.
+const PORT: u16 = 51820;
+const PORT_V6: u16 = 51821;
+
+/// The options in the network config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct WireGuard {
+    port: u16,
+    /// The same for the IPv6 device beside that of IPv4.
+    port_v6: u16,
+    mode: Mode,
+    mtu: Option<Mtu>,
+    /// `PSK`: a secret that all hosts share besides their keys.
+    shared_key: Option<[u8; 32]>,
+    keepalive_s: u16,
+}
+
+impl WireGuard {
+    pub(super) fn read(options: &Map<String, Value>) -> Result<Arc<dyn Backend>, BackendError> {
+        let wrong =
+            |e: &dyn std::fmt::Display| BackendError::Options { backend: "wireguard", why: e.to_string() };
+        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
+        let text = |name| gojson::string(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
+        let port = |name, usual: u16| {
+            // With 0 the kernel would choose one, which no other host could know.
+            let port = u16::try_from(unsigned(name)?.unwrap_or(usual.into())).ok().filter(|port| *port > 0);
+            port.ok_or_else(|| wrong(&format!("{name}: must be 1 to 65535")))
+        };
+        let (port, port_v6) = (port("ListenPort", PORT)?, port("ListenPortV6", PORT_V6)?);
+        let mtu =
+            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
+        let keepalive = unsigned("PersistentKeepaliveInterval")?.unwrap_or_default();
+        let keepalive_s = u16::try_from(keepalive)
+            .map_err(|_| wrong(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
+        let shared_key = match text("PSK")? {
+            key if key.is_empty() => None,
+            key => Some(
+                key.parse::<WireGuardKey>()
+                    .map_err(|_| wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them"))?
+                    .0,
+            ),
+        };
+        let mode = match text("Mode")?.as_str() {
+            "" | "separate" => Mode::Separate,
+            "ipv4" => Mode::Ipv4,
+            "ipv6" => Mode::Ipv6,
+            "auto" => Mode::Auto,
+            other => {
+                return Err(wrong(&format!(
+                    r#"Mode: {other:?} is not "separate", "ipv4", "ipv6" or "auto""#
+                )));
+            }
+        };
+        Ok(Arc::new(Self { port, port_v6, mode, mtu, shared_key, keepalive_s }))
+    }
+
+    /// The name and the port of the device that carries this family.
+    fn device(&self, family: Family) -> (&'static str, u16) {
+        match (self.mode, family) {
+            (Mode::Separate, Family::V6) => ("flannel-wg-v6", self.port_v6),
+            _ => ("flannel-wg", self.port),
+        }
+    }
+
+    fn mtu(&self, place: &Place) -> Result<Mtu, DeviceError> {
+        let mtu = inner_mtu(self.mtu, &place.external, OVERHEAD)?;
+        if place.network.family() == Family::V6 {
+            check_ipv6_fits(mtu, &place.external, OVERHEAD)?;
+        }
+        Ok(mtu)
+    }
+
+    /// Sets up the way for the packets of one family.
+    async fn open_for(
+        &self,
+        host: HostSetup,
+        role: Role,
+        mtu: Mtu,
+    ) -> Result<Box<dyn DataPath>, DeviceError> {
+        let HostSetup { place, local, resumed, .. } = host;
+        vxlan::end(resumed, &local);
+        let key = OwnKey::kept_in(&place.key_file)?;
+        let family = place.network.family();
+        let (name, port) = self.device(family);
+        make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
+        let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
+        // Before the lease names a new key: until the other hosts know it, the device holds packets back. With the old key it would send
+        // them, and they would be dropped. If this fails, so does the first `tell`, which is repeated.
+        let _ = wireguard::change(
+            name,
+            &DeviceChange { private_key: Some(key.private), ..DeviceChange::default() },
+        );
+        info!(
+            device = name,
+            "packets to other hosts are encrypted; this host's WireGuard key is {}", key.public
+        );
+        let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
+        let config = Self { port, ..self.clone() };
+        let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), status };
+        Ok(Box::new(Routed::new(place, Vni::DEFAULT, Way::OnlyTunnel, Some(Box::new(encrypted)))))
+    }
+}
+
+impl Backend for WireGuard {
+    fn lease_type(&self) -> &'static str {
+        WIREGUARD
+    }
+
+    fn port(&self, family: Family) -> u16 {
+        self.device(family).1
+    }
+
+    fn takes_all(&self) -> bool {
+        true
+    }
+
+    fn is_encrypted(&self) -> bool {
+        true
+    }
+
+    fn known_id<'a>(&'a self, place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
+        Box::pin(async { Ok(Some(HostId::WireGuard(OwnKey::kept_in(&place.key_file)?.public))) })
+    }
+
+    fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
+        Box::pin(async { OwnKey::replace(&key_file(&host.place.key_file)).map(drop) })
+    }
+
+    fn underlays_of_ipv6(&self) -> &'static [Family] {
+        match self.mode {
+            Mode::Separate | Mode::Ipv6 => &[Family::V6],
+            Mode::Ipv4 => &[Family::V4],
+            Mode::Auto => &[Family::V6, Family::V4],
+        }
+    }
+
+    fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
+        Box::pin(async move {
+            let mtu = self.mtu(&host.place)?;
+            self.open_for(host, Role::Alone, mtu).await
+        })
+    }
+
+    fn open_both(
+        &self,
+        ipv4: HostSetup,
+        ipv6: HostSetup,
+    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+        if self.mode == Mode::Separate {
+            return open_each(self, ipv4, ipv6);
+        }
+        Box::pin(async move {
+            let mtu = self.mtu(&ipv4.place)?.min(self.mtu(&ipv6.place)?);
+            let (sender, of_ipv4) = watch::channel(None);
+            let second = Role::Second { of_ipv4, own: ipv6.place.external.address };
+            Ok([
+                self.open_for(ipv4, Role::First(sender), mtu).await?,
+                self.open_for(ipv6, second, mtu).await?,
+            ])
+        })
+    }
+}
+
+/// The device and its peers, for one address family.
+struct Encrypted {
+    tunnel: Tunnel,
+    config: WireGuard,
+    key: OwnKey,
+    role: Role,
+    /// The hosts as the leases had them when the device was told last.
+    told: Hosts,
+    status: Arc<Status>,
+}
+
+/// Who tells the device of its peers. If both families share it, each keeps its own address and route there, but a peer is set at once with
+/// both of its subnets.
+enum Role {
+    /// The device carries this family alone.
+    Alone,
+    /// IPv4, which passes its peers on.
+    First(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
+    /// IPv6, which tells the device. `own` is this host's address on the underlay: its IPv6 address, if it uses one.
+    Second { of_ipv4: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
+}
+
+/// What the status socket reports.
+struct Status {
+    device: Arc<DeviceStatus>,
+    name: &'static str,
+    family: Family,
+}
+
+impl Source for Status {
+    fn report(&self) -> Report {
+        let report = self.device.report();
+        let state = wireguard::read(self.name).unwrap_or_default();
+        let peer = |(key, peer): (&WireGuardKey, &wireguard::PeerState)| {
+            Some(PeerReport {
+                // WireGuard counts for a host, not for a subnet: once is enough where it has two.
+                subnet: peer.allowed.iter().copied().min().filter(|subnet| subnet.family() == self.family)?,
+                underlay: peer.endpoint.map_or(Family::V4.unspecified(), |endpoint| endpoint.ip()),
+                mac: key.to_string(),
+                handshake_s: peer.handshake.map(|ago| ago.as_secs()),
+                counters: PeerSnapshot {
+                    sent_bytes: peer.sent_bytes,
+                    received_bytes: peer.received_bytes,
+                    ..PeerSnapshot::default()
+                },
+            })
+        };
+        Report { traffic: state.peers.iter().filter_map(peer).collect(), ..report }
+    }
+
+    fn capture(&self) -> Option<Arc<Capture>> {
+        None
+    }
+}
+
+impl Encrypted {
+    /// Tells the device of its keys and peers; returns how many changes that took.
+    fn tell(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
+        let port = self.config.port;
+        let hosts = match &self.role {
+            Role::Alone => peers::of_one_family(peers, port),
+            Role::First(second) => {
+                second.send_replace(Some(peers.clone()));
+                return Ok(0);
+            }
+            Role::Second { of_ipv4, own } => match &*of_ipv4.borrow() {
+                Some(of_ipv4) => peers::of_both_families([of_ipv4, peers], port, self.config.mode, *own),
+                None => return Ok(0),
+            },
+        };
+        let state = wireguard::read(self.device())?;
+        let change = peers::changes(&self.config, self.key.private, (&self.told, &hosts), &state);
+        let count = change.gone.len()
+            + change.peers.len()
+            + usize::from(change.private_key.is_some() || change.port.is_some());
+        if count > 0 {
+            wireguard::change(self.device(), &change)?;
+        }
+        self.told = hosts;
+        Ok(count)
+    }
+}
+
+/// Makes the device where it is missing: Device would not know what to do if the kernel has none.
+async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
+    if netlink.link(&link.name).await?.is_some() {
+        return Ok(());
+    }
+    match netlink.apply(link, 0, &Change::CreateLink).await {
+        Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => {}
+        made => return Ok(made?),
+    }
+    let started = tokio::process::Command::new("wireguard-go").arg(&link.name).output().await;
+    match started {
+        Ok(output) if output.status.success() => {
+            warn!(
+                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time"
+            );
+            Ok(())
+        }
+        Ok(output) => {
+            // Behind a picture that says that kernels have WireGuard today.
+            let said = String::from_utf8_lossy(&output.stderr);
+            Err(DeviceError::WireGuardGo(said.lines().last().unwrap_or_default().to_owned()))
+        }
+        Err(_) => Err(DeviceError::NoWireGuard),
+    }
+}
+
+impl DataPath for Encrypted {
+    fn device(&self) -> &str {
+        self.tunnel.device()
+    }
+
+    fn mtu(&self) -> Mtu {
+        self.tunnel.mtu()
+    }
+
+    fn lease_data(&self) -> Option<Value> {
+        Some(serde_json::json!({ "PublicKey": self.key.public.to_string(), "Port": self.config.port }))
+    }
+
+    fn reserve(&mut self, network: Subnet) {
+        self.tunnel.reserve(network);
+    }
+
+    fn source(&self) -> Arc<dyn Source> {
+        Arc::clone(&self.status) as Arc<dyn Source>
+    }
+
+    fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>> {
+        self.tunnel.configure(own)
+    }
+
+    fn sync_new<'a>(
+        &'a mut self,
+        peers: &'a BTreeMap<Subnet, Peer>,
+        _: Option<&'a BTreeMap<Subnet, Peer>>,
+    ) -> BoxFuture<'a, Result<usize, DeviceError>> {
+        Box::pin(async move {
+            let device = &self.tunnel.device;
+            make(&device.netlink, &device.desired.link).await?;
+            // Before there is a route to them.
+            let told = self.tell(peers).map_err(|error| match error.kind() {
+                ErrorKind::AddrInUse => DeviceError::WireGuardPort(self.config.port),
+                _ => DeviceError::WireGuard(error),
+            })?;
+            Ok(told + self.tunnel.sync(peers).await?)
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn read(options: &str) -> Result<String, String> {
+        let options = serde_json::from_str(options).unwrap();
+        WireGuard::read(&options).map(|read| format!("{read:?}")).map_err(|error| error.to_string())
+    }
+
+    /// What a config without options comes to.
+    pub(super) const USUAL: WireGuard = WireGuard {
+        port: 51820,
+        port_v6: 51821,
+        mode: Mode::Separate,
+        mtu: None,
+        shared_key: None,
+        keepalive_s: 0,
+    };
+
+    #[test]
+    fn options_are_flannels() {
+        assert_eq!(read("{}"), Ok(format!("{USUAL:?}")));
+        let all = r#"{"ListenPort":51000,"MTU":1400,"PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=","PersistentKeepaliveInterval":25,"Mode":"ipv4"}"#;
+        let wanted = WireGuard {
+            port: 51000,
+            port_v6: 51821,
+            mode: Mode::Ipv4,
+            mtu: Some(Mtu::try_from(1400).unwrap()),
+            shared_key: Some([1; 32]),
+            keepalive_s: 25,
+        };
+        assert_eq!(read(all), Ok(format!("{wanted:?}")));
+        for (options, words) in [
+            (r#"{"ListenPort":0}"#, "ListenPort: must be 1 to 65535"),
+            (r#"{"PSK":"secret"}"#, "PSK: must be 32 bytes in base64"),
+            (
+                r#"{"PersistentKeepaliveInterval":"25s"}"#,
+                "PersistentKeepaliveInterval: expected a whole number",
+            ),
+            (r#"{"Mode":"Auto"}"#, r#"Mode: "Auto" is not "separate", "ipv4", "ipv6" or "auto""#),
+        ] {
+            let error = read(options).unwrap_err();
+            assert!(error.contains(words) && !error.contains("secret"), "{error}");
+        }
+    }
+}

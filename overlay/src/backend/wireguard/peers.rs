@@ -1,0 +1,226 @@
+//! Decides what a WireGuard device is told of the other hosts. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::WireGuard;
+use crate::net::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
+use crate::types::{HostId, Peer, Subnet, WireGuardKey};
+
+/// A session ends after so long without a new handshake.
+const SESSION: Duration = Duration::from_secs(180);
+
+/// How packets travel between the hosts of a network with both address families.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Each family has a device, and travels in packets of its own kind.
+    Separate,
+    /// One device carries both in IPv4, so the hosts need no IPv6 addresses.
+    Ipv4,
+    /// One device carries both in IPv6.
+    Ipv6,
+    /// One device carries both in IPv4, but in IPv6 to hosts that only this reaches.
+    Auto,
+}
+
+/// Another host, as its lease has it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LeaseHolder {
+    endpoint: SocketAddr,
+    subnets: BTreeSet<Subnet>,
+}
+
+/// The other hosts, by their keys.
+pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
+
+/// The hosts of a device that carries one family. `port` is that of hosts whose leases name none.
+pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts {
+    let mut hosts = Hosts::new();
+    for (subnet, peer) in peers {
+        let HostId::WireGuard(key) = peer.id else { continue };
+        let endpoint = SocketAddr::new(peer.public_ip, peer.port.unwrap_or(port));
+        let host = hosts.entry(key).or_insert(LeaseHolder { endpoint, subnets: BTreeSet::new() });
+        host.subnets.insert(*subnet);
+    }
+    hosts
+}
+
+/// The hosts of a device that carries both families. `own` is this host's IPv6 address, or its IPv4 address if it uses none.
+pub(super) fn of_both_families(
+    [ipv4, ipv6]: [&BTreeMap<Subnet, Peer>; 2],
+    port: u16,
+    mode: Mode,
+    own: IpAddr,
+) -> Hosts {
+    let is_public = |ip: IpAddr| match ip {
+        IpAddr::V4(ip) => !ip.is_private(),
+        IpAddr::V6(ip) => !ip.is_unique_local(),
+    };
+    let mut hosts = of_one_family(ipv4, port);
+    for (key, second) in of_one_family(ipv6, port) {
+        let host = hosts.entry(key).or_insert_with(|| second.clone());
+        host.subnets.extend(second.subnets);
+        let address = second.endpoint.ip();
+        let is_preferred = match mode {
+            Mode::Separate | Mode::Ipv4 => false,
+            Mode::Ipv6 => true,
+            Mode::Auto => !is_public(host.endpoint.ip()) && is_public(address) && is_public(own),
+        };
+        if is_preferred && address.is_ipv6() && own.is_ipv6() {
+            // The port stays: flannel writes `ListenPortV6` into this half of its lease, although its one device does not listen there.
+            host.endpoint = SocketAddr::new(address, host.endpoint.port());
+        }
+    }
+    hosts
+}
+
+/// The changes that make the device as it should be. `told` and `hosts` are the leases of the last time and of now.
+///
+/// A host behind NAT is at another endpoint than its lease says, and the device learns that from its packets. So an endpoint is set only when the
+/// lease has changed, or when the one that is known has led nowhere for long.
+///
+/// A host with a new key is greeted. It has asked for a session when nobody knew that key, holds its packets back, and asks again only after 5 s.
+pub(super) fn changes(
+    config: &WireGuard,
+    private_key: [u8; 32],
+    (told, hosts): (&Hosts, &Hosts),
+    state: &DeviceState,
+) -> DeviceChange {
+    let gone: Vec<WireGuardKey> =
+        state.peers.keys().filter(|key| !hosts.contains_key(key)).copied().collect();
+    let holders_before: BTreeMap<Subnet, &WireGuardKey> = gone
+        .iter()
+        .flat_map(|key| state.peers[key].allowed.iter().map(move |subnet| (*subnet, key)))
+        .collect();
+    let changed = hosts.iter().filter_map(|(key, host)| {
+        let found = state.peers.get(key);
+        let key_before = host.subnets.iter().find_map(|subnet| holders_before.get(subnet).copied());
+        let key_before = key_before.filter(|_| found.is_none());
+        let known_as = key_before.unwrap_or(key);
+        let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION);
+        // Of a host with a new key only the lease before tells whether it is the same host.
+        let has_stayed =
+            told.get(known_as).map_or(key_before.is_none(), |told| told.endpoint == host.endpoint);
+        let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
+        let endpoint = learned.filter(|_| has_stayed).unwrap_or(host.endpoint);
+        let is_there = found.is_some_and(|found| {
+            found.allowed == host.subnets
+                && found.shared_key == config.shared_key
+                && found.keepalive_s == config.keepalive_s
+                && found.endpoint == Some(endpoint)
+        });
+        (!is_there).then(|| WantedPeer {
+            key: *key,
+            endpoint,
+            subnets: host.subnets.clone(),
+            shared_key: config.shared_key,
+            keepalive_s: config.keepalive_s,
+            greet: key_before.is_some(),
+        })
+    });
+    DeviceChange {
+        private_key: (state.private_key != Some(private_key)).then_some(private_key),
+        port: (state.port != config.port).then_some(config.port),
+        peers: changed.collect(),
+        gone,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::super::tests::USUAL;
+    use super::*;
+
+    fn subnet(n: u8) -> Subnet {
+        Subnet::new([172, 17, n, 0].into(), 24).unwrap()
+    }
+
+    fn key(n: u8) -> WireGuardKey {
+        WireGuardKey([n; 32])
+    }
+
+    fn endpoint(ip: u8, port: u16) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, ip], port))
+    }
+
+    /// Each is a subnet, a key and an address.
+    fn hosts(leases: &[(u8, u8, u8)]) -> Hosts {
+        let peer = |&(n, id, ip)| {
+            (subnet(n), Peer { id: HostId::WireGuard(key(id)), public_ip: [10, 0, 0, ip].into(), port: None })
+        };
+        of_one_family(&leases.iter().map(peer).collect(), 51820)
+    }
+
+    /// A device that knows two hosts. The second one is behind NAT, and was heard so many seconds ago.
+    fn device(heard_s: u64) -> DeviceState {
+        let known = |n, endpoint, handshake| {
+            let allowed = BTreeSet::from([subnet(n)]);
+            (key(n), PeerState { endpoint: Some(endpoint), allowed, handshake, ..PeerState::default() })
+        };
+        let heard = Some(Duration::from_secs(heard_s));
+        let peers = [known(1, endpoint(1, 51820), None), known(2, endpoint(99, 1024), heard)];
+        DeviceState { private_key: Some([9; 32]), port: 51820, peers: peers.into() }
+    }
+
+    /// The peers that are set, each with its endpoint and whether it is greeted.
+    fn told(before: &Hosts, now: &Hosts, state: &DeviceState) -> Vec<(WireGuardKey, SocketAddr, bool)> {
+        let change = changes(&USUAL, [9; 32], (before, now), state);
+        change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.greet)).collect()
+    }
+
+    #[test]
+    fn only_what_differs_is_told_and_a_way_through_nat_is_kept() {
+        let (none, now) = (Hosts::new(), hosts(&[(1, 1, 1), (2, 2, 2)]));
+        let first = changes(&USUAL, [9; 32], (&none, &now), &DeviceState::default());
+        assert_eq!((first.private_key, first.port, first.peers.len()), (Some([9; 32]), Some(51820), 2));
+        assert!(
+            !first.peers.iter().any(|peer| peer.greet),
+            "thousands of hosts may never talk to each other"
+        );
+        assert_eq!(changes(&USUAL, [9; 32], (&none, &now), &device(5)), DeviceChange::default());
+
+        // It has moved since, as its lease says; or nothing has come from there for long.
+        let by_lease = [(key(2), endpoint(2, 51820), false)];
+        assert_eq!(told(&hosts(&[(1, 1, 1), (2, 2, 7)]), &now, &device(5)), by_lease);
+        assert_eq!(told(&now, &now, &device(500)), by_lease);
+    }
+
+    #[test]
+    fn a_host_with_a_new_key_is_greeted_where_it_was_heard_last() {
+        let (before, now) = (hosts(&[(1, 1, 1), (2, 2, 2)]), hosts(&[(1, 1, 1), (2, 5, 2)]));
+        assert_eq!(changes(&USUAL, [9; 32], (&before, &now), &device(5)).gone, [key(2)]);
+        assert_eq!(told(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
+        // Another host may have got the subnet.
+        let elsewhere = hosts(&[(1, 1, 1), (2, 5, 7)]);
+        for before in [before, Hosts::new()] {
+            assert_eq!(told(&before, &elsewhere, &device(5)), [(key(5), endpoint(7, 51820), true)]);
+        }
+    }
+
+    #[test]
+    fn the_mode_chooses_by_which_address_both_subnets_are_reached() {
+        let second: Subnet = "fd00:17:0:1::/64".parse().unwrap();
+        for (mode, own, ipv4, ipv6, wanted) in [
+            (Mode::Ipv4, "10.0.0.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
+            (Mode::Ipv6, "fd99::9", "198.51.100.1", "fd99::1", "[fd99::1]:51820"),
+            (Mode::Auto, "2001:db8::9", "10.0.0.1", "2001:db8::1", "[2001:db8::1]:51820"),
+            (Mode::Auto, "2001:db8::9", "198.51.100.1", "2001:db8::1", "198.51.100.1:51820"),
+            (Mode::Auto, "2001:db8::9", "10.0.0.1", "fd99::1", "10.0.0.1:51820"),
+            (Mode::Auto, "fd99::9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
+            // One of the two has no IPv6 address.
+            (Mode::Auto, "198.51.100.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
+            (Mode::Ipv6, "fd99::9", "10.0.0.1", "10.0.0.1", "10.0.0.1:51820"),
+        ] {
+            let half = |subnet, ip: &str, port| {
+                let peer = Peer { id: HostId::WireGuard(key(1)), public_ip: ip.parse().unwrap(), port };
+                BTreeMap::from([(subnet, peer)])
+            };
+            let halves = [&half(subnet(1), ipv4, Some(51820)), &half(second, ipv6, Some(51821))];
+            let host = LeaseHolder { endpoint: wanted.parse().unwrap(), subnets: [subnet(1), second].into() };
+            let found = of_both_families(halves, 1, mode, own.parse().unwrap());
+            assert_eq!(found, Hosts::from([(key(1), host)]), "{mode:?} at {own}");
+        }
+    }
+}
