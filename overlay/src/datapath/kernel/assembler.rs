@@ -1,5 +1,8 @@
 //! Writes BPF programs in the kernel's own format (`linux/bpf.h`, `struct bpf_insn`), so that neither a BPF compiler nor a
 //! file at run time is needed. Jumps go to labels.
+//!
+//! A program sets all bytes of the stack that it reads, also those that a helper fills in. Without that, newer kernels load it only for a
+//! process with `CAP_PERFMON`, which the packaged service does not have.
 
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 

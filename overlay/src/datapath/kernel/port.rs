@@ -171,6 +171,7 @@ fn choose_socket(family: Family, numbers: BorrowedFd<'_>, sockets: BorrowedFd<'_
     let pass = program.label();
     program
         .math_with(Math::Set, R6, R1)
+        .store_number(Size::Word, STACK, -4, 0)
         .math(Math::Set, R2, VNI_AT)
         .read(-4, 4, pass) // too short
         .load(Size::Word, R7, STACK, -4)

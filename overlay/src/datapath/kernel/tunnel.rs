@@ -366,6 +366,7 @@ fn arrive(peers: BorrowedFd<'_>, job: ProgramJob, family: Family) -> Vec<Instruc
     program.math_with(Math::Set, R6, R1).math(Math::Set, R7, own_flag);
     if job != ProgramJob::Count {
         program
+            .store_bytes(TUNNEL, &[0; TUNNEL_BYTES as usize])
             .math_with(Math::Set, R4, R7)
             .tunnel(helper::TUNNEL)
             .jump(If::Equal, R0, 0, found)
