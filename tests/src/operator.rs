@@ -2,19 +2,22 @@
 
 use std::fmt::Write as _;
 use std::fs::Permissions;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use tempfile::TempDir;
 
 use crate::command::{self, Output};
 use crate::fabric::Fabric;
 use crate::machine::{Machine, Root};
+use crate::ns::Namespace;
 use crate::programs;
+use crate::wait::wait_for;
 
 /// Runs the first argument in a shell on a terminal of its own. Then come prompts and answers in turns.
 const TERMINAL: &str = r#"
@@ -94,11 +97,18 @@ impl<'f> Operator<'f> {
     }
 
     /// Types a command of `cli cluster` that is killed after some steps, again and again, until it is done. `path` has the programs. With
-    /// `WEFT_CUT_STEPS=1` it is killed after every single step. Returns what all runs have printed.
+    /// `WEFT_CUT_STEPS=1` it is killed after every single step. `then` is told each time on which host the last step was. Returns what
+    /// all runs have printed.
     ///
     /// # Errors
     /// When it is never killed, or one time does not end within `limit`.
-    pub fn types_in_spite_of_cuts(&self, path: &Path, command: &str, limit: Duration) -> Result<Output> {
+    pub fn types_in_spite_of_cuts(
+        &self,
+        path: &Path,
+        command: &str,
+        limit: Duration,
+        then: &mut dyn FnMut(Ipv4Addr) -> Result<()>,
+    ) -> Result<Output> {
         let always = std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
         let dir = tempfile::tempdir_in(self.dir.path())?;
         let (ssh, made) = (dir.path().join("ssh"), dir.path().join("steps"));
@@ -118,7 +128,11 @@ impl<'f> Operator<'f> {
             }
             let made = std::fs::read_to_string(&made)?;
             before = made.lines().count();
-            writeln!(printed, "killed after {before} steps: {}", made.lines().last().unwrap_or_default())?;
+            let last = made.lines().last().unwrap_or_default();
+            writeln!(printed, "killed after {before} steps: {last}")?;
+            // It begins with `root@ADDRESS`.
+            then(last.split(['@', ' ']).nth(1).unwrap_or_default().parse()?)
+                .with_context(|| printed.clone())?;
             steps = always.unwrap_or(2 * steps);
         }
     }
@@ -202,4 +216,21 @@ pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
             Ok(machine)
         })
         .collect()
+}
+
+/// Cuts the power of a machine, and boots it again from its disk.
+///
+/// # Errors
+/// When it does not come up.
+pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<Machine> {
+    // No program has the time to do anything.
+    drop(machine);
+    // The namespace outlives the machine, with what that has made in it.
+    for device in ["docker0", "flannel.1"] {
+        network.run("ip", &format!("link delete {device}"))?;
+    }
+    network.run("nft", "flush ruleset")?.ok()?;
+    let machine = disk.boot(network)?;
+    wait_for("ssh", Duration::from_secs(60), || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
+    Ok(machine)
 }

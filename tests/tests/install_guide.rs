@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::machine::{self, Machine};
-use weft_tests::operator::{Operator, boot, host_disks};
+use weft_tests::machine::{self, Machine, Root};
+use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::process::one_at_a_time;
 use weft_tests::programs;
 
@@ -100,14 +100,15 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     let asks = |command: &str| operator.types(&format!("export PATH={path}:$PATH; {command}"), LIMIT);
     let types = |command: &str| asks(&format!("{command} --yes"));
     // It is killed again and again, and goes on where it stopped, until the cluster is complete.
-    let goes_on = |command: &str| -> Result<Output> {
-        let done = operator.types_in_spite_of_cuts(programs, &format!("{command} --yes"), LIMIT)?;
+    let goes_on_after = |command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>| -> Result<Output> {
+        let done = operator.types_in_spite_of_cuts(programs, &format!("{command} --yes"), LIMIT, then)?;
         let checked = asks("cli cluster check")?;
         let members = checked.stdout.matches("got healthy result").count();
         ensure!(checked.code == Some(0) && members == 3, "{done}\n{checked}");
         says(&checked, "mesh is complete: 3 hosts, 6 of 6 paths")?;
         Ok(done)
     };
+    let goes_on = |command: &str| goes_on_after(command, &mut |_| Ok(()));
 
     // Something is in the way: it is named, and nothing is changed.
     machines[1].run("iptables -I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
@@ -126,7 +127,13 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     let asked = types(up)?;
     ensure!(asked.code == Some(3), "{asked}");
     says(&asked, "these stay down: old-api")?;
-    goes_on(&format!("{up} --restart-docker"))?;
+    // The host that has just done something loses its power too.
+    goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
+        let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
+        let machine = cut_power(machines.remove(at), &disks[at], &fabric.hosts[at].ns)?;
+        machines.insert(at, machine);
+        Ok(())
+    })?;
     says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
     // Any host has the list.
     says(&types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
@@ -185,17 +192,24 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     goes_on("cli cluster remove web2 --restart-docker")?;
     has_nothing_left(&machines[1])?;
 
-    // Without ssh: web2 becomes a cluster of its own.
+    becomes_a_cluster_of_its_own(&operator, (&machines[1], &disks[1]), &asks)
+}
+
+/// Without ssh web2 gets a cluster of its own, which ends when it leaves.
+fn becomes_a_cluster_of_its_own(
+    operator: &Operator<'_>,
+    (web2, disk): (&Machine, &Root),
+    asks: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
     let pack = "cli cluster pack web2=192.168.31.65";
     let packed = asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
-    std::fs::copy(operator.directory().join("web2.weft"), disks[1].file("/root/web2.weft"))?;
-    let unpacked =
-        machines[1].run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
+    std::fs::copy(operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
+    let unpacked = web2.run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
     says(&unpacked, "cluster is healthy")?;
-    let ended = types(
-        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster remove web2 --restart-docker",
+    let ended = asks(
+        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster remove web2 --restart-docker --yes",
     )?;
     ended.ok()?;
     says(&ended, "there is no cluster any more")
