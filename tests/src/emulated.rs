@@ -26,7 +26,7 @@ const INIT: &str = "#!/bin/sh
     sh -e /script 2>&1; echo \"exit status $?\"
     echo o >/proc/sysrq-trigger; sleep 60";
 
-/// Runs a shell script as root, with our programs on its `PATH`, in a machine without a network card. Returns what its
+/// Runs a shell script as root, with our programs and `busybox` on its `PATH`, in a machine without a network card. Returns what its
 /// console shows; the last line but those of the kernel is `exit status` and the script's.
 ///
 /// # Errors
@@ -40,6 +40,7 @@ pub fn run(script: &str) -> Result<String> {
         strip.arg("-o").arg(root.file("/usr/bin").join(name)).arg(programs::ours(name)?);
         command::run(&mut strip)?.ok()?;
     }
+    std::fs::copy(programs::tool("busybox")?, root.file("/usr/bin/busybox"))?;
     std::fs::write(root.file("/script"), script)?;
     std::fs::write(root.file("/init"), INIT)?;
     let pack =

@@ -17,19 +17,31 @@ ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-c
 until ip netns exec a cli health; do sleep 1; done
 
 mkdir -p /run/flannel /run/a /run/b
-for backend in wireguard ipip; do
-    ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16","Backend":{"Type":"'$backend'"}}'
-    daemons=
-    for host in a b; do
-        rm -f /run/$host/subnet.env
-        ip netns exec $host sh -c "mount --bind /run/$host /run/flannel; exec overlayd --etcd-endpoints $store" &
-        daemons="$daemons $!"
-    done
+start() { # HOST
+    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec overlayd --etcd-endpoints $store" &
+    eval $1=$!
+}
+network() { # BACKEND KEYS
+    ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$2'}'
+    rm -f /run/?/subnet.env
+    start a; start b
     until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done
     until ip netns exec a cli ping-mesh; do sleep 1; done
-    echo "$backend: $(ip -n a -o link show type $backend)"
-    kill $daemons; wait $daemons || true
-done
+    echo "$1: $(ip -n a -o link show type $1)"
+}
+
+# The hosts have no IPv6 addresses.
+network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
+# One takes a new key while the other sends.
+kill $a; wait $a
+rm /run/a/overlayd.wgkey
+ip netns exec b busybox ping -q -c 60 -i 0.1 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) &
+pings=$!
+start a
+wait $pings
+kill $a $b; wait $a $b
+
+network ipip '"Backend":{"Type":"ipip"}'
 "#;
 
 #[test]
@@ -41,7 +53,7 @@ fn hosts_reach_each_other_by_the_kernels_own_wireguard_and_ipip() -> Result<()> 
         wireguard.contains("packets between the hosts are encrypted, with keys that are at most "),
         "{shown}"
     );
-    ensure!(ipip.contains(": flannel-wg: <"), "{shown}");
+    ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" 60 packets received"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
     Ok(())
 }
