@@ -22,6 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use socket2::{Domain, Socket, Type};
 use store_client::{ClientError, Node};
 use tokio::net::UdpSocket;
@@ -35,14 +36,15 @@ pub use self::way::Prober;
 use crate::masq::FirewallConfig;
 use crate::mesh::heard::Senders;
 use crate::mesh::{
-    self, ECHO_BYTES, Echo, PORT, Probe, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget, Unprobed,
+    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget,
     VERSION,
 };
+use crate::net::netlink::{Netlink, NetlinkError};
 use crate::node_report::request_key;
 use crate::rate_limit::RateLimit;
 use crate::registry::{Changes, Condition, Keys, is_gap};
 use crate::repeated_warning::{log_warn, should_log};
-use crate::types::{DeviceName, Family, Mtu, Subnet, Vni};
+use crate::types::{DeviceName, Mtu, Subnet, Vni};
 
 /// The most echoes answered in a second.
 pub const REPLIES_PER_S: u32 = 5_000;
@@ -59,7 +61,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// quorum read, which a member that hangs or is cut off cannot answer.
 const RESYNC: Duration = Duration::from_secs(30);
 
-/// This host, as its reports name it.
+/// This host in one address family of the overlay, as its reports name it.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// Our subnet; its base is the address to bind.
@@ -80,6 +82,13 @@ pub struct Identity {
     pub mtu: Mtu,
     /// The bridge to which the container runtime will give our subnet, as far as is known. [`Bridge::of_containers`] finds the one that has it.
     pub bridge: String,
+}
+
+impl Identity {
+    /// A socket for what the kernel has of this family.
+    fn netlink(&self) -> Result<Netlink, NetlinkError> {
+        Ok(Netlink::open()?.of(self.subnet.family()))
+    }
 }
 
 /// Who has sent echoes to this host. [`respond`] counts them, and [`serve`] reports them.
@@ -157,29 +166,20 @@ pub struct ProbeContext {
     pub wanted: FirewallConfig,
     /// The interface that the tunnel's packets go through.
     pub uplink: String,
-    /// Is told the index of each request for a [`crate::node_report`].
-    pub asked: Sender<u64>,
-}
-
-/// The IPv6 half of a dual-stack network, which is probed with echoes alone.
-#[derive(Clone)]
-pub struct Ipv6Mesh {
-    pub me: Identity,
+    /// This host's address there, if the kernel cannot see probes inside the tunnel's UDP packets.
+    pub knocks_from: Option<IpAddr>,
+    /// The leases of the other hosts, `None` until they are known.
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,
 }
 
-/// Performs the requests that appear in the store, until the task is aborted. `targets` holds the leases of the other
-/// hosts, `None` until they are known.
-pub async fn serve(
-    keys: Keys,
-    prefix: String,
-    prober: Arc<Prober>,
-    mut targets: Receiver<Option<Vec<ProbeTarget>>>,
-    ipv6: Option<Ipv6Mesh>,
-) {
+/// Performs the requests that appear in the store, until the task is aborted. A network with both families has a second prober, for IPv6.
+/// `asked` is told the index of each request for a [`crate::node_report`].
+pub async fn serve(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
-    if targets.wait_for(Option::is_some).await.is_err() {
-        return;
+    for prober in &probers {
+        if prober.surroundings.targets.clone().wait_for(Option::is_some).await.is_err() {
+            return;
+        }
     }
     let dir = mesh::requests_dir(&prefix);
     let for_nodes = request_key(&prefix);
@@ -202,7 +202,7 @@ pub async fn serve(
         };
         for node in nodes {
             if node.key == for_nodes {
-                prober.surroundings.asked.send_if_modified(|known| {
+                asked.send_if_modified(|known| {
                     std::mem::replace(known, node.modified_index) != node.modified_index
                 });
                 continue;
@@ -222,9 +222,7 @@ pub async fn serve(
                 ));
                 continue;
             }
-            let targets = targets.borrow().clone().unwrap_or_default();
-            let (keys, prefix, prober) = (keys.clone(), prefix.clone(), prober.clone());
-            running.spawn(carry_out(keys, prefix, prober, id, text, (targets, ipv6.clone())));
+            running.spawn(carry_out(keys.clone(), prefix.clone(), probers.clone(), id, text));
         }
     }
 }
@@ -265,18 +263,11 @@ async fn requests(
     }
 }
 
-async fn carry_out(
-    keys: Keys,
-    prefix: String,
-    prober: Arc<Prober>,
-    id: u64,
-    text: String,
-    (targets, ipv6): (Vec<ProbeTarget>, Option<Ipv6Mesh>),
-) {
+async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u64, text: String) {
     let name = mesh::format_id(id);
-    let me = &prober.me;
-    let (mut host, mut by_ipv6) = (None, Vec::new());
-    let probes = match ProbeRequest::parse(&text) {
+    let Some(first) = probers.first() else { return };
+    let me = &first.me;
+    let found = match ProbeRequest::parse(&text) {
         Ok(ProbeRequest { only: Some(subnet), .. }) if subnet != me.subnet => return,
         Ok(ProbeRequest { only: Some(_), .. }) => {
             if should_log("alive") {
@@ -285,58 +276,29 @@ async fn carry_out(
             vec![]
         }
         Ok(request) => {
-            debug!(id = name, peers = targets.len(), count = request.count, "mesh request");
+            let peers = first.targets().len();
+            debug!(id = name, peers, count = request.count, "mesh request");
             if should_log("sending probes for `cli ping-mesh`") {
-                info!(
-                    id = name,
-                    peers = targets.len(),
-                    count = request.count,
-                    "sending probes for `cli ping-mesh`"
-                );
+                info!(id = name, peers, count = request.count, "sending probes for `cli ping-mesh`");
             }
-            if me.is_encrypted {
-                let of_ipv6 = ipv6.as_ref().map(|ipv6| (&ipv6.me, ipv6.targets.borrow().clone()));
-                greet(me, &targets).await;
-                if let Some((me, Some(targets))) = &of_ipv6 {
-                    greet(me, targets).await;
-                }
-                sleep(HANDSHAKE).await;
-            }
-            let echoes = echoes(me, id, &request, &targets);
-            let second = async {
-                let Some(Ipv6Mesh { me, targets }) = ipv6 else { return Vec::new() };
-                let targets = targets.borrow().clone().unwrap_or_default();
-                self::echoes(&me, id, &request, &targets).await
-            };
-            let first = async {
-                if !request.containers {
-                    return (echoes.await, None);
-                }
-                let (probes, state) = if me.subnet.family() == Family::V4 {
-                    prober.probe_ways(id, &request, &targets, echoes).await
-                } else {
-                    let error = "only hosts are probed in a network with IPv6 alone".to_owned();
-                    (echoes.await, prober.state(Some(Unprobed::Failed { error })))
-                };
-                (probes, Some(state))
-            };
-            let ((probes, state), of_second) = tokio::join!(first, second);
-            (host, by_ipv6) = (state, of_second);
-            probes
+            join_all(probers.iter().map(|prober| probe_all(prober, id, &request))).await
         }
         Err(error) => {
             log_warn(&error.to_string());
-            refused(&targets, &error.to_string())
+            vec![(refused(&first.targets(), &error.to_string()), None)]
         }
     };
+    let mut found = found.into_iter();
+    let [(probes, host), (ipv6, ipv6_host)] = std::array::from_fn(|_| found.next().unwrap_or_default());
     let report = ProbeReport {
         version: VERSION,
         subnet: me.subnet,
         public_ip: me.public_ip,
         hostname: me.hostname.clone(),
         probes,
-        ipv6: by_ipv6,
         host,
+        ipv6,
+        ipv6_host,
     };
     let value = match serde_json::to_string(&report) {
         Ok(value) => value,
@@ -359,6 +321,21 @@ async fn carry_out(
             log_warn(&format!("the report for `cli ping-mesh` cannot be written to the store: {error}"));
         }
     }
+}
+
+/// Probes all other hosts by one family.
+async fn probe_all(prober: &Prober, id: u64, request: &ProbeRequest) -> (Vec<Probe>, Option<HostState>) {
+    let (me, targets) = (&prober.me, prober.targets());
+    if me.is_encrypted {
+        greet(me, &targets).await;
+        sleep(HANDSHAKE).await;
+    }
+    let echoes = echoes(me, id, request, &targets);
+    if !request.containers {
+        return (echoes.await, None);
+    }
+    let (probes, state) = prober.probe_ways(id, request, &targets, echoes).await;
+    (probes, Some(state))
 }
 
 /// Has WireGuard agree on keys with these hosts. It does that when there is something to send, but if both hosts begin at the same moment,

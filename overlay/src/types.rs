@@ -105,6 +105,14 @@ pub fn ipv4(address: IpAddr) -> Ipv4Addr {
     }
 }
 
+/// The same for IPv6: `::` for an address of IPv4.
+pub fn ipv6(address: IpAddr) -> Ipv6Addr {
+    match address {
+        IpAddr::V4(_) => Ipv6Addr::UNSPECIFIED,
+        IpAddr::V6(ip) => ip,
+    }
+}
+
 /// The bytes of an address, 4 or 16.
 #[derive(Debug, Clone, Copy)]
 pub struct Octets([u8; 16], Family);

@@ -39,7 +39,7 @@ pub const SOON: Duration = Duration::from_secs(45);
 const NETWORK_CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
 /// The same with IPv6.
-const DUAL_STACK: &str = r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0",
+pub const DUAL_STACK: &str = r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0",
     "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 
 /// Runs a test with nodes of each of [`TRIOS`], on an underlay with this MTU.

@@ -15,7 +15,7 @@ use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::{Process, one_at_a_time};
 use weft_tests::programs;
-use weft_tests::scene::SOON;
+use weft_tests::scene::{DUAL_STACK, SOON};
 use weft_tests::wait::wait_for;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -36,7 +36,12 @@ struct ContainerPair<'f> {
 impl<'f> ContainerPair<'f> {
     /// `flags` are for the second host's overlayd.
     fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
-        let overlay = Overlay::new(fabric, CONFIG)?;
+        Self::of(fabric, CONFIG, flags)
+    }
+
+    /// The same in a network with this config.
+    fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
+        let overlay = Overlay::new(fabric, config)?;
         let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
         let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
         let pair = Self { fabric, nodes, boxes, overlay };
@@ -66,19 +71,22 @@ impl<'f> ContainerPair<'f> {
         })
     }
 
-    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, and W
-    /// for its first address.
+    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, W
+    /// for its first address, and S6 for the second IPv6 subnet.
     fn told(&self, lines: &[&str]) -> Result<Output> {
         let env = &self.nodes[1].env;
         let subnet = format!("{}/24", env.base);
         let first = env.bip.trim_end_matches("/24");
+        let ipv6 = env.ipv6_bip.as_deref().unwrap_or_default().replace("1/64", "/64");
         let expected: Vec<String> = lines
             .iter()
-            .map(|line| line.replace("<S>", &subnet).replace("<W>", first).replace('"', ""))
+            .map(|line| {
+                line.replace("<S>", &subnet).replace("<S6>", &ipv6).replace("<W>", first).replace('"', "")
+            })
             .collect();
         let mut last = None;
         // What has just been changed may still be seen by the daemons, and connections may still be known.
-        wait_for("the fault to be named", SOON, || {
+        wait_for(&format!("the lines {expected:#?}"), SOON, || {
             let out = self.cli(&["ping-mesh"])?;
             let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
             ensure!(said == expected, "{out}\ninstead of\n{}", expected.join("\n"));
@@ -641,4 +649,75 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
         ensure!(node.env.mtu == 1354, "{:?}", node.env);
     }
     pair.whole()
+}
+
+/// The kernel cannot see probes inside these packets, as it does with VXLAN.
+#[test]
+fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
+    let _turn = one_at_a_time();
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "udp"), &[])?;
+    let rule = "INPUT -p udp -m udp --dport 8285 -j DROP";
+    fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    pair.says(
+        1,
+        &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
+    )?;
+    pair.mend(&pair.cli(&["ping-mesh"])?)
+}
+
+#[test]
+fn what_stops_only_ipv6_is_named() -> Result<()> {
+    let _turn = one_at_a_time();
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.add_ipv6()?;
+    let pair = ContainerPair::of(&fabric, DUAL_STACK, &["-iptables-forward-rules=false"])?;
+    let host = &fabric.hosts[1];
+    let only_ipv4 = |from, to, why: &str| format!("{from} -> {to}: IPv4 passes, but not IPv6: {why}");
+    let lost = |from, to| {
+        only_ipv4(
+            from,
+            to,
+            &format!("containers cannot reach each other: their packets are lost from {from} to {to}"),
+        )
+    };
+    let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
+
+    host.ns.sysctl("net/ipv6/conf/all/forwarding", "0")?;
+    let forwarding = format!(
+        "{B} (<S6>): it forwards no packets of containers: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
+         {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
+    );
+    pair.mend(&pair.told(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
+
+    for program in ["ip6tables", "ip6tables-legacy"] {
+        host.ns.run(program, "-I FORWARD -j DROP")?.ok()?;
+        let filter = format!(
+            "{B} (<S6>): {program} drops packets between containers of different hosts: `FORWARD -j DROP`; to fix that until the next \
+             boot, run on {B}: {program} -I FORWARD 1 -s fd00:17::/48 -d fd00:17::/48 -j ACCEPT"
+        );
+        pair.mend(&pair.told(&[&filter, &lost(A, B), &lost(B, A), broken])?)?;
+    }
+
+    // This table is for both families, and its rule for one.
+    let table = "nft add table inet t; nft add chain inet t in '{ type filter hook input priority 0; }'";
+    shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
+    let port = format!(
+        "{B} (<S6>): nftables drops what other hosts send through the tunnel: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
+         chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in udp dport \
+         8472 accept"
+    );
+    let silent = "unreachable: none of 3 probes answered";
+    let out = pair.told(&[&port, &only_ipv4(A, B, silent), &only_ipv4(B, A, silent), broken])?;
+    pair.says_in_health("`meta nfproto ipv6 udp dport 8472 drop`")?;
+    pair.mend(&out)?;
+
+    // A new bridge without containers: its addresses are not checked yet, and cannot be until it has a port.
+    let env = &pair.nodes[1].env;
+    host.ns.ip("link delete docker0")?;
+    host.ns.sysctl("net/ipv6/conf/default/accept_dad", "1")?;
+    host.add_docker0(&env.bip, env.mtu)?;
+    pair.says(1, "docker0 has no address and not fd00:17:")?;
+    host.ns.ip(&format!("address add {} dev docker0", env.ipv6_bip.as_deref().context("an IPv6 subnet")?))?;
+    pair.cli(&["ping-mesh"])?.ok().map(drop)
 }

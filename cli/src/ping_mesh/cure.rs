@@ -4,22 +4,23 @@
 //! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
 //! of the values in it.
 
-use std::net::Ipv4Addr;
-
 use overlay::{
     mesh::{FIX, Fault, UNTIL_BOOT, with_purpose},
+    netconf::NetworkConfig,
     networks::RUNTIME_BRIDGES,
-    types::{Subnet, VXLAN_OVERHEAD_BYTES},
+    types::{Family, Subnet},
 };
 use serde_json::{Value, json};
 
 use crate::output::{MAX_TEXT, quoted};
 
 /// What overlayd says of how long a command counts, before the command.
-const LASTING: [&str; 4] = [
+const LASTING: [&str; 6] = [
     UNTIL_BOOT,
     "add the same rules to /etc/iptables/rules.v4, and ",
+    "add the same rules to /etc/iptables/rules.v6, and ",
     "add the same rules to /etc/sysconfig/iptables, and ",
+    "add the same rules to /etc/sysconfig/ip6tables, and ",
     "add the same rules to the file that makes the table, and ",
 ];
 /// What it says that a cure is for. Those of earlier releases say it in other words.
@@ -51,33 +52,47 @@ fn cure<'a>(text: &'a str, host: &str) -> Option<(&'a str, String)> {
     Some((before.strip_suffix(lasting)?, format!("{lasting}run on {host}: {commands}")))
 }
 
-/// What makes containers send packets of `longest` bytes at most, given the network config and the command that writes it, up
-/// to the value. `None` if the config cannot be read, or is too long
-/// for a command.
-pub(super) fn shorter_packets(config: &str, write: &str, longest: u16) -> Option<String> {
-    let mut config: Value = serde_json::from_str(config.trim_start_matches('\u{feff}')).ok()?;
+/// What makes containers send packets that arrive, given the network config, the command that writes it, up to the value, and the `longest`
+/// packets of containers that do. `None` if the config cannot be read, or is too long for a command.
+pub(super) fn shorter_packets(config: &str, write: &str, longest: &[(Family, u16)]) -> Option<String> {
+    let config = config.trim_start_matches('\u{feff}');
+    let backend = NetworkConfig::parse(config).ok()?.backend;
+    let outer = |(family, longest): &(Family, u16)| {
+        u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
+    };
+    let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
+    let Some(overhead) = backend.below_mtu_option(family) else {
+        return Some(format!(
+            "the network between the hosts drops containers' packets that are longer than {longest} bytes; correct its MTU, or lower \
+             that of the hosts' interfaces, and then restart overlayd, docker and the containers on every host"
+        ));
+    };
+    let mut config: Value = serde_json::from_str(config).ok()?;
     let backend = config.as_object_mut()?.entry("Backend").or_insert_with(|| json!({"Type": "vxlan"}));
     // The config has the MTU of the underlay.
-    backend
-        .as_object_mut()?
-        .insert("MTU".to_owned(), (u32::from(longest) + u32::from(VXLAN_OVERHEAD_BYTES)).into());
+    backend.as_object_mut()?.insert("MTU".to_owned(), outer(&(family, longest)).into());
     let config = config.to_string().replace('\'', r"'\''");
     if config.len() > MAX_TEXT {
         return None;
     }
     Some(format!(
-        "the network between the hosts drops packets that are longer than {longest} bytes and the tunnel's {VXLAN_OVERHEAD_BYTES}; \
+        "the network between the hosts drops packets that are longer than {longest} bytes and the tunnel's {overhead}; \
          correct its MTU, or restart overlayd, docker and the containers on every host after you run: {write} '{config}'"
     ))
 }
 
 /// A command of overlayd's, made anew of the values in it; `None` for any other.
 fn command(text: &str) -> Option<String> {
-    const FORWARD: &str = "sysctl -w net.ipv4.ip_forward=1";
-    const RELOAD: &str = "firewall-cmd --reload";
+    const FIXED: [&str; 3] = [
+        "sysctl -w net.ipv4.ip_forward=1",
+        "sysctl -w net.ipv6.conf.all.forwarding=1",
+        "firewall-cmd --reload",
+    ];
+    const IPTABLES: [&str; 6] =
+        ["iptables", "iptables-legacy", "iptables-nft", "ip6tables", "ip6tables-legacy", "ip6tables-nft"];
     let words: Vec<&str> = text.split(' ').collect();
     Some(match words.as_slice() {
-        _ if [FORWARD, RELOAD].contains(&text) => text.to_owned(),
+        _ if FIXED.contains(&text) => text.to_owned(),
         ["sysctl", "-w", setting] if setting.starts_with("net.netfilter.nf_conntrack_max=") => {
             let most = setting.rsplit_once('=')?.1.parse::<u32>().ok()?;
             format!("sysctl -w net.netfilter.nf_conntrack_max={most}")
@@ -85,16 +100,15 @@ fn command(text: &str) -> Option<String> {
         ["sysctl", "-w", setting] => {
             let device = setting.strip_prefix("net.ipv4.conf.")?.strip_suffix(".forwarding=1")?;
             // sysctl takes a slash for the dot in a name.
-            let device = runtime_bridge(device)
-                .map(str::to_owned)
-                .or_else(|| tunnel(&device.replace('/', ".")).map(|tunnel| tunnel.replace('.', "/")))?;
+            let dotted = device.replace('/', ".");
+            let device = runtime_bridge(device).or_else(|| tunnel(&dotted))?.replace('.', "/");
             format!("sysctl -w net.ipv4.conf.{device}.forwarding=1")
         }
         ["ip", "link", "set", bridge, "up"] => format!("ip link set {} up", runtime_bridge(bridge)?),
-        ["chgrp", group, "/proc/net/ip_tables_names"] => {
-            format!("chgrp {} /proc/net/ip_tables_names", group.parse::<u32>().ok()?)
+        ["chgrp", group, file @ ("/proc/net/ip_tables_names" | "/proc/net/ip6_tables_names")] => {
+            format!("chgrp {} {file}", group.parse::<u32>().ok()?)
         }
-        [program @ ("iptables" | "iptables-legacy" | "iptables-nft"), rest @ .., "-j", "ACCEPT"] => {
+        [program, rest @ .., "-j", "ACCEPT"] if IPTABLES.contains(program) => {
             let (table, rest) = match rest {
                 ["-t", table @ ("raw" | "mangle" | "security"), rest @ ..] => (format!(" -t {table}"), rest),
                 rest => (String::new(), rest),
@@ -109,6 +123,7 @@ fn command(text: &str) -> Option<String> {
             let packets = match rest {
                 [way @ ("-i" | "-o"), device] => format!("{way} {}", tunnel(device)?),
                 ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", network(from)?),
+                ["-p", "ipv6-icmp"] => rest.join(" "),
                 ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", port.parse::<u16>().ok()?),
                 _ => return None,
             };
@@ -121,11 +136,12 @@ fn command(text: &str) -> Option<String> {
                     format!("{way} {}", name(device)?)
                 }
                 [way @ ("iifname" | "oifname"), device] => format!("{way} {}", tunnel(device)?),
-                ["ip", "saddr", from, "ip", "daddr", to] if from == to => {
-                    format!("ip saddr {0} ip daddr {0}", network(from)?)
+                [ip @ ("ip" | "ip6"), "saddr", from, again, "daddr", to] if (ip, from) == (again, to) => {
+                    format!("{ip} saddr {0} {ip} daddr {0}", network(from)?)
                 }
-                ["ether", "type", "arp"] => "ether type arp".to_owned(),
-                ["arp", "ptype", "ip"] => "arp ptype ip".to_owned(),
+                ["ether", "type", "arp"] | ["arp", "ptype", "ip"] | ["meta", "l4proto", "ipv6-icmp"] => {
+                    rest.join(" ")
+                }
                 ["udp", "dport", port] => format!("udp dport {}", port.parse::<u16>().ok()?),
                 _ => return None,
             };
@@ -154,9 +170,9 @@ fn runtime_bridge(name: &str) -> Option<&'static str> {
     RUNTIME_BRIDGES.into_iter().find(|bridge| *bridge == name)
 }
 
-/// The overlay's device.
-fn tunnel(name: &str) -> Option<String> {
-    Some(format!("flannel.{}", name.strip_prefix("flannel.")?.parse::<u32>().ok()?))
+/// The device of a backend.
+fn tunnel(device: &str) -> Option<&str> {
+    name(device).filter(|device| device.starts_with("flannel"))
 }
 
 /// A network of containers: never as much as the whole Internet.
@@ -164,7 +180,7 @@ fn network(text: &str) -> Option<Subnet> {
     const SHORTEST: u8 = 8;
     text.parse::<Subnet>()
         .ok()
-        .filter(|network| network.len() >= SHORTEST && network.base() != Ipv4Addr::UNSPECIFIED)
+        .filter(|network| network.len() >= SHORTEST && !network.base().is_unspecified())
 }
 
 /// A word that neither a shell nor a program takes for something else.
@@ -182,14 +198,32 @@ mod tests {
         let cure = shorter_packets(
             "\u{feff}{\"Network\":\"10.5.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"VNI\":7}}",
             "cli kv put /n/config",
-            1350,
+            &[(Family::V4, 1350)],
         );
         let command = r#"cli kv put /n/config '{"Backend":{"MTU":1400,"Type":"vxlan","VNI":7},"Network":"10.5.0.0/16"}'"#;
         assert!(cure.is_some_and(|cure| cure.ends_with(command)));
-        let cure = shorter_packets(r#"{"Network":"10.5.0.0/16","It's":1}"#, "cli set /n/config", 1350)
-            .unwrap_or_default();
+        let cure = shorter_packets(
+            r#"{"Network":"10.5.0.0/16","It's":1}"#,
+            "cli set /n/config",
+            &[(Family::V4, 1350)],
+        )
+        .unwrap_or_default();
         assert!(cure.contains(r#""MTU":1400,"Type":"vxlan"}"#) && cure.contains(r"It'\''s"), "{cure}");
-        assert_eq!(shorter_packets("[]", "cli set /n/config", 1350), None);
+        assert_eq!(shorter_packets("[]", "cli set /n/config", &[(Family::V4, 1350)]), None);
+    }
+
+    #[test]
+    fn the_command_for_shorter_packets_is_that_of_the_backend() {
+        let cure = |backend: &str, longest: &[(Family, u16)]| {
+            let config = format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#);
+            shorter_packets(&config, "cli set /n/config", longest).unwrap_or_default()
+        };
+        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains(r#""MTU":1400"#));
+        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains(r#""MTU":1390"#));
+        let without_option = cure("host-gw", &[(Family::V4, 1400)]);
+        assert!(
+            without_option.contains("lower that of the hosts' interfaces") && !without_option.contains("cli")
+        );
     }
 
     #[test]
@@ -212,7 +246,12 @@ mod tests {
             "firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --reload",
             "ufw prepend allow in 8472/udp",
             "ufw route prepend allow in on flannel.1 && ufw route prepend allow out on flannel.1",
+            "ufw route prepend allow in on flannel-wg",
             "ip link set docker0 up",
+            "sysctl -w net.ipv6.conf.all.forwarding=1",
+            "ip6tables -I FORWARD 1 -s fd00:17::/48 -d fd00:17::/48 -j ACCEPT",
+            "ip6tables-legacy -I INPUT -p ipv6-icmp -j ACCEPT",
+            "nft insert rule inet t f ip6 saddr fd00:17::/48 ip6 daddr fd00:17::/48 accept",
             "chgrp 7 /proc/net/ip_tables_names",
         ] {
             assert_eq!(
@@ -232,6 +271,8 @@ mod tests {
             "iptables -I INPUT -j ACCEPT",
             "iptables -I INPUT -i eth0 -j ACCEPT",
             "iptables -I INPUT -s 0.0.0.0/0 -d 0.0.0.0/0 -j ACCEPT",
+            "ip6tables -I INPUT -s ::/8 -d ::/8 -j ACCEPT",
+            "iptables -I FORWARD -i flannel;reboot -j ACCEPT",
             "iptables -t nat -I PREROUTING -i flannel.1 -j ACCEPT",
             "iptables -I FORWARD -s /tmp/x -j ACCEPT",
             "iptables -I FORWARD --modprobe=/tmp/x -j ACCEPT",

@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::discriminant,
     net::IpAddr,
 };
 
 use overlay::{
     mesh::{HostState, Probe, ProbeReport, Rtt, Unprobed},
     node_report::{ENDED, NodeReport},
-    types::Subnet,
+    types::{Family, Subnet},
     wire::lease::Lease,
 };
 
@@ -24,8 +25,8 @@ use super::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MeshNode {
     pub(super) subnet: Subnet,
-    /// The IPv6 subnet of a dual-stack host.
-    pub(super) ipv6: Option<Subnet>,
+    /// The place of a dual-stack host among the nodes of [`Mesh::ipv6`].
+    pub(super) ipv6: Option<usize>,
     pub(super) public_ip: IpAddr,
     /// The name to print: the public address, and the subnet too if several leases have the same address.
     pub(super) name: String,
@@ -58,6 +59,30 @@ impl PathResult {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
+    /// What there is to say about it, if it leads `from` one node `to` another.
+    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> Option<String> {
+        Some(match self {
+            Self::NoReport => return None,
+            Self::Reached { sent, received, .. } if received >= sent => return None,
+            Self::Reached { sent, received, .. } => {
+                format!("{} of {sent} probes lost", sent - received)
+            }
+            Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
+            Self::Unreachable { sent: 0, why, .. } => {
+                format!("unreachable: not probed{}", in_parentheses(why.as_ref()))
+            }
+            Self::Unreachable { sent, why, fault } => {
+                let fault =
+                    fault.map(|fault| fault_in_words(fault, from, to)).filter(|words| !words.is_empty());
+                let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
+                format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
+            }
+            Self::NotProbed => {
+                format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
+            }
+        })
+    }
+
     /// What does not work, as far as that is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
@@ -73,6 +98,8 @@ impl PathResult {
 pub(super) struct Mesh {
     pub(super) nodes: Vec<MeshNode>,
     pub(super) paths: Vec<Vec<Option<PathResult>>>,
+    /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
+    pub(super) ipv6: Option<Box<Mesh>>,
     /// What to do where long packets are lost.
     pub(super) length_cure: Option<String>,
     /// Hosts that should have a lease and have none, by their addresses, with a line for each.
@@ -82,6 +109,60 @@ pub(super) struct Mesh {
 impl Mesh {
     /// The mesh with its nodes in the order of their public addresses, then of their subnets.
     pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
+        let mut mesh = Self::of_one_family(leases, reports);
+        let halves: BTreeMap<Subnet, Lease> =
+            leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
+        if halves.is_empty() {
+            return mesh;
+        }
+        let of_ipv6 = |(subnet, half): (&Subnet, &Lease)| {
+            let report = reports.get(subnet)?.clone();
+            let half_of = |whole: ProbeReport| ProbeReport {
+                probes: whole.ipv6.clone(),
+                host: whole.ipv6_host.clone(),
+                ..whole
+            };
+            Some((half.subnet, report.map(half_of)))
+        };
+        let reports = halves.iter().filter_map(of_ipv6).collect();
+        let ipv6 = Self::of_one_family(&halves.values().cloned().collect::<Vec<_>>(), &reports);
+        let places: BTreeMap<Subnet, usize> = ipv6.nodes.iter().map(|node| node.subnet).zip(0..).collect();
+        for node in &mut mesh.nodes {
+            node.ipv6 = halves.get(&node.subnet).map(|half| places[&half.subnet]);
+        }
+        mesh.add_ipv6(ipv6);
+        mesh
+    }
+
+    /// Takes the paths for broken that carry only IPv4, and leaves out what is said of both families.
+    fn add_ipv6(&mut self, mut ipv6: Self) {
+        for (node, row) in self.nodes.iter().zip(&mut self.paths) {
+            let Some(from) = node.ipv6 else { continue };
+            for (to, path) in self.nodes.iter().zip(row) {
+                let by_ipv6 = to.ipv6.and_then(|to| ipv6.paths[from][to].as_ref());
+                if let Some(PathResult::Reached { sent, received, rtt }) = *path
+                    && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
+                {
+                    *path = Some(PathResult::Cut { sent, received, rtt, fault: PathFault::Ipv6 });
+                }
+            }
+            // People know a host by one name.
+            ipv6.nodes[from].name.clone_from(&node.name);
+            if let Some((first, second)) = node.host.as_ref().zip(ipv6.nodes[from].host.as_mut()) {
+                second.faults.retain(|fault| !first.faults.contains(fault));
+                let why = first.unprobed.as_ref().map(discriminant);
+                second.unprobed.take_if(|also| why == Some(discriminant(also)));
+            }
+        }
+        self.ipv6 = Some(Box::new(ipv6));
+    }
+
+    /// The nodes of a dual-stack network in its second family.
+    fn ipv6_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.ipv6.iter().flat_map(|ipv6| &ipv6.nodes)
+    }
+
+    fn of_one_family(leases: &[Lease], reports: &Reports) -> Self {
         let mut leases: Vec<&Lease> = leases.iter().collect();
         leases.sort_by_key(|lease| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|lease| lease.subnet);
@@ -97,7 +178,7 @@ impl Mesh {
                 nodes.iter().map(|to| (from.subnet != to.subnet).then(|| path(from, to, reports))).collect()
             })
             .collect();
-        let mut mesh = Self { nodes, paths, length_cure: None, missing: BTreeMap::new() };
+        let mut mesh = Self { nodes, paths, ipv6: None, length_cure: None, missing: BTreeMap::new() };
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -177,6 +258,7 @@ impl Mesh {
         self.nodes.len() > 1
             && self.passes().all(|passes| passes)
             && !self.nodes.iter().any(|node| node.is_cut_off_in_part() || node.has_lost_overlayd())
+            && !self.ipv6_nodes().any(MeshNode::is_cut_off_in_part)
             && self.missing.is_empty()
     }
 
@@ -243,7 +325,7 @@ impl Mesh {
                 None => format!("{name}: {why}"),
             })
         });
-        let faults = self.nodes.iter().flat_map(MeshNode::faults);
+        let faults = self.nodes.iter().chain(self.ipv6_nodes()).flat_map(MeshNode::faults);
         let missing = self.missing.values().cloned();
         missing.chain(unreported).chain(faults).chain(self.length_cure.clone()).collect()
     }
@@ -251,29 +333,13 @@ impl Mesh {
     /// Broken paths and lost probes, a line for each.
     fn broken(&self) -> Vec<(&MeshNode, &MeshNode, String)> {
         let broken = self.pairs().filter_map(|(from, to, path)| {
-            let what = match path {
-                PathResult::NoReport => return None,
-                PathResult::Reached { sent, received, .. } if received >= sent => return None,
-                PathResult::Reached { sent, received, .. } => {
-                    format!("{} of {sent} probes lost", sent - received)
-                }
-                PathResult::Cut { fault, .. } => fault_in_words(*fault, from, to),
-                PathResult::Unreachable { sent: 0, why, .. } => {
-                    format!("unreachable: not probed{}", in_parentheses(why.as_ref()))
-                }
-                PathResult::Unreachable { sent, why, fault } => {
-                    let fault =
-                        fault.map(|fault| fault_in_words(fault, from, to)).filter(|words| !words.is_empty());
-                    let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
-                    format!(
-                        "unreachable: none of {sent} probes answered{}{fault}",
-                        in_parentheses(why.as_ref())
-                    )
-                }
-                PathResult::NotProbed => {
-                    format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
-                }
-            };
+            let mut what = path.trouble(from, to)?;
+            if let (Some(PathFault::Ipv6), Some(mesh), Some((a, b))) =
+                (path.fault(), &self.ipv6, from.ipv6.zip(to.ipv6))
+                && let Some(why) = mesh.paths[a][b].as_ref()?.trouble(&mesh.nodes[a], &mesh.nodes[b])
+            {
+                what = format!("{what}: {why}");
+            }
             Some((from, to, format!("{} -> {}: {what}", from.name, to.name)))
         });
         broken.collect()
@@ -281,15 +347,17 @@ impl Mesh {
 
     /// Why containers' packets were not probed where they were not, one line for each reason. These are no problems.
     pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for node in self.nodes.iter().filter(|node| node.no_report.is_none()) {
+        let mut notes: BTreeMap<(&str, String), Vec<&str>> = BTreeMap::new();
+        let nodes = self.nodes.iter().map(|node| ("", node));
+        let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
+        for (family, node) in nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none()) {
             if let Some(why) = node.unprobed() {
-                notes.entry(why).or_default().push(&node.name);
+                notes.entry((family, why)).or_default().push(&node.name);
             }
         }
-        let unprobed = notes
-            .into_iter()
-            .map(|(why, names)| format!("no container's packets probed at {}: {why}", some(&names)));
+        let unprobed = notes.into_iter().map(|((family, why), names)| {
+            format!("no container's {family}packets probed at {}: {why}", some(&names))
+        });
         self.encryption().into_iter().chain(unprobed).collect()
     }
 
@@ -310,13 +378,16 @@ impl Mesh {
         })
     }
 
-    /// The length of the longest packet that all hosts' containers can send each other, where that is too short.
-    pub(super) fn longest(&self) -> Option<u16> {
-        let lengths = self.pairs().filter_map(|(_, _, path)| match path {
-            PathResult::Cut { fault: PathFault::Length { longest, .. }, .. } => Some(*longest),
+    /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
+    pub(super) fn longest(&self) -> Vec<(Family, u16)> {
+        let lengths = self.pairs().filter_map(|(from, _, path)| match path {
+            PathResult::Cut { fault: PathFault::Length { longest, .. }, .. } => {
+                Some((from.subnet.family(), *longest))
+            }
             _ => None,
         });
-        lengths.min()
+        let own = lengths.min_by_key(|(_, longest)| *longest);
+        own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.longest())).collect()
     }
 }
 
@@ -340,7 +411,7 @@ fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>) -> 
     let hostname = report.map(|report| report.hostname.clone());
     MeshNode {
         subnet: lease.subnet,
-        ipv6: lease.name().ipv6(),
+        ipv6: None,
         public_ip,
         name,
         hostname,
@@ -380,9 +451,6 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
     let crossing = way.and_then(|way| way.containers).filter(|containers| containers.longest > 0);
     match (fault, crossing) {
         (Some(fault), _) if fault.is_behind_tunnel() => PathResult::Cut { sent, received, rtt, fault },
-        (None, _) if received > 0 && is_lost_by_ipv6(report, to) => {
-            PathResult::Cut { sent, received, rtt, fault: PathFault::Ipv6 }
-        }
         (None, _) if received > 0 => PathResult::Reached { sent, received, rtt },
         // overlayd itself does not answer, but containers do.
         (None, Some(containers)) => {
@@ -391,12 +459,6 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
         }
         (fault, _) => PathResult::Unreachable { sent, why: error.clone(), fault },
     }
-}
-
-/// Whether echoes between the IPv6 halves of a dual-stack network were lost.
-fn is_lost_by_ipv6(report: &ProbeReport, to: &MeshNode) -> bool {
-    let probe = report.ipv6.iter().find(|probe| Some(probe.subnet) == to.ipv6);
-    probe.is_some_and(|probe| probe.received == 0)
 }
 
 fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {
@@ -410,7 +472,7 @@ pub(super) mod tests {
         mesh::{Crossing, PathDetails},
         node_report::STOPPED,
         types::VtepMac,
-        wire::lease::LeaseValue,
+        wire::lease::{Ipv6Half, LeaseValue},
     };
     use proptest::prelude::*;
 
@@ -447,8 +509,9 @@ pub(super) mod tests {
             public_ip: ip(from),
             hostname: format!("host{from}"),
             probes,
-            ipv6: Vec::new(),
             host: None,
+            ipv6: Vec::new(),
+            ipv6_host: None,
         };
         (subnet(from), Ok(report))
     }
@@ -456,7 +519,12 @@ pub(super) mod tests {
     #[test]
     fn a_path_without_ipv6_is_not_whole_in_a_dual_stack_network() {
         let second = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
-        let leases = [63, 66].map(|n| Lease { rest: format!("&fd00:17:0:{n}::-64"), ..lease(n) });
+        let leases = [63, 66].map(|n| {
+            let Lease { value, .. } = lease(n);
+            let half = Ipv6Half { public_ip: format!("fd99::{n}").parse().ok(), backend_data: None };
+            let value = LeaseValue { ipv6: Some(half), ..value };
+            Lease { rest: format!("&fd00:17:0:{n}::-64"), value, ..lease(n) }
+        });
         for (received, is_complete) in [(3, true), (0, false)] {
             let reports = [(63, 66), (66, 63)].map(|(from, to)| {
                 let (subnet, report) = report(from, vec![probe(to, 3, 3)]);

@@ -202,7 +202,8 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
     let mut mesh = Mesh::new(&listing.leases, &reports);
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
-    if let Some(longest) = mesh.longest() {
+    let longest = mesh.longest();
+    if !longest.is_empty() {
         let key = format!("{prefix}/config");
         let config = tokio::time::timeout(limit, keys.get(&key)).await;
         let config = config.ok().and_then(Result::ok).and_then(|response| response.node?.value);
@@ -210,7 +211,7 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
             Keys::V2(_) => format!("cli set {key}"),
             Keys::V3(_) => format!("cli kv put {key}"),
         };
-        mesh.length_cure = config.and_then(|config| cure::shorter_packets(&config, &write, longest));
+        mesh.length_cure = config.and_then(|config| cure::shorter_packets(&config, &write, &longest));
     }
     Ok((mesh, prefix))
 }

@@ -158,6 +158,9 @@ struct NodeJson<'a> {
     hostname: Option<&'a str>,
     reported: bool,
     host: Option<&'a HostState>,
+    /// What differs by IPv6, in a dual-stack network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ipv6_host: Option<&'a HostState>,
 }
 
 #[derive(Serialize)]
@@ -172,7 +175,7 @@ struct PathJson<'a> {
     lost_percent: u32,
     rtt_us: Option<Rtt>,
     error: Option<&'a str>,
-    /// What does not work: `underlay`, `tunnel`, `forwarding` or `length`.
+    /// What does not work: `underlay`, `tunnel`, `forwarding`, `length` or `ipv6`.
     fault: Option<&'static str>,
     longest_packet: Option<u16>,
 }
@@ -185,6 +188,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         hostname: node.hostname.as_deref(),
         reported: node.no_report.is_none(),
         host: node.host.as_ref(),
+        ipv6_host: mesh.ipv6.as_ref().zip(node.ipv6).and_then(|(ipv6, at)| ipv6.nodes[at].host.as_ref()),
     });
     let paths = mesh.pairs().map(|(from, to, path)| {
         let (status, sent, received, rtt_us, error) = match path {

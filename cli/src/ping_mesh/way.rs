@@ -24,7 +24,7 @@ pub(super) enum PathFault {
     Told,
     /// Longer packets are lost, though containers send packets of up to `mtu` bytes.
     Length { longest: u16, mtu: u16 },
-    /// The hosts reach each other by IPv4 only, and the network has IPv6 too.
+    /// Only IPv4 passes, and the network has IPv6 too. The mesh of that family knows more.
     Ipv6,
 }
 

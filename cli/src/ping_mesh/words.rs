@@ -146,10 +146,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::Length { longest, mtu } => {
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }
-        PathFault::Ipv6 => {
-            "IPv4 packets pass and IPv6 packets do not; look for a firewall between the hosts' IPv6 addresses"
-                .to_owned()
-        }
+        PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
 }
 

@@ -58,6 +58,11 @@ pub trait Backend: fmt::Debug + Send + Sync {
         0
     }
 
+    /// By how many bytes the MTU for containers' packets of this family is less than `Backend.MTU`; `None` if it has no such option.
+    fn below_mtu_option(&self, _family: Family) -> Option<u16> {
+        None
+    }
+
     /// Why it carries no packets of this family, and what to do, if so.
     fn lacks(&self, _family: Family) -> Option<&'static str> {
         None

@@ -50,6 +50,7 @@ use self::reporter::Reporter;
 use self::saved_subnet::Saver;
 use self::second_stack::Ipv6Host;
 use self::setting_up::SettingUp;
+use self::stack::Stack;
 use self::surroundings::HostWatch;
 use self::upkeep::Upkeep;
 use crate::backend::claim::VniClaim;
@@ -70,12 +71,12 @@ use crate::net::sysctl;
 use crate::netconf::NetworkConfig;
 use crate::networks::HostNetworks;
 use crate::node_report::{ENDED, STOPPED};
-use crate::probe::{self, Identity, Ipv6Mesh, Prober};
+use crate::probe::{self, Identity, ProbeContext, Prober};
 use crate::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
 use crate::repeated_warning::RepeatedWarning;
 use crate::service_manager::tell;
 use crate::twin::{self, Claim, TwinError};
-use crate::types::{DeviceName, Family, HostId};
+use crate::types::{Family, HostId};
 use crate::wire::cni::CniNetwork;
 use crate::wire::env::{Previous, SubnetEnv};
 use crate::wire::lease::{LeaseName, LeaseValue};
@@ -326,7 +327,7 @@ async fn start(
     };
     let setting_up = SettingUp { config, network: &network, left: &left };
     let us_first = us(&name, id, network.network);
-    let (stack, wanted, mesh_targets) = setting_up.stack(us_first, datapath, surroundings, tasks).await?;
+    let (stack, probed) = setting_up.stack(us_first, datapath, surroundings, tasks).await?;
     for other in Family::ALL.into_iter().filter(|other| !families.contains(&Some(*other))) {
         leftovers::remove(&netlink, other, &left, backend.vni(), network.nftables).await?;
     }
@@ -336,15 +337,15 @@ async fn start(
         );
     }
     let mut mtu = stack.datapath.mtu();
-    let (device, mut source) = (DeviceName::new(stack.datapath.device()), stack.datapath.source());
-    let mut stacks = vec![stack];
-    let (mut ipv6, mut probed_by_ipv6) = (None, None);
+    let mut source = stack.datapath.source();
+    let (mut stacks, mut probed) = (vec![stack], vec![probed]);
+    let mut ipv6 = None;
     if let Some((second, half)) = second.zip(name.of_ipv6()) {
         let (network, subnet) = (second.settings.network, half.subnet);
         ipv6 = Some((network, subnet));
         let us = us(&half, second.id, network);
-        let (stack, _, targets) = setting_up.stack(us, second.datapath, second.surroundings, tasks).await?;
-        probed_by_ipv6 = Some((network, subnet, targets));
+        let (stack, context) = setting_up.stack(us, second.datapath, second.surroundings, tasks).await?;
+        probed.push(context);
         // Containers have one MTU for both.
         mtu = mtu.min(stack.datapath.mtu());
         source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
@@ -364,37 +365,35 @@ async fn start(
 
     let (updates, received) = mpsc::channel(UPDATES);
     tasks.spawn(registry.clone().watch(updates));
-    let me = Identity {
-        subnet: own,
-        public_ip,
+    let identity = |stack: &Stack, context: &ProbeContext| Identity {
+        subnet: context.wanted.subnet,
+        public_ip: stack.surroundings.endpoint().public_ip,
         hostname: sysctl::hostname(),
-        network: network.network,
+        network: context.wanted.network,
         vni: backend.vni(),
-        device,
-        port: backend.port(family),
+        device: context.wanted.device,
+        port: backend.port(context.wanted.network.family()),
         is_encrypted: backend.is_encrypted(),
         mtu,
-        bridge,
+        bridge: bridge.clone(),
     };
-    let heard = probe::SharedSenders::default();
-    tasks.spawn(probe::respond(me.clone(), heard.clone()));
-    let second = probed_by_ipv6.map(|(network, subnet, targets)| {
-        let me = Identity { subnet, network, port: backend.port(Family::V6), ..me.clone() };
-        tasks.spawn(probe::respond(me.clone(), heard.clone()));
-        Ipv6Mesh { me, targets }
-    });
+    let me = identity(&stacks[0], &probed[0]);
+    let mut probers = Vec::new();
+    for (stack, context) in stacks.iter().zip(probed) {
+        let me = identity(stack, &context);
+        tasks.spawn(probe::respond(me.clone(), context.heard.clone()));
+        let prober = Arc::new(Prober::new(me, context));
+        tasks.spawn(probe::watch(Arc::clone(&prober)));
+        probers.push(prober);
+    }
     let (keys, prefix) = (registry.keys().clone(), registry.prefix().to_owned());
     let (asked, is_asked) = watch::channel(0);
-    let seen = probe::ProbeContext { heard, wanted, uplink: external.name.clone(), asked };
-    let prober = Arc::new(Prober::new(me.clone(), seen));
-    if family == Family::V4 {
-        tasks.spawn(probe::watch(Arc::clone(&prober), mesh_targets.clone()));
-    }
-    tasks.spawn(probe::serve(keys.clone(), prefix.clone(), prober, mesh_targets, second));
+    tasks.spawn(probe::serve(keys.clone(), prefix.clone(), probers, asked));
 
     let (device_changed, device_changes) = mpsc::channel(1);
     for stack in &stacks {
-        let devices = [stack.datapath.device(), stack.surroundings.uplink()].map(str::to_owned);
+        let devices =
+            [stack.datapath.device(), &stack.surroundings.endpoint().external.name].map(str::to_owned);
         tasks.spawn(watch_kernel(devices, device_changed.clone()));
     }
     let reporter = Reporter {

@@ -12,15 +12,13 @@ use crate::config::Config;
 use crate::lease::peers::ThisHost;
 use crate::masq::FirewallConfig;
 use crate::masq::basis::{Basis, BasisChoice};
-use crate::mesh::ProbeTarget;
 use crate::net::firewall::Firewall;
 use crate::net::sysctl;
 use crate::netconf::NetworkConfig;
+use crate::probe::{ProbeContext, SharedSenders};
 use crate::types::DeviceName;
 use crate::wire::env::Previous;
-
-/// The other hosts to probe, once they are known.
-type Targets = watch::Receiver<Option<Vec<ProbeTarget>>>;
+use crate::wire::lease::VXLAN;
 
 /// What holds for every family.
 pub(super) struct SettingUp<'a> {
@@ -38,7 +36,7 @@ impl SettingUp<'_> {
         mut datapath: Box<dyn DataPath>,
         surroundings: HostWatch,
         tasks: &mut JoinSet<()>,
-    ) -> Result<(Stack, FirewallConfig, Targets), DaemonError> {
+    ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, left } = *self;
         let (own, family) = (us.name.subnet, us.network.family());
         surroundings.warn_of_overlaps(own);
@@ -70,6 +68,15 @@ impl SettingUp<'_> {
                  `sysctl -w {parameter}=1`, which lasts until the next boot"
             );
         }
-        Ok((Stack::new(datapath, surroundings, us, targets, grounds), wanted, known_targets))
+        let external = &surroundings.endpoint().external;
+        let hides_probes = us.backend != VXLAN && network.backend.port(family) != 0;
+        let context = ProbeContext {
+            heard: SharedSenders::default(),
+            wanted,
+            uplink: external.name.clone(),
+            knocks_from: hides_probes.then_some(external.address),
+            targets: known_targets,
+        };
+        Ok((Stack::new(datapath, surroundings, us, targets, grounds), context))
     }
 }

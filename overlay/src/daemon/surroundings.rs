@@ -331,9 +331,9 @@ impl HostWatch {
         }
     }
 
-    /// The interface that packets to other hosts leave by.
-    pub(super) fn uplink(&self) -> &str {
-        &self.watch.in_use().external.name
+    /// The interface that packets to other hosts leave by, and this host's addresses.
+    pub(super) fn endpoint(&self) -> &Endpoint {
+        self.watch.in_use()
     }
 
     /// Whether the host had its address when it was looked at last.

@@ -21,6 +21,15 @@ impl Counts {
         }
     }
 
+    /// Reads `/proc/net/snmp6`: a name and a value in each line. The names are those of IPv4, but for a 6.
+    pub(crate) fn add_ipv6(&mut self, text: &str) {
+        let count = |line: &str| {
+            let (name, count) = line.split_once(char::is_whitespace)?;
+            Some((name.replacen('6', "", 1), count.trim().parse().ok()?))
+        };
+        self.0.extend(text.lines().filter_map(count));
+    }
+
     /// Reads `/proc/net/stat/nf_conntrack`: a line of names, and one of hexadecimal values for each processor.
     pub(crate) fn add_connections(&mut self, text: &str) {
         let mut lines = text.lines().map(str::split_whitespace);
@@ -120,6 +129,9 @@ mod tests {
         assert!(has(counts(2, "0a", 2), "(rp_filter)"));
         assert!(has(counts(2, "0b", 1), "(conntrack)"));
         assert!(has(counts(1, "0a", 2), "eth0 drops packets on their way out"));
+        let mut by_ipv6 = before.clone();
+        by_ipv6.add_ipv6("Ip6InReceives                   \t7\nUdp6InCsumErrors                \t1\n");
+        assert!(has(by_ipv6, "a wrong checksum"));
         assert!(full_table(5, 5).is_some_and(|fault| fault.cure.ends_with("nf_conntrack_max=10")));
         assert_eq!(full_table(4, 5), None);
     }

@@ -1,10 +1,10 @@
 //! Finds the rules at which probes have ended, among everything that the kernel has traced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use crate::net::trace_events::{ICMP, RuleId, TCP, TraceEvent, TracedPacket};
-use crate::types::{Subnet, ipv4};
+use crate::net::trace_events::{RuleId, TCP, TraceEvent, TracedPacket, icmp};
+use crate::types::{Family, Subnet};
 
 /// What does not get through, in the order in which a container needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,7 +16,7 @@ pub(crate) enum Stage {
     /// Packets between containers of different hosts.
     Containers,
     /// The same, as far as they go to this container.
-    Container(Ipv4Addr),
+    Container(IpAddr),
     /// TCP between containers of different hosts, and nothing else.
     Tcp,
     /// Questions for hardware addresses between the host and its containers.
@@ -31,22 +31,27 @@ pub(crate) struct Here {
     /// The overlay. The host may be in another one too, whose probes are traced at the same time.
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
+    /// The port and the family of the tunnel's own packets.
     pub(crate) port: u16,
+    pub(crate) underlay: Family,
     /// The stand-in for a container.
-    pub(crate) station: Option<Ipv4Addr>,
+    pub(crate) station: Option<IpAddr>,
 }
 
 impl Here {
-    /// What a packet belongs to; `None` if to another overlay.
+    /// What a packet belongs to; `None` if to another overlay, or to the other family of this one.
     fn stage(&self, packet: &TracedPacket) -> Option<Stage> {
-        let Some([from, to]) = packet.ip else { return Some(Stage::Arp) };
-        let own = ipv4(self.subnet.base());
-        Some(match packet.ports {
-            [_, port] if port == self.port && packet.leaves => Stage::Leaving,
-            [_, port] if port == self.port => Stage::Arriving,
+        let Some([from, to]) = packet.ip else {
+            return (packet.family == self.subnet.family()).then_some(Stage::Arp);
+        };
+        let own = self.subnet.base();
+        let is_of_tunnel = packet.ports[1] == self.port && self.port != 0 && packet.family == self.underlay;
+        Some(match is_of_tunnel {
+            true if packet.leaves => Stage::Leaving,
+            true => Stage::Arriving,
             _ if !self.network.contains(from) => return None,
             // Another host's container answers a probe, which nobody needs.
-            _ if packet.protocol == ICMP && [from, to].contains(&own) => return None,
+            _ if packet.protocol == icmp(packet.family) && [from, to].contains(&own) => return None,
             _ if packet.protocol == TCP => Stage::Tcp,
             _ if from == own || to == own => Stage::Echoes,
             _ if self.subnet.contains(to) && self.station != Some(to) => Stage::Container(to),
@@ -77,27 +82,29 @@ pub(crate) fn drops(here: &Here, events: &[TraceEvent]) -> BTreeMap<RuleId, BTre
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
-    const STATION: Ipv4Addr = Ipv4Addr::new(172, 17, 5, 254);
-    const CONTAINER: Ipv4Addr = Ipv4Addr::new(172, 17, 5, 2);
-    const PEER: Ipv4Addr = Ipv4Addr::new(172, 17, 6, 0);
+    const STATION: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 254));
+    const CONTAINER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 2));
+    const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 6, 0));
 
-    fn event(
-        id: u32,
-        packet: Option<([Ipv4Addr; 2], [u16; 2])>,
-        chain: &str,
-        is_dropped: bool,
-    ) -> TraceEvent {
-        let packet =
-            packet.map(|(ip, ports)| TracedPacket { leaves: false, ip: Some(ip), ports, protocol: 17 });
+    fn event(id: u32, packet: Option<([IpAddr; 2], [u16; 2])>, chain: &str, is_dropped: bool) -> TraceEvent {
+        let packet = packet.map(|(ip, ports)| TracedPacket {
+            leaves: false,
+            family: Family::of(ip[0]),
+            ip: Some(ip),
+            ports,
+            protocol: 17,
+        });
         let rule = RuleId { family: "ip", table: "filter".to_owned(), chain: chain.to_owned(), handle: None };
         TraceEvent { id, packet, rule, is_dropped }
     }
 
     fn found(events: &[TraceEvent]) -> Vec<(String, Vec<Stage>)> {
         let [network, subnet] = ["172.17.0.0/16", "172.17.5.0/24"].map(|text| text.parse().unwrap());
-        let here = Here { network, subnet, port: 8472, station: Some(STATION) };
+        let here = Here { network, subnet, port: 8472, underlay: Family::V4, station: Some(STATION) };
         let drops = drops(&here, events);
         drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
     }
@@ -119,6 +126,12 @@ mod tests {
                 6,
                 Some(([[10, 9, 6, 0].into(), [10, 9, 5, 2].into()], [8473, 1])),
                 "another overlay",
+                true,
+            ),
+            event(
+                7,
+                Some((["fd99::6", "fd99::5"].map(|ip| ip.parse().unwrap()), [40_000, 8472])),
+                "IPv6",
                 true,
             ),
         ];

@@ -1,12 +1,13 @@
 //! Says what a rule does to the overlay's packets, and which command lets them through.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use super::drops::Stage;
-use crate::masq::FirewallConfig;
 use crate::masq::docker_table::DOCKER_TABLE;
+use crate::masq::{FirewallConfig, nftables};
 use crate::mesh::{Fault, PORT, UNTIL_BOOT};
+use crate::types::Family;
 
 /// The cure where our own rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
@@ -14,7 +15,7 @@ const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-f
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
-    /// What changes it: `iptables`, `iptables-nft`, `iptables-legacy` or `nft`.
+    /// What changes it: `iptables`, `iptables-nft`, `iptables-legacy`, one of these for IPv6, or `nft`.
     pub(crate) program: &'static str,
     /// The family of its table, for `nft`.
     pub(crate) family: &'static str,
@@ -53,10 +54,10 @@ pub(crate) fn fault(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConf
 /// What counts of all that a rule has stopped. A rule against single containers counts if it names them, as dockerd's do: otherwise somebody
 /// wants it so, such as a network policy of Kubernetes. Without a stand-in, one that has stopped what went to all of the `tried` containers is
 /// against all. It may have stopped more, because other hosts send probes too.
-pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[Ipv4Addr]>) -> BTreeSet<Stage> {
-    let is_stopped = |to: &Ipv4Addr| stages.contains(&Stage::Container(*to));
+pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[IpAddr]>) -> BTreeSet<Stage> {
+    let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
     let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
-    let names = |to: &Ipv4Addr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
+    let names = |to: &IpAddr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
     let counting = stages.iter().filter_map(|stage| match stage {
         Stage::Container(to) if names(to) => Some(*stage),
         Stage::Container(_) => is_against_all.then_some(Stage::Containers),
@@ -87,6 +88,7 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
         return WITH_DOCKER.to_owned();
     }
     let network = wanted.network;
+    let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
     let port = |stage: &Stage| match stage {
         Stage::Arriving | Stage::Leaving => Some(tunnel),
         Stage::Echoes => Some(PORT),
@@ -111,19 +113,23 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
         (None, "nft", port) => {
             let packets = match port {
                 Some(port) => format!("udp dport {port}"),
+                None if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
                 None if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
                 None if *stage == Stage::Arp => "ether type arp".to_owned(),
-                None => format!("ip saddr {network} ip daddr {network}"),
+                None => {
+                    format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
+                }
             };
             format!("nft insert rule {family} {table} {chain} {packets} accept")
         }
         (None, _, port) => {
             let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
             let number = if *number == 0 { String::new() } else { format!(" {number}") };
-            let packets = port.map_or_else(
-                || format!("-s {network} -d {network}"),
-                |port| format!("-p udp --dport {port}"),
-            );
+            let packets = match port {
+                Some(port) => format!("-p udp --dport {port}"),
+                None if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
+                None => format!("-s {network} -d {network}"),
+            };
             format!("{program}{table} -I {chain}{number} {packets} -j ACCEPT")
         }
     };
@@ -160,7 +166,7 @@ impl Rule {
             if chain.ends_with("_ZONES") || begins(&["IN_", "FWDI_", "FWDO_"]) {
                 Some(FirewallManager::Firewalld)
             } else {
-                begins(&["ufw-"]).then_some(FirewallManager::Ufw)
+                begins(&["ufw-", "ufw6-"]).then_some(FirewallManager::Ufw)
             }
         })
     }
@@ -217,9 +223,9 @@ mod tests {
 
     #[test]
     fn a_policy_for_some_containers_is_nobodys_fault() {
-        let ip = |last| Ipv4Addr::new(172, 17, 71, last);
+        let ip = |last| IpAddr::from([172, 17, 71, last]);
         let stage = |last| Stage::Container(ip(last));
-        let counts = |text: &str, tried: Option<&[Ipv4Addr]>| {
+        let counts = |text: &str, tried: Option<&[IpAddr]>| {
             counting(&filter("x", 1, text), &[stage(2), stage(3)].into(), tried)
                 .into_iter()
                 .collect::<Vec<_>>()

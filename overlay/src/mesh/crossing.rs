@@ -5,11 +5,12 @@
 //! the longest that arrives is searched for, with [`STEPS`] lengths at a time.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Instant;
 
-use super::station::LEAST;
+use super::station::least;
 use super::{Crossing, Echo};
+use crate::types::Family;
 
 /// The most packets of a kind to each peer.
 const TRIES: u32 = 50;
@@ -38,14 +39,14 @@ struct CrossingTally {
 pub struct Crossings {
     id: u64,
     full: u16,
-    peers: BTreeMap<Ipv4Addr, CrossingTally>,
+    peers: BTreeMap<IpAddr, CrossingTally>,
 }
 
 impl Crossings {
     /// Starts with the stand-ins to reach, and the MTU that containers use.
-    pub fn new(id: u64, full: u16, stations: impl IntoIterator<Item = Ipv4Addr>) -> Self {
+    pub fn new(id: u64, full: u16, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, CrossingTally::default())).collect();
-        Self { id, full: full.max(LEAST), peers }
+        Self { id, full, peers }
     }
 
     /// The echo in a packet of this length.
@@ -54,7 +55,7 @@ impl Crossings {
     }
 
     /// What to send at `now`: stations and lengths.
-    pub fn send(&mut self, now: Instant) -> Vec<(Ipv4Addr, u16)> {
+    pub fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
         let full = self.full;
         let mut searches = 0;
         let mut due = Vec::new();
@@ -64,7 +65,7 @@ impl Crossings {
             let mut lengths = Vec::new();
             if tally.passed == 0 && tally.tries < TRIES {
                 tally.tries += 1;
-                lengths.push(LEAST);
+                lengths.push(least(Family::of(*station)));
             }
             // Without an answer to a short one nothing is known about the long ones yet.
             let is_worth_it = tally.passed > 0 || tally.tries <= FULL_TRIES;
@@ -84,7 +85,7 @@ impl Crossings {
     }
 
     /// A reply of `length` bytes came from `station` at `now`.
-    pub fn received(&mut self, station: Ipv4Addr, length: u16, now: Instant) {
+    pub fn received(&mut self, station: IpAddr, length: u16, now: Instant) {
         let Some(tally) = self.peers.get_mut(&station) else { return };
         let Some(sent) = tally.waiting.remove(&length) else { return };
         let rtt_us = u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX);
@@ -94,7 +95,7 @@ impl Crossings {
 
     /// A router has said that a packet of `length` bytes to `station` was too long. Containers are told as well, so that is as good
     /// as an answer. Longer ones may be lost before they come to the router, and nobody is told.
-    pub fn told(&mut self, station: Ipv4Addr, length: u16) {
+    pub fn told(&mut self, station: IpAddr, length: u16) {
         if let Some(tally) = self.peers.get_mut(&station).filter(|tally| tally.passed > 0) {
             tally.passed = tally.passed.max(length.min(self.full));
         }
@@ -106,7 +107,7 @@ impl Crossings {
     }
 
     /// The result for each station.
-    pub fn finish(self) -> BTreeMap<Ipv4Addr, Crossing> {
+    pub fn finish(self) -> BTreeMap<IpAddr, Crossing> {
         let crossing =
             |tally: CrossingTally| Crossing { longest: tally.passed, rtt_us: tally.rtt_us, heard: 0 };
         self.peers.into_iter().map(|(station, tally)| (station, crossing(tally))).collect()
@@ -137,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    const PEER: Ipv4Addr = Ipv4Addr::new(172, 17, 6, 254);
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 6, 254));
 
     /// Lets packets of up to `limit` bytes pass; returns the result and how often something was sent.
     fn run(full: u16, limit: u16) -> (Crossing, u32) {
@@ -173,7 +174,7 @@ mod tests {
         crossings.send(now);
         crossings.told(PEER, 1450);
         assert!(!crossings.is_complete());
-        crossings.received(PEER, LEAST, now);
+        crossings.received(PEER, least(Family::V4), now);
         crossings.told(PEER, 1354);
         assert!(!crossings.is_complete(), "longer ones do not come as far as who tells");
         crossings.told(PEER, 1450);

@@ -133,12 +133,15 @@ pub struct ProbeReport {
     pub hostname: String,
     /// One entry for every other lease, by subnet.
     pub probes: Vec<Probe>,
-    /// The same by IPv6 in a dual-stack network, one for each host that has an IPv6 subnet.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ipv6: Vec<Probe>,
     /// The host itself, where the request asks for the containers' way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostState>,
+    /// `probes` by IPv6 in a dual-stack network, one for each host that has an IPv6 subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ipv6: Vec<Probe>,
+    /// And `host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_host: Option<HostState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

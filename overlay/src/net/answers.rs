@@ -49,7 +49,12 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = AnswerMessage<'
 /// A permanent neighbour or FDB entry of the device of index `device`: `struct ndmsg` and its attributes. The state is a
 /// set of bits: what `bridge fdb add` makes is `NOARP` as well as permanent.
 pub(super) fn neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
-    if number(body, 4)? != device || short(body, 8)? & PERMANENT == 0 {
+    any_neighbour(body, device).filter(|_| short(body, 8).is_some_and(|state| state & PERMANENT != 0))
+}
+
+/// The same in any state. One that has not answered has no hardware address.
+pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
+    if number(body, 4)? != device {
         return None;
     }
     let (mut mac, mut ip) = (None, None);

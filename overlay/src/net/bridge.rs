@@ -9,7 +9,7 @@ use rtnetlink::LinkUnspec;
 
 use super::decode::{interface, link_state};
 use super::host::kind;
-use super::netlink::{Netlink, NetlinkError, failed};
+use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
 use crate::node_report::Containers;
 use crate::types::{Subnet, VtepMac};
 
@@ -43,7 +43,9 @@ impl Netlink {
             self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
         for message in &addresses {
             let bridge = bridges.iter_mut().find(|bridge| bridge.index == message.header.index);
-            if let Some((bridge, (address, _))) = bridge.zip(self.address(message)) {
+            if let Some((bridge, (address, _))) = bridge.zip(self.address(message))
+                && !is_made_by_itself(address)
+            {
                 bridge.addresses.push(address);
             }
         }

@@ -21,7 +21,7 @@ use super::requests::List;
 use super::sysctl;
 use crate::iface::Interface;
 use crate::plan::{KindState, LinkState, Observed};
-use crate::types::{Family, Subnet};
+use crate::types::{Family, Subnet, VtepMac};
 
 /// A netlink request that failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum NetlinkError {
 }
 
 /// Whether it is a link-local address, which every IPv6 device gives itself.
-fn is_made_by_itself(address: IpAddr) -> bool {
+pub(super) fn is_made_by_itself(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
@@ -160,6 +160,16 @@ impl Netlink {
             Err(e) if e.errno().is_some() => Ok(None),
             Err(e) => Err(e),
         }
+    }
+
+    /// The stations that the kernel knows behind the device called `name`, with their hardware addresses.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn neighbours(&self, name: &str) -> Result<Vec<(VtepMac, IpAddr)>, NetlinkError> {
+        let Some(link) = self.link(name).await? else { return Ok(Vec::new()) };
+        let neighbour = move |body: &[u8]| answers::any_neighbour(body, link.index);
+        Ok(self.bulk.list((List::Neighbours, self.family), neighbour).await?)
     }
 
     /// Everything about the device called `name`.

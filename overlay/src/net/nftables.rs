@@ -36,10 +36,13 @@ pub(super) const ARP: u8 = 3;
 pub(super) const DEVICE: u8 = 5;
 /// `NFPROTO_BRIDGE`.
 pub(super) const BRIDGE: u8 = 7;
+/// `NFPROTO_IPV6`.
+const IPV6: u8 = 10;
 
 /// The place of a rule in its chain, from 1; `None` if it has gone.
 pub(super) fn place(family: &str, table: &str, chain: &str, handle: u64) -> Option<usize> {
-    let family = [INET, IPV4, ARP, DEVICE, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
+    let family =
+        [INET, IPV4, IPV6, ARP, DEVICE, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
     // `NFTA_RULE_CHAIN` and `NFTA_RULE_HANDLE`.
     let rules = list(GET_RULE, family, |rule| {
         let is_called = |kind, name: &str| attribute(rule, 4, kind).is_some_and(|is| text(is) == name);
@@ -54,6 +57,7 @@ pub(super) fn family_name(family: u8) -> Option<&'static str> {
     Some(match family {
         INET => "inet",
         IPV4 => "ip",
+        IPV6 => "ip6",
         ARP => "arp",
         DEVICE => "netdev",
         BRIDGE => "bridge",

@@ -1,7 +1,7 @@
 //! Has the kernel say what becomes of the probes: which rule of nftables, or of today's `iptables`, drops them.
 //!
 //! ```text
-//! our tables      at the head of every hook: UDP port 8473, also inside the tunnel's packets, and the stand-in's ARP: meta nftrace set 1
+//! our tables      at the head of every hook: UDP port 8473, also inside the tunnel's packets, and questions for the stand-in: meta nftrace set 1
 //! the kernel      NFT_MSG_TRACE to the group NFNLGRP_NFTRACE, for each rule and policy that a marked packet meets
 //! ```
 //!
@@ -9,7 +9,7 @@
 //! them until the next time. Nothing else is slowed down but by a comparison of ports, while probes are under way.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
@@ -18,9 +18,10 @@ use tracing::debug;
 
 use super::answers::{ERROR, messages};
 use super::nftables::{ARP, BRIDGE, DEVICE, INET, PROBES, PROTOCOL};
-use super::trace_events::{ICMP, TCP, TraceEvent, UDP, event};
+use super::trace_events::{NEIGHBOUR_DISCOVERY, TCP, TraceEvent, UDP, event, icmp};
 use crate::mesh::PORT;
-use crate::types::Vni;
+use crate::mesh::station::ip_header_bytes;
+use crate::types::{Family, Vni};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
@@ -40,25 +41,26 @@ const IN: u32 = 0;
 const ARP_OUT: u32 = 1;
 const OUT: u32 = 3;
 
-/// The kernel's number for the socket of the last tracing, by which its changes are told from those of others.
-static OURS: AtomicU32 = AtomicU32::new(0);
+/// The kernel's number for the socket of each family's last tracing, by which its changes are told from those of others.
+static OURS: [AtomicU32; 2] = [const { AtomicU32::new(0) }; 2];
 
 /// Whether the notification of a change is about tracing.
 pub(super) fn is_ours(notification: &[u8]) -> bool {
     let sender = notification.get(12..).and_then(|rest| rest.first_chunk().copied()).map(u32::from_ne_bytes);
-    sender.is_some_and(|sender| sender != 0 && sender == OURS.load(Ordering::Relaxed))
+    sender.is_some_and(|sender| sender != 0 && OURS.iter().any(|ours| sender == ours.load(Ordering::Relaxed)))
 }
 
 /// Where probes are to be seen.
 #[derive(Debug)]
 pub(crate) struct TraceScope<'a> {
-    /// The overlay, which names the tables.
+    /// The overlay and its family, which name the tables.
     pub(crate) vni: Vni,
+    pub(crate) family: Family,
     pub(crate) port: u16,
     /// The devices that packets come in through.
     pub(crate) devices: &'a [&'a str],
     /// The stand-in for a container, if there is one.
-    pub(crate) station: Option<Ipv4Addr>,
+    pub(crate) station: Option<IpAddr>,
 }
 
 pub(crate) struct Tracing {
@@ -74,11 +76,19 @@ impl Tracing {
     pub(crate) fn start(wanted: &TraceScope<'_>) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
         let address = socket.socket_mut().bind_auto()?;
-        OURS.store(address.port_number(), Ordering::Relaxed);
-        let mut tracing = Self { socket, table: format!("{PROBES}{}", wanted.vni) };
+        let (ours, name) = match wanted.family {
+            Family::V4 => (&OURS[0], ""),
+            Family::V6 => (&OURS[1], "-ipv6"),
+        };
+        ours.store(address.port_number(), Ordering::Relaxed);
+        let mut tracing = Self { socket, table: format!("{PROBES}{}{name}", wanted.vni) };
         tracing.remove();
-        let ip = ip_rules(wanted.port);
-        let arp: Vec<Vec<u8>> = wanted.station.map(arp_rules).into_iter().flatten().collect();
+        let (mut ip, mut arp) = (ip_rules(wanted.family, wanted.port), Vec::new());
+        match wanted.station {
+            Some(IpAddr::V4(station)) => arp.extend(arp_rules(station)),
+            Some(IpAddr::V6(station)) => ip.extend(discovery_rules(station)),
+            None => {}
+        }
         let both = [&ip[..], &arp].concat();
         tracing.install(INET, IN, None, &ip)?;
         tracing.install(INET, OUT, None, &ip)?;
@@ -170,15 +180,13 @@ impl Drop for Tracing {
 
 /// Marks UDP and TCP from or to the port of the probes, the tunnel's packets with the former in them, and the errors by which containers
 /// answer them.
-fn ip_rules(tunnel: u16) -> Vec<Vec<u8>> {
-    /// `NFT_META_L4PROTO`, and the headers before the inner UDP header: UDP, VXLAN, Ethernet, IPv4.
-    const PROTOCOL: u32 = 16;
-    const INNER: u32 = 8 + 8 + 14 + 20;
-    let is = |protocol| [meta(PROTOCOL), equal(&[protocol])].concat();
+fn ip_rules(family: Family, tunnel: u16) -> Vec<Vec<u8>> {
+    let header = u32::from(ip_header_bytes(family));
     let port = |at: u32, port: u16| [load(2, at, 2), equal(&port.to_be_bytes())].concat();
-    let inner = |at| [is(UDP), port(2, tunnel), port(INNER + at, PORT)].concat();
-    // Behind 8 bytes of ICMP and an IPv4 header are the ports of the packet that it is about.
-    let error = [is(ICMP), port(8 + 20, PORT)].concat();
+    // Before the inner UDP header are those of UDP, VXLAN, Ethernet and IP.
+    let inner = |at| [is(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat();
+    // Behind 8 bytes of ICMP and an IP header are the ports of the packet that it is about.
+    let error = [is(icmp(family)), port(8 + header, PORT)].concat();
     let plain = |protocol, at| [is(protocol), port(at, PORT)].concat();
     [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), inner(0), inner(2), error]
         .map(|conditions| rule(&conditions))
@@ -194,6 +202,19 @@ fn arp_rules(station: Ipv4Addr) -> [Vec<u8>; 2] {
             [meta(PROTOCOL), equal(&0x0806_u16.to_be_bytes()), load(1, at, 4), equal(&station.octets())];
         rule(&conditions.concat())
     })
+}
+
+/// The same for IPv6, whose questions and answers name the address behind 8 bytes of ICMP.
+fn discovery_rules(station: Ipv6Addr) -> [Vec<u8>; 2] {
+    NEIGHBOUR_DISCOVERY.map(|kind| {
+        let is_it = [load(2, 0, 1), equal(&[kind]), load(2, 8, 16), equal(&station.octets())];
+        rule(&[is(icmp(Family::V6)), is_it.concat()].concat())
+    })
+}
+
+/// Goes on only with this protocol (`NFT_META_L4PROTO`).
+fn is(protocol: u8) -> Vec<u8> {
+    [meta(16), equal(&[protocol])].concat()
 }
 
 /// `NFTA_RULE_EXPRESSIONS`: these conditions, and `meta nftrace set 1`.
@@ -279,7 +300,8 @@ mod tests {
                 String::from_utf8(listed).unwrap()
             };
             let station = Some([172, 17, 5, 254].into());
-            let wanted = TraceScope { vni: Vni::DEFAULT, port: 8472, devices: &["lo"], station };
+            let wanted =
+                TraceScope { vni: Vni::DEFAULT, family: Family::V4, port: 8472, devices: &["lo"], station };
             let tracing = Tracing::start(&wanted).unwrap();
             for family in ["inet", "bridge", "arp", "netdev"] {
                 assert!(tables().contains(&format!("table {family} overlayd-probes-1")), "{}", tables());

@@ -1,17 +1,28 @@
 //! Reads what the kernel says of a traced packet (`NFT_MSG_TRACE`). No I/O: [`trace`](super::trace) listens.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use super::answers::{AnswerMessage, attribute};
 use super::nftables;
+use crate::types::Family;
 
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_TRACE`.
 const TRACE: u16 = (10 << 8) | 0x11;
 
 /// Numbers of protocols.
-pub(crate) const ICMP: u8 = 1;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
+
+/// That of ICMP.
+pub(crate) fn icmp(family: Family) -> u8 {
+    match family {
+        Family::V4 => 1,
+        Family::V6 => 58,
+    }
+}
+
+/// The types of ICMP by which IPv6 asks for a hardware address, and answers.
+pub(super) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
 
 /// A rule of nftables, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,8 +40,9 @@ pub(crate) struct RuleId {
 pub(crate) struct TracedPacket {
     /// Whether it is on its way out. What is forwarded is too, once the kernel knows where it goes.
     pub(crate) leaves: bool,
-    /// Sender and receiver; `None` if it is no IPv4 packet.
-    pub(crate) ip: Option<[Ipv4Addr; 2]>,
+    pub(crate) family: Family,
+    /// Sender and receiver; `None` if it asks for a hardware address, or tells one.
+    pub(crate) ip: Option<[IpAddr; 2]>,
     /// The number of the protocol in it.
     pub(crate) protocol: u8,
     /// The ports of the sender and of the receiver, if it has some.
@@ -71,14 +83,26 @@ pub(super) fn event(message: &AnswerMessage<'_>) -> Option<TraceEvent> {
 }
 
 fn packet(network: &[u8], transport: &[u8], leaves: bool) -> TracedPacket {
-    let address =
-        |at| network.get(at..).and_then(|rest| rest.first_chunk::<4>()).copied().map(Ipv4Addr::from);
-    let is_ip = network.first().is_some_and(|first| first >> 4 == 4) && network.len() >= 20;
+    fn addresses<const N: usize>(bytes: Option<&[u8]>) -> Option<[IpAddr; 2]>
+    where
+        IpAddr: From<[u8; N]>,
+    {
+        let (from, rest) = bytes?.split_first_chunk::<N>()?;
+        Some([*from, *rest.first_chunk()?].map(IpAddr::from))
+    }
+    let (family, ip, protocol) = match network.first().map(|first| first >> 4) {
+        Some(4) => (Family::V4, addresses::<4>(network.get(12..)), network.get(9)),
+        Some(6) => (Family::V6, addresses::<16>(network.get(8..)), network.get(6)),
+        // ARP.
+        _ => (Family::V4, None, None),
+    };
+    let protocol = protocol.copied().unwrap_or_default();
     let port =
         |at| transport.get(at..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u16::from_be_bytes);
-    let ip = address(12).zip(address(16)).filter(|_| is_ip).map(|(from, to)| [from, to]);
-    let protocol = if ip.is_some() { network[9] } else { 0 };
-    TracedPacket { leaves, ip, protocol, ports: if protocol == ICMP { [0; 2] } else { [port(0), port(2)] } }
+    let is_discovery = protocol == icmp(Family::V6)
+        && transport.first().is_some_and(|kind| NEIGHBOUR_DISCOVERY.contains(kind));
+    let ports = if protocol == icmp(family) { [0; 2] } else { [port(0), port(2)] };
+    TracedPacket { leaves, family, ip: ip.filter(|_| !is_discovery), protocol, ports }
 }
 
 #[cfg(test)]
@@ -124,6 +148,7 @@ mod tests {
         };
         let packet = TracedPacket {
             leaves: false,
+            family: Family::V4,
             ip: Some([[10, 0, 0, 1].into(), [10, 0, 0, 2].into()]),
             ports: [8473, 8216],
             protocol: 0,

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,23 +19,22 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::forwarding::{detour, hidden, not_forwarding, shut_devices};
-use super::outside::{Outside, behind};
-use super::probe;
-use super::stand_in::StandIn;
+use super::outside::Outside;
+use super::stand_in::{self, StandIn};
 use super::way::Prober;
+use super::{probe, underlay};
 use crate::diagnosis::counters::{Counts, explain, full_table};
 use crate::diagnosis::drops::{Here, Stage, drops};
 use crate::diagnosis::{legacy, rule};
-use crate::mesh::station::LEAST;
+use crate::mesh::station::least;
 use crate::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
 use crate::net::bridge::Bridge;
 use crate::net::firewall::named;
-use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::net::trace::{TraceScope, Tracing};
 use crate::net::trace_events::{RuleId, TraceEvent};
 use crate::repeated_warning::standing;
-use crate::types::{Family, Subnet, ipv4};
+use crate::types::{Family, Subnet, VtepMac};
 
 /// How long answers may take.
 const PATIENCE: Duration = Duration::from_millis(300);
@@ -43,6 +42,8 @@ const PATIENCE: Duration = Duration::from_millis(300);
 const PASSAGE: Duration = Duration::from_millis(30);
 /// How long the peers' probes are waited for, which begin at the same time or a little later.
 const PEERS_TURN: Duration = Duration::from_millis(500);
+/// How often a datagram is sent to the tunnel's port meanwhile.
+const KNOCKS: u32 = 5;
 /// The most containers that are tried.
 const CONTAINERS: usize = 32;
 /// The most events that are kept.
@@ -66,7 +67,7 @@ struct Lost {
     /// Whether this host could send none.
     unsent: bool,
     /// The containers that some were sent to.
-    tried: Vec<Ipv4Addr>,
+    tried: Vec<IpAddr>,
 }
 
 impl Prober {
@@ -75,14 +76,20 @@ impl Prober {
     pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
         let _turn = self.examining.lock().await;
         let stand_in = self.stand_ins.get(&self.me, PATIENCE * 2).await.ok();
-        let (counted, saved) = (counts(), named::legacy_counters().await);
-        let patience = if were_lost { PEERS_TURN } else { Duration::ZERO };
-        let probes = async { tokio::join!(self.send_probes(peers, stand_in.as_deref()), sleep(patience)).0 };
+        let family = self.me.subnet.family();
+        let (counted, saved) = (counts(family), named::legacy_counters(family).await);
+        let patience = async {
+            if were_lost {
+                self.wait_for_the_peers(peers).await;
+            }
+        };
+        let probes = async { tokio::join!(self.send_probes(peers, stand_in.as_deref()), patience).0 };
         let (lost, events) = self.traced(probes, stand_in.as_deref().map(StandIn::address)).await;
         let here = Here {
             network: self.me.network,
             subnet: self.me.subnet,
             port: self.me.port,
+            underlay: Family::of(self.me.public_ip),
             station: stand_in.as_deref().map(StandIn::address),
         };
         let drops = drops(&here, &events);
@@ -121,17 +128,36 @@ impl Prober {
         Findings { faults, drops_echoes: false }
     }
 
+    /// Waits while the peers probe, and gives their kernels something to trace where the tunnel hides probes.
+    async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
+        for _ in 0..KNOCKS {
+            if let Some(own) = self.surroundings.knocks_from
+                && let Err(error) =
+                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.port)
+            {
+                debug!("sending to the tunnel's port: {error}");
+            }
+            sleep(PEERS_TURN / KNOCKS).await;
+        }
+    }
+
     /// Sends probes, and listens to what the kernel says of them.
     async fn traced(
         &self,
         probes: impl Future<Output = Lost>,
-        station: Option<Ipv4Addr>,
+        station: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let mut probes = pin!(probes);
-        let (tunnel, port) = (self.surroundings.wanted.device, format!("mesh.{}", self.me.vni));
+        let (tunnel, port) = (self.surroundings.wanted.device, stand_in::device(&self.me));
         let devices = [self.surroundings.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if station.is_some() { 3 } else { 2 }];
-        let wanted = TraceScope { vni: self.me.vni, port: self.me.port, devices, station };
+        let wanted = TraceScope {
+            vni: self.me.vni,
+            family: self.me.subnet.family(),
+            port: self.me.port,
+            devices,
+            station,
+        };
         let mut tracing = match Tracing::start(&wanted) {
             Ok(tracing) => tracing,
             Err(error) => {
@@ -161,9 +187,10 @@ impl Prober {
             only: None,
             containers: false,
         };
-        let to: BTreeMap<Subnet, Ipv4Addr> =
-            peers.iter().map(|peer| (peer.subnet, ipv4(peer.subnet.base()))).collect();
-        let outside = Outside::open(self.surroundings.wanted.device.as_str());
+        let to: BTreeMap<Subnet, IpAddr> =
+            peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
+        let (tunnel, least) = (self.surroundings.wanted.device, least(self.me.subnet.family()));
+        let outside = Outside::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
         let outside = outside.inspect_err(|error| debug!("sending in the name of containers: {error}")).ok();
         let containers = async {
             let Some(stand_in) = stand_in else { return false };
@@ -171,7 +198,7 @@ impl Prober {
             for peer in to.values() {
                 stand_in.connect(*peer, 0xc000 | rand::random::<u16>());
             }
-            let leaves = stand_in.probe(leaving, LEAST, &to, PATIENCE, |to, id, length| {
+            let leaves = stand_in.probe(leaving, least, &to, PATIENCE, |to, id, length| {
                 stand_in.send_echo(to, id, length);
             });
             let arrives = async {
@@ -179,16 +206,16 @@ impl Prober {
                 let known = to.iter().filter(|(_, peer)| outside.knows(**peer));
                 let known = known.map(|(subnet, peer)| (*subnet, *peer)).collect();
                 let send = |to, id, _| outside.send(stand_in.address(), to, id);
-                stand_in.probe(arriving, LEAST, &known, PATIENCE, send).await
+                stand_in.probe(arriving, least, &known, PATIENCE, send).await
             };
             let (left, arrived) = tokio::join!(leaves, arrives);
             left.values().chain(arrived.values()).any(|crossing| crossing.longest == 0)
         };
         let bridge = self.bridge(stand_in).await;
-        let single = behind(&bridge).into_iter().filter(|ip| {
+        let single = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
             self.me.subnet.contains(*ip) && stand_in.is_none_or(|stand_in| stand_in.address() != *ip)
         });
-        let single: Vec<Ipv4Addr> = single.take(CONTAINERS).collect();
+        let single: Vec<IpAddr> = single.take(CONTAINERS).collect();
         if let (Some(outside), Some(peer)) = (&outside, to.values().next()) {
             for container in &single {
                 outside.send(*container, *peer, to_containers);
@@ -203,12 +230,18 @@ impl Prober {
         Lost { echoes, containers, unsent, tried: single }
     }
 
+    /// The stations that the host knows behind a device.
+    async fn neighbours(&self, device: &str) -> Vec<(VtepMac, IpAddr)> {
+        let Ok(netlink) = self.me.netlink() else { return Vec::new() };
+        netlink.neighbours(device).await.unwrap_or_default()
+    }
+
     /// The containers' bridge; empty if there is none.
     pub(super) async fn bridge(&self, stand_in: Option<&StandIn>) -> String {
         if let Some(stand_in) = stand_in {
             return stand_in.bridge().to_owned();
         }
-        let Ok(netlink) = Netlink::open() else { return String::new() };
+        let Ok(netlink) = self.me.netlink() else { return String::new() };
         let bridges = netlink.bridges().await.unwrap_or_default();
         let bridge = Bridge::of_containers(&bridges, self.me.subnet);
         bridge.map(|bridge| bridge.name.clone()).unwrap_or_default()
@@ -220,10 +253,11 @@ impl Prober {
         if lost.unsent && !complaints.is_empty() {
             return Some(complaints);
         }
-        if sysctl::forwards(Family::V4) == Some(false) {
-            return Some(vec![not_forwarding()]);
+        let family = self.me.subnet.family();
+        if sysctl::forwards(family) == Some(false) {
+            return Some(vec![not_forwarding(family)]);
         }
-        let netlink = Netlink::open().ok()?;
+        let netlink = self.me.netlink().ok()?;
         let shut = shut_devices(&netlink, &self.me).await;
         if !shut.is_empty() {
             return Some(shut);
@@ -245,7 +279,7 @@ impl Prober {
 
     /// What may be the reason where nothing certain is found.
     async fn guesses(&self, lost: &Lost, peers: &[ProbeTarget]) -> Vec<Fault> {
-        if let (true, Some(peer), Ok(netlink)) = (lost.echoes, peers.first(), Netlink::open())
+        if let (true, Some(peer), Ok(netlink)) = (lost.echoes, peers.first(), self.me.netlink())
             && let Some(route) = hidden(&netlink, peer.public_ip, &self.surroundings.uplink).await
         {
             return vec![route];
@@ -259,7 +293,7 @@ impl Prober {
     async fn found_in_the_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
-        tried: Option<&[Ipv4Addr]>,
+        tried: Option<&[IpAddr]>,
     ) -> (Vec<Fault>, bool) {
         let mut found = Vec::new();
         for (id, stages) in drops {
@@ -292,16 +326,17 @@ impl Prober {
         if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
             return Some((fault, stage == Stage::Echoes && chain != "FORWARD"));
         }
-        explain(before, &counts(), wanted.device.as_str(), &self.surroundings.uplink)
+        explain(before, &counts(self.me.subnet.family()), wanted.device.as_str(), &self.surroundings.uplink)
             .map(|fault| (fault, false))
     }
 
     /// The rule of `iptables-legacy` that has dropped something since its counters were `saved`, and its chain.
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
-        let dropped = legacy::dropped(saved, &named::legacy_counters().await.ok()?)?;
+        let family = self.me.subnet.family();
+        let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
         let (chain, wanted) = (dropped.chain.clone(), &self.surroundings.wanted);
         let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
-        let rule = named::legacy_rule(dropped).await?;
+        let rule = named::legacy_rule(family, dropped).await?;
         Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.port)))
     }
 }
@@ -320,11 +355,13 @@ pub(crate) fn connections() -> Option<Fault> {
     full_table(read("count")?, read("max")?)
 }
 
-fn counts() -> Counts {
+fn counts(family: Family) -> Counts {
     let read = |name| read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
     let mut counts = Counts::default();
-    counts.add_protocols(&read("netstat"));
-    counts.add_protocols(&read("snmp"));
+    match family {
+        Family::V4 => counts.add_protocols(&(read("netstat") + &read("snmp"))),
+        Family::V6 => counts.add_ipv6(&read("snmp6")),
+    }
     counts.add_connections(&read("stat/nf_conntrack"));
     counts.add_devices(&read("dev"));
     counts

@@ -14,10 +14,11 @@ use crate::networks::{Reached, is_runtime_bridge};
 use crate::types::{Family, Subnet};
 
 /// What there is to say where the kernel forwards nothing.
-pub(super) fn not_forwarding() -> Fault {
+pub(super) fn not_forwarding(family: Family) -> Fault {
+    let parameter = sysctl::forwarding(family);
     Fault {
-        what: "it forwards no packets of containers: net.ipv4.ip_forward is 0".to_owned(),
-        cure: format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.ip_forward=1"),
+        what: format!("it forwards no packets of containers: {parameter} is 0"),
+        cure: format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"),
         ..Fault::default()
     }
 }
@@ -65,7 +66,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
 /// this host has that host's address, as `docker compose` may make one. Otherwise it may be meant to.
 pub(super) async fn hidden(netlink: &Netlink, peer: IpAddr, uplink: &str) -> Option<Fault> {
     let index = netlink.interface_towards(peer).await.ok()??;
-    let host = netlink.host_state(None, None).await.ok()?;
+    let host = netlink.of(Family::of(peer)).host_state(None, None).await.ok()?;
     let interface = host.interfaces.iter().find(|interface| interface.index == index)?;
     let name = &interface.name;
     let covers = |reached: &&Reached| reached.interface == *name && reached.network.contains(peer);

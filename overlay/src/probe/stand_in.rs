@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::rate_limit::RateLimit;
-use crate::types::{Subnet, Vni};
+use crate::types::{Family, Subnet};
 
 /// How long a container that has the address may take to say so.
 const TWIN: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ impl StandIns {
     /// Why there is none.
     pub(super) async fn get(&self, me: &Identity, time: Duration) -> Result<Arc<StandIn>, Unprobed> {
         let mut current = self.current.lock().await;
-        let netlink = Netlink::open().map_err(failed)?;
+        let netlink = me.netlink().map_err(failed)?;
         // Looked for each time: docker may have started anew.
         let mut chosen = choose(&netlink.bridges().await.map_err(failed)?, me.subnet, &me.bridge);
         if matches!(chosen, Err(Unprobed::OtherAddress { .. })) {
@@ -107,11 +107,11 @@ impl StandIn {
         let station = Station::of(me.subnet).ok_or_else(|| {
             failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
         })?;
-        let name = device(me.vni);
+        let name = device(me);
         let tap = tap::open_short_lived(&name).map_err(failed)?;
         // It is a port, not a station of the host.
         let _ = sysctl::no_ipv6(&name);
-        let [a, b, c, d] = station.ip.octets();
+        let [.., a, b, c, d] = station.mac;
         // The highest there is, so that the bridge goes on with its own.
         let port = [0xfe, 0xff, a, b, c, d];
         let bridge = netlink.attach(&name, port, bridge).await.map_err(failed)?;
@@ -135,7 +135,7 @@ impl StandIn {
             state.has_twin
         });
         if has_twin {
-            return Err(Unprobed::Taken { address: self.station.ip.into() });
+            return Err(Unprobed::Taken { address: self.station.ip });
         }
         self.send(&self.station.announcement());
         Ok(())
@@ -201,7 +201,7 @@ impl StandIn {
             Some(FrameMeaning::Echo { from, echo, length })
                 if self.network.contains(from) && limit.take(now()) =>
             {
-                self.with(|state| state.heard.count(echo.id, from.into()));
+                self.with(|state| state.heard.count(echo.id, from));
                 let reply = Echo { reply: true, ..echo };
                 self.send(&self.station.echo(self.bridge.mac, from, &reply, length));
             }
@@ -216,7 +216,7 @@ impl StandIn {
         }
     }
 
-    pub(super) fn address(&self) -> Ipv4Addr {
+    pub(super) fn address(&self) -> IpAddr {
         self.station.ip
     }
 
@@ -230,12 +230,12 @@ impl StandIn {
     }
 
     /// Begins a TCP connection from this port, as a container does.
-    pub(super) fn connect(&self, to: Ipv4Addr, port: u16) {
+    pub(super) fn connect(&self, to: IpAddr, port: u16) {
         self.send(&self.station.connect(self.bridge.mac, to, port));
     }
 
     /// Sends an echo as a container does.
-    pub(super) fn send_echo(&self, to: Ipv4Addr, id: u64, length: u16) {
+    pub(super) fn send_echo(&self, to: IpAddr, id: u64, length: u16) {
         let echo = Echo { reply: false, id, sequence: u32::from(length) };
         self.send(&self.station.echo(self.bridge.mac, to, &echo, length));
     }
@@ -246,9 +246,9 @@ impl StandIn {
         &self,
         id: u64,
         full: u16,
-        stations: &BTreeMap<Subnet, Ipv4Addr>,
+        stations: &BTreeMap<Subnet, IpAddr>,
         time: Duration,
-        send: impl Fn(Ipv4Addr, u64, u16),
+        send: impl Fn(IpAddr, u64, u16),
     ) -> BTreeMap<Subnet, Crossing> {
         let end = now() + time;
         self.with(|state| state.rounds.insert(id, Crossings::new(id, full, stations.values().copied())));
@@ -274,15 +274,14 @@ impl StandIn {
     pub(super) async fn count_heard(
         &self,
         id: u64,
-        stations: &BTreeMap<Subnet, Ipv4Addr>,
+        stations: &BTreeMap<Subnet, IpAddr>,
         crossings: &mut BTreeMap<Subnet, Crossing>,
         end: Instant,
     ) {
         loop {
             self.with(|state| {
                 for (subnet, crossing) in &mut *crossings {
-                    crossing.heard =
-                        stations.get(subnet).map_or(0, |station| state.heard.of(id, (*station).into()));
+                    crossing.heard = stations.get(subnet).map_or(0, |station| state.heard.of(id, *station));
                 }
             });
             let is_awaited = |crossing: &Crossing| crossing.longest > 0 && crossing.heard == 0;
@@ -304,9 +303,12 @@ fn failed(error: impl ToString) -> Unprobed {
     Unprobed::Failed { error: error.to_string() }
 }
 
-/// The device of a network's stand-in.
-fn device(vni: Vni) -> String {
-    format!("mesh.{vni}")
+/// The device of the stand-in for a network and family.
+pub(super) fn device(me: &Identity) -> String {
+    match me.subnet.family() {
+        Family::V4 => format!("mesh.{}", me.vni),
+        Family::V6 => format!("mesh.6.{}", me.vni),
+    }
 }
 
 /// The bridge behind which the subnet's containers are; `expected` is the one that the runtime makes for them.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use rand::seq::IteratorRandom as _;
 use tokio::sync::mpsc;
-use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -28,7 +27,7 @@ const QUICK: u32 = 5;
 const PEERS: usize = 3;
 
 /// Looks until the task is aborted.
-pub async fn watch(prober: Arc<Prober>, targets: Receiver<Option<Vec<ProbeTarget>>>) {
+pub async fn watch(prober: Arc<Prober>) {
     let (changed, mut changes) = mpsc::channel(1);
     let look = async {
         let mut known: BTreeMap<String, Trouble> = BTreeMap::new();
@@ -38,7 +37,7 @@ pub async fn watch(prober: Arc<Prober>, targets: Receiver<Option<Vec<ProbeTarget
         let mut in_a_row = 0_u32;
         sleep(DELAY).await;
         loop {
-            let peers = choose(targets.borrow().as_deref().unwrap_or_default());
+            let peers = choose(prober.surroundings.targets.borrow().as_deref().unwrap_or_default());
             // Without others, or containers, nothing can be in the way.
             if peers.is_empty() || prober.bridge(None).await.is_empty() {
                 sleep(DELAY).await;

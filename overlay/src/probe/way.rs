@@ -1,7 +1,7 @@
 //! Probes the way of containers' packets, and finds out what on this host is in it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -24,7 +24,7 @@ const DELAY: Duration = Duration::from_secs(1);
 /// Peers to whom the way is probed once more.
 const EXAMINED: usize = 3;
 
-/// What probes, and what it needs for that.
+/// What probes by one address family, and what it needs for that.
 pub struct Prober {
     pub(super) me: Identity,
     pub(super) surroundings: ProbeContext,
@@ -38,8 +38,13 @@ impl Prober {
         Self { me, surroundings, stand_ins: StandIns::default(), examining: Mutex::default() }
     }
 
+    /// The other hosts, as far as they are known.
+    pub(super) fn targets(&self) -> Vec<ProbeTarget> {
+        self.surroundings.targets.borrow().clone().unwrap_or_default()
+    }
+
     /// This host, before anything is found to be wrong.
-    pub(super) fn state(&self, unprobed: Option<Unprobed>) -> HostState {
+    fn state(&self, unprobed: Option<Unprobed>) -> HostState {
         HostState {
             port: self.me.port,
             vni: Some(self.me.vni.get()),
@@ -67,7 +72,7 @@ impl Prober {
             let stand_in = self.stand_ins.get(&self.me, time + DELAY).await?;
             let targets = targets.iter().filter(|target| target.skip.is_none());
             let station = |target: &ProbeTarget| Some((target.subnet, Station::of(target.subnet)?.ip));
-            let stations: BTreeMap<Subnet, Ipv4Addr> = targets.filter_map(station).collect();
+            let stations: BTreeMap<Subnet, IpAddr> = targets.filter_map(station).collect();
             let send = |to, id, length| stand_in.send_echo(to, id, length);
             let mut crossings = stand_in.probe(id, mtu, &stations, time, send).await;
             stand_in.count_heard(id, &stations, &mut crossings, (begin + time).into_std()).await;

@@ -4,10 +4,8 @@
 //! `ipMasq` stays off: the bridge plugin spares only packets within the host's own subnet, so other hosts would see the address of this
 //! host's `flannel.1` instead of the container's. overlayd masquerades what leaves the overlay (`-ip-masq`).
 
-use std::net::Ipv4Addr;
-
 use crate::mesh::station::Station;
-use crate::types::{Mtu, Subnet, Vni};
+use crate::types::{Mtu, Subnet, Vni, number};
 
 /// What a runtime is told about this host's part of an overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,10 +32,11 @@ impl CniNetwork {
     pub fn render(&self) -> String {
         let Self { subnet, ipv6, mtu, .. } = self;
         let ipv6 = ipv6.map_or_else(String::new, |ipv6| format!(", [{{\"subnet\": \"{ipv6}\"}}]"));
-        // `cli ping-mesh` sends its probes from the last address.
-        let last = Station::of(*subnet).map_or_else(String::new, |station| {
-            format!(", \"rangeEnd\": \"{}\"", Ipv4Addr::from(u32::from(station.ip) - 1))
-        });
+        // `cli ping-mesh` sends its probes from the last address, which in IPv6 no container ever gets.
+        let last =
+            Station::of(*subnet).filter(|station| station.ip.is_ipv4()).map_or_else(String::new, |station| {
+                format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(station.ip) - 1))
+            });
         let (name, bridge) = (self.name(), self.bridge());
         format!(
             r#"{{

@@ -179,7 +179,7 @@ impl KernelVxlan {
         let link = LinkSpec {
             name: device_name(config.vni, Family::of(external.address)),
             kind: KindSpec::Vxlan(options.clone()),
-            mtu: inner_mtu(config.mtu, external, overhead(external))?,
+            mtu: inner_mtu(config.mtu, external, overhead(Family::of(external.address)))?,
             mac: VtepMac::locally_administered(random),
         };
         // Devices share a port, but not with a process; the kernel would say so only when the device comes up.

@@ -72,6 +72,10 @@ impl Backend for Vxlan {
         self.config.udp_port()
     }
 
+    fn below_mtu_option(&self, family: Family) -> Option<u16> {
+        Some(overhead(family).1)
+    }
+
     fn lacks(&self, family: Family) -> Option<&'static str> {
         let is_too_long = device_name(self.config.vni, family).len() > LONGEST_NAME;
         is_too_long.then_some(
@@ -121,8 +125,8 @@ pub(crate) fn end(resumed: Option<RustVxlan>, local: &HostOptions) {
 }
 
 /// What the headers take, and what they are.
-fn overhead(external: &External) -> (&'static str, u16) {
-    let of_ip = if external.address.is_ipv6() { IPV6_MORE_BYTES } else { 0 };
+fn overhead(family: Family) -> (&'static str, u16) {
+    let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
     ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
 }
 

@@ -81,7 +81,7 @@ impl RustVxlan {
         let link = LinkSpec {
             name: device_name(config.vni, Family::of(external.address)),
             kind: KindSpec::Tap,
-            mtu: inner_mtu(config.mtu, external, overhead(external))?,
+            mtu: inner_mtu(config.mtu, external, overhead(Family::of(external.address)))?,
             mac: VtepMac::locally_administered(random),
         };
         if let Some(mut resumed) = resumed {

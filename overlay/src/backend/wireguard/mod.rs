@@ -151,6 +151,10 @@ impl Backend for WireGuard {
         self.device(family).1
     }
 
+    fn below_mtu_option(&self, _: Family) -> Option<u16> {
+        Some(OVERHEAD.1)
+    }
+
     fn takes_all(&self) -> bool {
         true
     }
