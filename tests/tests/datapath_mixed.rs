@@ -105,8 +105,9 @@ fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let scene = Scene::new(&fabric, &[PORTABLE])?;
     let ns = &scene.nodes[A].host.ns;
-    // A device of the same kind without an owner, to see that the attempt could succeed.
-    ns.ip("tuntap add dev open0 mode tap multi_queue vnet_hdr")?;
+    // A device of the same kind that is this user's, to see that the attempt could succeed. One without an owner is everybody's, but only
+    // with older kernels.
+    ns.ip("tuntap add dev open0 mode tap user 65534 multi_queue vnet_hdr")?;
     let attempt = |device: &str| -> Result<Output> {
         let as_nobody = format!(
             "mount -t tmpfs tmpfs /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec setpriv --reuid=65534 \
@@ -116,7 +117,7 @@ fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
         command::run(command.args(["--mount", "--propagation=private", "sh", "-c", &as_nobody]))
     };
     // Whoever can attach to a device can do away with it.
-    attempt("open0")?.ok().context("a device that is everybody's")?;
+    attempt("open0")?.ok().context("a device of the user's own")?;
     ensure!(ns.ip("link show open0").is_err(), "the attempt does nothing");
     let refused = attempt("flannel.1")?;
     ensure!(refused.ok().is_err(), "it let somebody in");
