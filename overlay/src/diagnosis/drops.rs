@@ -45,14 +45,14 @@ impl Here {
             return (packet.family == self.subnet.family()).then_some(Stage::Arp);
         };
         let own = self.subnet.base();
-        let is_of_tunnel = packet.ports[1] == self.port && self.port != 0 && packet.family == self.underlay;
-        Some(match is_of_tunnel {
-            true if packet.leaves => Stage::Leaving,
-            true => Stage::Arriving,
+        if packet.ports[1] == self.port && self.port != 0 && packet.family == self.underlay {
+            return Some(if packet.leaves { Stage::Leaving } else { Stage::Arriving });
+        }
+        Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
             // Another host's container answers a probe, which nobody needs.
-            _ if packet.protocol == icmp(packet.family) && [from, to].contains(&own) => return None,
-            _ if packet.protocol == TCP => Stage::Tcp,
+            protocol if protocol == icmp(packet.family) && [from, to].contains(&own) => return None,
+            TCP => Stage::Tcp,
             _ if from == own || to == own => Stage::Echoes,
             _ if self.subnet.contains(to) && self.station != Some(to) => Stage::Container(to),
             _ => Stage::Containers,
