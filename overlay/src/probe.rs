@@ -40,6 +40,7 @@ use crate::mesh::{
     VERSION,
 };
 use crate::net::netlink::{Netlink, NetlinkError};
+use crate::networks::is_overlay_device;
 use crate::node_report::request_key;
 use crate::rate_limit::RateLimit;
 use crate::registry::{Changes, Condition, Keys, is_gap};
@@ -391,19 +392,26 @@ async fn probe(
                     .await?;
             }
             round.sent(*to, sequence, Instant::now());
-            let mut sent = socket.send_to(&echo, (*to, PORT)).await;
-            if sent.is_err() && take_refusals(&socket, &mut round) {
-                // That was said of an earlier one.
-                sent = socket.send_to(&echo, (*to, PORT)).await;
-            }
-            if let Err(error) = sent {
+            if let Err(error) = send(&socket, &mut round, &echo, *to).await {
                 round.failed(*to, unsent(&error));
+            }
+            // Without a tunnel, a host with flanneld has no address in the overlay but that of its bridge.
+            if !is_overlay_device(me.device.as_str()) {
+                let _ = send(&socket, &mut round, &echo, ProbeRound::bridge_of(*to)).await;
             }
         }
     }
     let end = tokio::time::Instant::now() + Duration::from_millis(request.timeout_ms);
     gather(&socket, &mut round, end, true).await?;
     Ok(round.finish())
+}
+
+async fn send(socket: &UdpSocket, round: &mut ProbeRound, echo: &[u8], to: IpAddr) -> io::Result<usize> {
+    match socket.send_to(echo, (to, PORT)).await {
+        // That was said of an earlier one.
+        Err(_) if take_refusals(socket, round) => socket.send_to(echo, (to, PORT)).await,
+        sent => sent,
+    }
 }
 
 /// Takes note of the echoes that hosts without overlayd have refused. Returns whether there were any.

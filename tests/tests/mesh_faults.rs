@@ -667,6 +667,16 @@ fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
 }
 
 #[test]
+fn a_host_that_is_as_flanneld_leaves_it_is_reached_without_a_tunnel() -> Result<()> {
+    let _turn = one_at_a_time();
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "host-gw"), &[])?;
+    pair.nodes[1].kill9()?;
+    fabric.hosts[1].ns.ip(&format!("route delete local {} dev lo table local", pair.nodes[1].env.base))?;
+    pair.says(1, "2 hosts, 2 of 2 paths")
+}
+
+#[test]
 fn what_stops_only_ipv6_is_named() -> Result<()> {
     let _turn = one_at_a_time();
     let fabric = Fabric::new(&HOSTS[..2])?;

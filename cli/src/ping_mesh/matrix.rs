@@ -65,7 +65,12 @@ impl PathResult {
             Self::NoReport => return None,
             Self::Reached { sent, received, .. } if received >= sent => return None,
             Self::Reached { sent, received, .. } => {
-                format!("{} of {sent} probes lost", sent - received)
+                let or_not = if to.no_report.is_some() {
+                    ", or its kernel answers only a few in a second"
+                } else {
+                    ""
+                };
+                format!("{} of {sent} probes lost{or_not}", sent - received)
             }
             Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
             Self::Unreachable { sent: 0, why, .. } => {

@@ -259,7 +259,7 @@ from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.66      no report      no report                  -
 no container's packets probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
-192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost
+192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel answers only a few in a second
 192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
 mesh is broken: 3 hosts, 4 of 6 paths
 "

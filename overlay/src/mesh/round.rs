@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use super::{ECHO_BYTES, Echo, Probe, Rtt};
-use crate::types::Subnet;
+use crate::types::{Family, Subnet, number};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
@@ -46,6 +46,11 @@ impl ProbeRound {
         self.tallies.keys().copied().collect()
     }
 
+    /// The address of the containers' bridge on the host at this one. A refusal from there counts for the host.
+    pub fn bridge_of(host: IpAddr) -> IpAddr {
+        Family::of(host).address(number(host) + 1)
+    }
+
     /// The datagram of probe `sequence`.
     pub fn echo(&self, sequence: u32) -> [u8; ECHO_BYTES] {
         Echo { reply: false, id: self.id, sequence }.encode()
@@ -75,7 +80,9 @@ impl ProbeRound {
     /// The kernel of the host at `to` has told us, at `now`, that nobody there takes this datagram of ours. So it has arrived, and an answer
     /// has come back. Returns the same.
     pub fn refused(&mut self, to: IpAddr, datagram: &[u8], now: Instant) -> bool {
-        self.answered(to, Echo::decode(datagram).filter(|echo| !echo.reply), now)
+        let before = self.tallies.range(..to).next_back().map(|(host, _)| *host);
+        let host = before.filter(|host| Self::bridge_of(*host) == to).unwrap_or(to);
+        self.answered(host, Echo::decode(datagram).filter(|echo| !echo.reply), now)
     }
 
     fn answered(&mut self, from: IpAddr, echo: Option<Echo>, now: Instant) -> bool {
@@ -176,7 +183,9 @@ mod tests {
         assert!(!round.received([10, 0, 0, 1].into(), &reply(7, 1), at(301)), "a stranger");
         assert!(!round.refused(five, &reply(7, 2), at(100)), "we have sent no answer");
         let last = Echo { reply: false, id: 7, sequence: 2 }.encode();
-        assert!(round.refused(five, &last, at(100)));
+        assert!(!round.refused([172, 17, 5, 2].into(), &last, at(100)), "a container");
+        assert!(round.refused([172, 17, 5, 1].into(), &last, at(100)), "the bridge");
+        assert!(!round.refused(five, &last, at(100)), "answered already");
         assert!(!round.is_complete());
         let probes = round.finish();
         assert_eq!(probes.iter().map(|p| (p.sent, p.received)).collect::<Vec<_>>(), [(3, 2), (0, 0), (3, 0)]);
