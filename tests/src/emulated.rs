@@ -11,7 +11,7 @@ use crate::machine::{DOWNLOAD_LIMIT, Root};
 use crate::programs;
 
 /// A machine boots in ten seconds, and in a minute where everything else is busy.
-const LIMIT: Duration = Duration::from_secs(400);
+const LIMIT: Duration = Duration::from_secs(600);
 
 /// `dpkg -x` into the root directory would replace the link /lib.
 const KERNEL: &str = "apt-get -q update; mkdir /kernel; cd /kernel

@@ -21,24 +21,28 @@ start() { # HOST
     ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec overlayd --etcd-endpoints $store" &
     eval $1=$!
 }
+reach() {
+    until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done
+    # The hosts' reports take seconds here.
+    until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s; do sleep 1; done
+}
 network() { # BACKEND KEYS
     ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$2'}'
     rm -f /run/?/subnet.env
-    start a; start b
-    until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done
-    until ip netns exec a cli ping-mesh; do sleep 1; done
+    start a; start b; reach
     echo "$1: $(ip -n a -o link show type $1)"
 }
 
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
 # One takes a new key while the other sends.
-kill $a; wait $a
-rm /run/a/overlayd.wgkey
-ip netns exec b busybox ping -q -c 60 -i 0.1 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) &
+ip netns exec b busybox ping -i 0.25 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) >/echoes &
 pings=$!
-start a
-wait $pings
+kill $a; wait $a
+rm /run/a/overlayd.wgkey /run/a/subnet.env
+start a; reach
+kill -INT $pings; wait $pings
+awk -F seq= 'NF > 1 { answers++; if ($2 + 0 > last) last = $2 + 0 } END { print "of", last + 1, "echoes lost:", last + 1 - answers }' /echoes
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
@@ -53,7 +57,7 @@ fn hosts_reach_each_other_by_the_kernels_own_wireguard_and_ipip() -> Result<()> 
         wireguard.contains("packets between the hosts are encrypted, with keys that are at most "),
         "{shown}"
     );
-    ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" 60 packets received"), "{shown}");
+    ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
     Ok(())
 }

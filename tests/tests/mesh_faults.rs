@@ -722,12 +722,22 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
     pair.says_in_health("`meta nfproto ipv6 udp dport 8472 drop`")?;
     pair.mend(&out)?;
 
-    // A new bridge without containers: its addresses are not checked yet, and cannot be until it has a port.
     let env = &pair.nodes[1].env;
-    host.ns.ip("link delete docker0")?;
-    host.ns.sysctl("net/ipv6/conf/default/accept_dad", "1")?;
-    host.add_docker0(&env.bip, env.mtu)?;
+    let new_bridge = || {
+        host.ns.ip("link delete docker0")?;
+        host.add_docker0(&env.bip, env.mtu)
+    };
+    new_bridge()?;
     pair.says(1, "docker0 has no address and not fd00:17:")?;
-    host.ns.ip(&format!("address add {} dev docker0", env.ipv6_bip.as_deref().context("an IPv6 subnet")?))?;
-    pair.cli(&["ping-mesh"])?.ok().map(drop)
+
+    // Without containers its addresses are not checked yet, and cannot be until it has a port.
+    host.ns.sysctl("net/ipv6/conf/default/accept_dad", "1")?;
+    wait_for("the first probes to pass a new bridge", SOON, || {
+        new_bridge()?;
+        host.ns
+            .ip(&format!("address add {} dev docker0", env.ipv6_bip.as_deref().context("an IPv6 subnet")?))?;
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.ok()?.lines().count() == 4, "more than the matrix and the verdict: {out}");
+        Ok(())
+    })
 }

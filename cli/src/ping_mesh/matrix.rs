@@ -376,6 +376,9 @@ impl Mesh {
             .map(|(node, _)| node.name.as_str())
             .collect();
         Some(match open.as_slice() {
+            [] if keys.iter().all(|keys| keys.peers == 0) => {
+                "the network is encrypted, but no two hosts have agreed on keys".to_owned()
+            }
             [] => {
                 format!("packets between the hosts are encrypted, with keys that are at most {oldest} s old")
             }
@@ -519,6 +522,17 @@ pub(super) mod tests {
             ipv6_host: None,
         };
         (subnet(from), Ok(report))
+    }
+
+    #[test]
+    fn keys_have_an_age_only_where_hosts_have_agreed_on_some() {
+        for (peers, words) in [(1, "at most 7 s old"), (0, "no two hosts have agreed on keys")] {
+            let host = serde_json::json!({"port": 1, "mtu": 1420, "encryption": {"peers": peers, "oldest_handshake_s": 7}});
+            let (subnet, told) = report(1, vec![probe(2, 3, 0)]);
+            let told = told.map(|told| ProbeReport { host: serde_json::from_value(host).unwrap(), ..told });
+            let notes = Mesh::new(&[lease(1), lease(2)], &[(subnet, told)].into()).notes();
+            assert!(notes[0].ends_with(words), "{notes:?}");
+        }
     }
 
     #[test]
