@@ -139,7 +139,7 @@ impl Mesh {
         mesh
     }
 
-    /// Takes the paths for broken that carry only IPv4, and leaves out what is said of both families.
+    /// Marks paths that carry only IPv4 as broken. What a host says of both families is kept once.
     fn add_ipv6(&mut self, mut ipv6: Self) {
         for (node, row) in self.nodes.iter().zip(&mut self.paths) {
             let Some(from) = node.ipv6 else { continue };
