@@ -9,7 +9,7 @@ mod support;
 use std::path::Path;
 use std::time::Duration;
 
-use support::{Hosts, Ping, exit_code};
+use support::{Hosts, Ping, exit_code, run};
 use weft_test_support::process::Process;
 use weft_test_support::wait::eventually;
 
@@ -207,4 +207,26 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let _daemon = hosts.overlayd(0, &args, &[]);
     eventually("containers can start", SOON, || hosts.env_file(0).exists().then_some(()));
     assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16"));
+}
+
+#[test]
+fn wireguard_reaches_a_host_behind_nat() {
+    let mut hosts = Hosts::new(&config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":1}"#));
+    let router = hosts.put_behind_nat();
+    let (outside, _) = hosts.ready(0, &[]);
+    // Its lease names an address that nobody outside reaches.
+    let (_inside, b) = hosts.ready(1, &[]);
+    assert!(hosts.get(&format!("subnets/{b}-24")).unwrap().contains(r#""PublicIP":"192.168.7.2""#));
+    let is_reached = || hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(());
+    eventually("the way in", SOON, is_reached);
+
+    // A restart leaves the endpoint that the device has learned.
+    let pings = hosts.background_ping(0, &b, 200);
+    drop(outside);
+    let _outside = hosts.ready(0, &[]);
+    assert_eq!(pings.received(), 200);
+
+    // The router forgets the connection, and gives the next one another port.
+    run(&["ip", "netns", "exec", &router, "conntrack", "--delete", "--proto", "udp"]);
+    eventually("the new way in", SOON, is_reached);
 }

@@ -61,6 +61,7 @@ pub(crate) struct Hosts {
     names: [String; 2],
     pub(crate) dir: tempfile::TempDir,
     etcd: Option<Process>,
+    router: Option<String>,
 }
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -74,7 +75,8 @@ impl Hosts {
         for name in &names {
             run(&["ip", "netns", "add", name]);
         }
-        let mut hosts = Self { names: names.clone(), dir: tempfile::tempdir().unwrap(), etcd: None };
+        let mut hosts =
+            Self { names: names.clone(), dir: tempfile::tempdir().unwrap(), etcd: None, router: None };
         run(&["ip", "link", "add", "eth0", "netns", a, "type", "veth", "peer", "name", "eth0", "netns", b]);
         for (host, address) in [(0, "10.99.0.2/24"), (1, "10.99.0.3/24")] {
             hosts.ip(host, &["link", "set", "lo", "up"]);
@@ -95,6 +97,22 @@ impl Hosts {
             self.ip(host, &["link", "set", "eth1", "up"]);
             self.ip(host, &["addr", "add", address, "dev", "eth1"]);
         }
+    }
+
+    /// Puts the second host at 192.168.7.2, behind a router that takes its address and gives each connection another port. Returns the router's
+    /// namespace.
+    pub(crate) fn put_behind_nat(&mut self) -> String {
+        let (b, router) = (&self.names[1], format!("{}r", self.names[1]));
+        self.router = Some(router.clone());
+        let script = "ip netns add $1; ip -n $0 link set eth0 netns $1
+            ip link add eth0 netns $0 type veth peer name lan netns $1
+            ip -n $1 addr add 10.99.0.3/24 dev eth0; ip -n $1 link set eth0 up
+            ip -n $1 addr add 192.168.7.1/24 dev lan; ip -n $1 link set lan up
+            ip -n $0 addr add 192.168.7.2/24 dev eth0; ip -n $0 link set eth0 up; ip -n $0 route add default via 192.168.7.1
+            ip netns exec $1 sh -ec 'echo 1 >/proc/sys/net/ipv4/ip_forward
+                iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE --random-fully; iptables -A INPUT -j DROP'";
+        run(&["sh", "-ec", script, b, &router]);
+        router
     }
 
     pub(crate) fn start_etcd(&mut self) {
@@ -279,7 +297,7 @@ impl Drop for Hosts {
                 }
             }
         }
-        for name in &self.names {
+        for name in self.names.iter().chain(&self.router) {
             let _ = std::fs::remove_dir_all(PathBuf::from("/etc/netns").join(name));
             let _ = Command::new("ip").args(["netns", "del", name]).status();
         }
