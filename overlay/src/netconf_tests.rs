@@ -37,7 +37,7 @@ fn keys_match_without_regard_to_case_and_unknown_ones_are_ignored() {
     let text = r#"{"network":"10.3.7.9/16","SUBNETLEN":25,"other":[1],"backend":{"type":"VXLAN","vni":7,"port":4789,"dataPath":"rust"}}"#;
     let config = NetworkConfig::parse(text).unwrap();
     assert_eq!((config.network.to_string().as_str(), config.range.len), ("10.3.0.0/16", 25));
-    assert_eq!((config.backend.vni().get(), config.backend.port(Family::V4)), (7, 4789));
+    assert_eq!((config.backend.vni().get(), config.backend.wrapping(Family::V4).port()), (7, 4789));
     let vxlan = format!("{:?}", config.backend);
     assert!(vxlan.contains("datapath: Some(Rust)"), "{vxlan}");
 }

@@ -45,7 +45,7 @@ use crate::node_report::request_key;
 use crate::rate_limit::RateLimit;
 use crate::registry::{Changes, Condition, Keys, is_gap};
 use crate::repeated_warning::{log_warn, should_log};
-use crate::types::{DeviceName, Mtu, Subnet, Vni};
+use crate::types::{DeviceName, Mtu, Subnet, Vni, Wrapping};
 
 /// The most echoes answered in a second.
 pub const REPLIES_PER_S: u32 = 5_000;
@@ -75,8 +75,7 @@ pub struct Identity {
     pub vni: Vni,
     /// The device that the overlay's packets come from and go to.
     pub device: DeviceName,
-    /// The UDP port of the tunnel.
-    pub port: u16,
+    pub wrapping: Wrapping,
     /// Whether packets to other hosts are encrypted.
     pub is_encrypted: bool,
     /// The MTU that containers are to use.

@@ -421,6 +421,24 @@ pub struct Peer {
     pub port: Option<u16>,
 }
 
+/// What firewalls between the hosts see of containers' packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wrapping {
+    /// UDP to this port.
+    Udp(u16),
+    /// IP protocol 4.
+    IpInIp,
+    /// The packets themselves, with the containers' addresses.
+    Bare,
+}
+
+impl Wrapping {
+    /// 0 if it is no UDP.
+    pub fn port(self) -> u16 {
+        if let Self::Udp(port) = self { port } else { 0 }
+    }
+}
+
 /// Another host of a VXLAN network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VxlanPeer {

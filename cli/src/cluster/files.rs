@@ -275,7 +275,11 @@ mod tests {
         for (encrypt, mtu) in [(true, None), (false, None), (true, Some(1400)), (false, Some(1400))] {
             let config = NetworkConfig::parse(&network_config(network, None, mtu, encrypt)).unwrap();
             assert_eq!(
-                (config.network, config.backend.is_encrypted(), config.backend.port(network.family())),
+                (
+                    config.network,
+                    config.backend.is_encrypted(),
+                    config.backend.wrapping(network.family()).port()
+                ),
                 (network, encrypt, 8472)
             );
         }
@@ -286,7 +290,7 @@ mod tests {
         let [network, ipv6] = ["172.17.0.0/16", "fd00:17::/48"].map(|text| text.parse().unwrap());
         let config = NetworkConfig::parse(&network_config(network, Some(ipv6), None, true)).unwrap();
         assert_eq!((config.network, config.ipv6.unwrap().0), (network, ipv6));
-        assert_eq!(config.backend.port(ipv6.family()), 8472);
+        assert_eq!(config.backend.wrapping(ipv6.family()).port(), 8472);
         assert_eq!(config.backend.underlays_of_ipv6(), [network.family()]);
         assert_eq!((ipv4_network("172.17.0.0/16"), ipv6_network("fd00:17::/48")), (Ok(network), Ok(ipv6)));
         for wrong in ["fd00:17::/48", "10.0.0.0/30", "10.0.0.0"] {

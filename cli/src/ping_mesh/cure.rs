@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use crate::output::{MAX_TEXT, quoted};
 
 /// What overlayd says of how long a command counts, before the command.
-const LASTING: [&str; 6] = [
+const LASTING: [&str; 7] = [
     UNTIL_BOOT,
+    "add the same rules to /etc/ufw/before.rules, and ",
     "add the same rules to /etc/iptables/rules.v4, and ",
     "add the same rules to /etc/iptables/rules.v6, and ",
     "add the same rules to /etc/sysconfig/iptables, and ",
@@ -83,10 +84,11 @@ pub(super) fn shorter_packets(config: &str, write: &str, longest: &[(Family, u16
 
 /// A command of overlayd's, made anew of the values in it; `None` for any other.
 fn command(text: &str) -> Option<String> {
-    const FIXED: [&str; 3] = [
+    const FIXED: [&str; 4] = [
         "sysctl -w net.ipv4.ip_forward=1",
         "sysctl -w net.ipv6.conf.all.forwarding=1",
         "firewall-cmd --reload",
+        "firewall-cmd --permanent --add-protocol=4",
     ];
     const IPTABLES: [&str; 6] =
         ["iptables", "iptables-legacy", "iptables-nft", "ip6tables", "ip6tables-legacy", "ip6tables-nft"];
@@ -123,7 +125,7 @@ fn command(text: &str) -> Option<String> {
             let packets = match rest {
                 [way @ ("-i" | "-o"), device] => format!("{way} {}", tunnel(device)?),
                 ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", network(from)?),
-                ["-p", "ipv6-icmp"] => rest.join(" "),
+                ["-p", "ipv6-icmp" | "4"] => rest.join(" "),
                 ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", port.parse::<u16>().ok()?),
                 _ => return None,
             };
@@ -139,9 +141,9 @@ fn command(text: &str) -> Option<String> {
                 [ip @ ("ip" | "ip6"), "saddr", from, again, "daddr", to] if (ip, from) == (again, to) => {
                     format!("{ip} saddr {0} {ip} daddr {0}", network(from)?)
                 }
-                ["ether", "type", "arp"] | ["arp", "ptype", "ip"] | ["meta", "l4proto", "ipv6-icmp"] => {
-                    rest.join(" ")
-                }
+                ["ether", "type", "arp"]
+                | ["arp", "ptype", "ip"]
+                | ["meta", "l4proto", "ipv6-icmp" | "4"] => rest.join(" "),
                 ["udp", "dport", port] => format!("udp dport {}", port.parse::<u16>().ok()?),
                 _ => return None,
             };
@@ -247,6 +249,8 @@ mod tests {
             "ufw prepend allow in 8472/udp",
             "ufw route prepend allow in on flannel.1 && ufw route prepend allow out on flannel.1",
             "ufw route prepend allow in on flannel-wg",
+            "iptables -I INPUT 1 -p 4 -j ACCEPT && nft insert rule inet t f meta l4proto 4 accept",
+            "firewall-cmd --permanent --add-protocol=4",
             "ip link set docker0 up",
             "sysctl -w net.ipv6.conf.all.forwarding=1",
             "ip6tables -I FORWARD 1 -s fd00:17::/48 -d fd00:17::/48 -j ACCEPT",

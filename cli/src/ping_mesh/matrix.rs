@@ -711,6 +711,7 @@ pub(super) mod tests {
             };
             let host = HostState {
                 port: 8472,
+                is_ip_in_ip: false,
                 vni: Some(1),
                 encryption: None,
                 mtu: 1450,
@@ -754,6 +755,7 @@ pub(super) mod tests {
             let (unprobed, faults) = (None, vec![]);
             let host = HostState {
                 port: 8472,
+                is_ip_in_ip: false,
                 vni,
                 encryption: None,
                 mtu: 1450,

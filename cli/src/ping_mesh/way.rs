@@ -3,7 +3,10 @@
 //! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
 //! that forward what containers send, and room for its full length.
 
-use overlay::mesh::{HostState, PathDetails, Probe, Unprobed};
+use overlay::{
+    mesh::{HostState, PathDetails, Probe, Unprobed},
+    types::Wrapping,
+};
 
 /// What does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,8 +17,8 @@ pub(super) enum PathFault {
     Ports { here: u16, there: u16 },
     /// The hosts' tunnels have different VXLAN network identifiers.
     Vnis { here: u32, there: u32 },
-    /// Nothing arrives at this UDP port: of the other host, or on the way back. `no_ping`: nor does that host answer a ping.
-    Port { port: u16, is_back: bool, no_ping: bool },
+    /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
+    Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
     /// The hosts' packets arrive, or it is not known whether they do, but the echoes do not come back.
     Tunnel,
     /// Hosts reach each other; containers do not. `is_back`: their packets arrive, and the answers are lost.
@@ -90,12 +93,16 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
             Some(to) if to.host.port != port => PathFault::Ports { here: port, there: to.host.port },
             Some(to) if to.host.drops_echoes || from.host.drops_echoes => PathFault::Tunnel,
             // Both have reported, so both are up. Many networks drop pings, which says nothing about the port.
-            Some(to) if !to.has_heard() => {
-                PathFault::Port { port, is_back: false, no_ping: from.way.answers_ping == Some(false) }
-            }
-            Some(to) if !from.has_heard() => {
-                PathFault::Port { port, is_back: true, no_ping: to.way.answers_ping == Some(false) }
-            }
+            Some(to) if !to.has_heard() => PathFault::Port {
+                wrapping: from.host.wrapping(),
+                is_back: false,
+                no_ping: from.way.answers_ping == Some(false),
+            },
+            Some(to) if !from.has_heard() => PathFault::Port {
+                wrapping: from.host.wrapping(),
+                is_back: true,
+                no_ping: to.way.answers_ping == Some(false),
+            },
             None if from.way.answers_ping == Some(false) => PathFault::Down,
             _ => PathFault::Tunnel,
         }),
@@ -123,6 +130,7 @@ mod tests {
     fn host(unprobed: Option<Unprobed>) -> HostState {
         HostState {
             port: 8472,
+            is_ip_in_ip: false,
             vni: Some(1),
             encryption: None,
             mtu: 1450,
@@ -150,7 +158,8 @@ mod tests {
         assert_eq!(found(0, Some(true), [(0, all), (0, all)]), None, "only overlayd's own port is shut");
         let length = PathFault::Length { longest: 1350, mtu: 1450 };
         assert_eq!(found(3, None, [(3, Some((1350, 3))), (3, all)]), Some(length));
-        let closed = |is_back, no_ping| Some(PathFault::Port { port: 8472, is_back, no_ping });
+        let closed =
+            |is_back, no_ping| Some(PathFault::Port { wrapping: Wrapping::Udp(8472), is_back, no_ping });
         let port = |is_back| closed(is_back, false);
         assert_eq!(found(0, Some(true), [(3, none), (0, none)]), port(false));
         assert_eq!(found(0, Some(true), [(0, none), (3, none)]), port(true));
@@ -179,7 +188,7 @@ mod tests {
             found(HostState { vni: Some(5), ..host(None) }),
             Some(PathFault::Vnis { here: 1, there: 5 })
         );
-        let closed = PathFault::Port { port: 8472, is_back: false, no_ping: false };
+        let closed = PathFault::Port { wrapping: Wrapping::Udp(8472), is_back: false, no_ping: false };
         assert_eq!(found(HostState { vni: None, ..host(None) }), Some(closed), "an earlier release");
     }
 
@@ -195,7 +204,7 @@ mod tests {
                 Unprobed::NoBridge,
                 false,
                 0,
-                Some(PathFault::Port { port: 8472, is_back: false, no_ping: false }),
+                Some(PathFault::Port { wrapping: Wrapping::Udp(8472), is_back: false, no_ping: false }),
             ),
             (taken(), false, 3, None),
             (taken(), true, 3, Some(PathFault::Told)),

@@ -3,6 +3,7 @@
 use overlay::{
     mesh::Unprobed,
     node_report::{DOCKER_BRIDGE, ENDED, NodeReport, STOPPED},
+    types::Wrapping,
 };
 
 use super::{cure, matrix::MeshNode, way::PathFault};
@@ -121,16 +122,21 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             from.name, to.name
         ),
         PathFault::Port { .. } if is_explained => String::new(),
-        PathFault::Port { port, is_back, no_ping } => {
+        PathFault::Port { wrapping, is_back, no_ping } => {
             let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
             let (sender, receiver) = (&sender.name, &receiver.name);
             let address = format!(
                 "; pings are not answered either, so if {receiver} has several networks, make sure that this is its address in \
                  the right one (overlayd's -iface there)"
             );
+            let shut = match wrapping {
+                Wrapping::Udp(port) => format!("UDP port {port} is closed"),
+                Wrapping::IpInIp => "packets of IP protocol 4 are lost".to_owned(),
+                Wrapping::Bare => "packets with containers' addresses are lost".to_owned(),
+            };
             // Each host would have named a rule of its own.
             format!(
-                "UDP port {port} is closed from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
+                "{shut} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
                  router){}",
                 if no_ping { &address } else { "" }
             )

@@ -10,7 +10,7 @@ use super::routed::{Routed, Way};
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, no_ipv6, vxlan};
 use crate::plan::KindSpec;
-use crate::types::{Family, Vni};
+use crate::types::{Family, Vni, Wrapping};
 use crate::wire::gojson;
 
 const DEVICE: &str = "flannel.ipip";
@@ -35,6 +35,10 @@ impl IpIp {
 impl Backend for IpIp {
     fn lease_type(&self) -> &'static str {
         "ipip"
+    }
+
+    fn wrapping(&self, _: Family) -> Wrapping {
+        Wrapping::IpInIp
     }
 
     fn lacks(&self, family: Family) -> Option<&'static str> {

@@ -41,7 +41,7 @@ use self::vxlan::rust::{HostOptions, RustVxlan};
 use crate::datapath::status::Source;
 use crate::iface::External;
 use crate::net::netlink::Netlink;
-use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni};
+use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, Wrapping};
 
 /// A backend with its options in the network config.
 pub trait Backend: fmt::Debug + Send + Sync {
@@ -53,9 +53,9 @@ pub trait Backend: fmt::Debug + Send + Sync {
         Vni::DEFAULT
     }
 
-    /// The UDP port at which other hosts' packets of this family arrive; 0 if they are no UDP.
-    fn port(&self, _family: Family) -> u16 {
-        0
+    /// In what other hosts' packets of this family arrive.
+    fn wrapping(&self, _family: Family) -> Wrapping {
+        Wrapping::Bare
     }
 
     /// By how many bytes the MTU for containers' packets of this family is less than `Backend.MTU`; `None` if it has no such option.

@@ -28,7 +28,7 @@ use crate::datapath::packet::checksum::Sum;
 use crate::datapath::status::Source;
 use crate::net::sysctl;
 use crate::plan::KindSpec;
-use crate::types::{Family, Mtu, Peer, Subnet, Vni, ipv4};
+use crate::types::{Family, Mtu, Peer, Subnet, Vni, Wrapping, ipv4};
 use crate::wire::gojson;
 
 /// flannel's port.
@@ -63,8 +63,8 @@ impl Backend for Udp {
         true
     }
 
-    fn port(&self, _: Family) -> u16 {
-        self.port
+    fn wrapping(&self, _: Family) -> Wrapping {
+        Wrapping::Udp(self.port)
     }
 
     fn lacks(&self, family: Family) -> Option<&'static str> {

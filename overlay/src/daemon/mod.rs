@@ -372,7 +372,7 @@ async fn start(
         network: context.wanted.network,
         vni: backend.vni(),
         device: context.wanted.device,
-        port: backend.port(context.wanted.network.family()),
+        wrapping: backend.wrapping(context.wanted.network.family()),
         is_encrypted: backend.is_encrypted(),
         mtu,
         bridge: bridge.clone(),

@@ -69,7 +69,7 @@ impl SettingUp<'_> {
             );
         }
         let external = &surroundings.endpoint().external;
-        let hides_probes = us.backend != VXLAN && network.backend.port(family) != 0;
+        let hides_probes = us.backend != VXLAN && network.backend.wrapping(family).port() != 0;
         let context = ProbeContext {
             heard: SharedSenders::default(),
             wanted,

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::net::trace_events::{RuleId, TCP, TraceEvent, TracedPacket, icmp};
-use crate::types::{Family, Subnet};
+use crate::net::trace_events::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
+use crate::types::{Family, Subnet, Wrapping};
 
 /// What does not get through, in the order in which a container needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,8 +31,8 @@ pub(crate) struct Here {
     /// The overlay. The host may be in another one too, whose probes are traced at the same time.
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
-    /// The port and the family of the tunnel's own packets.
-    pub(crate) port: u16,
+    /// The kind and the family of the tunnel's own packets.
+    pub(crate) wrapping: Wrapping,
     pub(crate) underlay: Family,
     /// The stand-in for a container.
     pub(crate) station: Option<IpAddr>,
@@ -45,7 +45,12 @@ impl Here {
             return (packet.family == self.subnet.family()).then_some(Stage::Arp);
         };
         let own = self.subnet.base();
-        if packet.ports[1] == self.port && self.port != 0 && packet.family == self.underlay {
+        let is_tunnel = match self.wrapping {
+            Wrapping::Udp(port) => packet.ports[1] == port,
+            Wrapping::IpInIp => packet.protocol == IP_IN_IP,
+            Wrapping::Bare => false,
+        };
+        if is_tunnel && packet.family == self.underlay {
             return Some(if packet.leaves { Stage::Leaving } else { Stage::Arriving });
         }
         Some(match packet.protocol {
@@ -104,7 +109,13 @@ mod tests {
 
     fn found(events: &[TraceEvent]) -> Vec<(String, Vec<Stage>)> {
         let [network, subnet] = ["172.17.0.0/16", "172.17.5.0/24"].map(|text| text.parse().unwrap());
-        let here = Here { network, subnet, port: 8472, underlay: Family::V4, station: Some(STATION) };
+        let here = Here {
+            network,
+            subnet,
+            wrapping: Wrapping::Udp(8472),
+            underlay: Family::V4,
+            station: Some(STATION),
+        };
         let drops = drops(&here, events);
         drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
     }

@@ -7,7 +7,7 @@ use super::drops::Stage;
 use crate::masq::docker_table::DOCKER_TABLE;
 use crate::masq::{FirewallConfig, nftables};
 use crate::mesh::{Fault, PORT, UNTIL_BOOT};
-use crate::types::Family;
+use crate::types::{Family, Wrapping};
 
 /// The cure where our own rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
@@ -39,7 +39,12 @@ enum FirewallManager {
 }
 
 /// What there is to say of a rule that has stopped all this.
-pub(crate) fn fault(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: u16) -> Fault {
+pub(crate) fn fault(
+    rule: &Rule,
+    stages: &BTreeSet<Stage>,
+    wanted: &FirewallConfig,
+    tunnel: Wrapping,
+) -> Fault {
     let Rule { program, family, table, chain, text, .. } = rule;
     let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
     let whose = stages.first().map_or_else(String::new, |stage| whose(*stage, stages.len() - 1));
@@ -79,7 +84,7 @@ fn whose(stage: Stage, more: usize) -> String {
     }
 }
 
-fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: u16) -> String {
+fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
     let Rule { program, family, table, chain, number, .. } = rule;
     let is_dockers = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
@@ -89,20 +94,29 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     }
     let network = wanted.network;
     let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
-    let port = |stage: &Stage| match stage {
-        Stage::Arriving | Stage::Leaving => Some(tunnel),
-        Stage::Echoes => Some(PORT),
-        _ => None,
+    let wrapping = |stage: &Stage| match stage {
+        Stage::Arriving | Stage::Leaving => tunnel,
+        Stage::Echoes => Wrapping::Udp(PORT),
+        _ => Wrapping::Bare,
     };
-    let keeper = rule.keeper();
-    let command = |stage: &Stage| match (keeper, *program, port(stage)) {
-        (Some(FirewallManager::Firewalld), _, Some(port)) => {
+    let (keeper, file) = match rule.keeper() {
+        // Its commands do not know this protocol.
+        Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Wrapping::IpInIp) => {
+            (None, Some("/etc/ufw/before.rules"))
+        }
+        keeper => (keeper, rule.file),
+    };
+    let command = |stage: &Stage| match (keeper, *program, wrapping(stage)) {
+        (Some(FirewallManager::Firewalld), _, Wrapping::Udp(port)) => {
             format!("firewall-cmd --permanent --add-port={port}/udp")
+        }
+        (Some(FirewallManager::Firewalld), _, Wrapping::IpInIp) => {
+            "firewall-cmd --permanent --add-protocol=4".to_owned()
         }
         (Some(FirewallManager::Firewalld), ..) => {
             format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
         }
-        (Some(FirewallManager::Ufw), _, Some(port)) => {
+        (Some(FirewallManager::Ufw), _, Wrapping::Udp(port)) => {
             let way = if *stage == Stage::Leaving { "out" } else { "in" };
             format!("ufw prepend allow {way} {port}/udp")
         }
@@ -110,25 +124,27 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
             let device = wanted.device;
             format!("ufw route prepend allow in on {device} && ufw route prepend allow out on {device}")
         }
-        (None, "nft", port) => {
-            let packets = match port {
-                Some(port) => format!("udp dport {port}"),
-                None if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
-                None if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
-                None if *stage == Stage::Arp => "ether type arp".to_owned(),
-                None => {
+        (None, "nft", wrapping) => {
+            let packets = match wrapping {
+                Wrapping::Udp(port) => format!("udp dport {port}"),
+                Wrapping::IpInIp => "meta l4proto 4".to_owned(),
+                _ if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
+                _ if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
+                _ if *stage == Stage::Arp => "ether type arp".to_owned(),
+                Wrapping::Bare => {
                     format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
                 }
             };
             format!("nft insert rule {family} {table} {chain} {packets} accept")
         }
-        (None, _, port) => {
+        (None, _, wrapping) => {
             let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
             let number = if *number == 0 { String::new() } else { format!(" {number}") };
-            let packets = match port {
-                Some(port) => format!("-p udp --dport {port}"),
-                None if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
-                None => format!("-s {network} -d {network}"),
+            let packets = match wrapping {
+                Wrapping::Udp(port) => format!("-p udp --dport {port}"),
+                Wrapping::IpInIp => "-p 4".to_owned(),
+                _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
+                Wrapping::Bare => format!("-s {network} -d {network}"),
             };
             format!("{program}{table} -I {chain}{number} {packets} -j ACCEPT")
         }
@@ -142,7 +158,7 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     if keeper == Some(FirewallManager::Firewalld) {
         commands.push("firewall-cmd --reload".to_owned());
     }
-    let lasting = match (keeper, *program, rule.file) {
+    let lasting = match (keeper, *program, file) {
         (Some(_), ..) => String::new(),
         (None, "nft", _) => "add the same rules to the file that makes the table, and ".to_owned(),
         (None, _, Some(file)) => format!("add the same rules to {file}, and "),
@@ -178,7 +194,8 @@ mod tests {
     use crate::masq::tests::wanted;
 
     fn said(rule: &Rule, stages: &[Stage]) -> [String; 2] {
-        let fault = fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), 8472);
+        let fault =
+            fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472));
         [fault.what, fault.cure]
     }
 
@@ -239,6 +256,31 @@ mod tests {
             counts("-j DROP", Some(&[ip(2)])),
             [Stage::Containers],
             "another host has tried the other one"
+        );
+    }
+
+    #[test]
+    fn the_command_is_for_the_packets_of_the_backend() {
+        let cure = |rule: &Rule, tunnel| {
+            fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).cure
+        };
+        let policy = filter("INPUT", 0, "policy DROP");
+        assert!(cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -I INPUT -p 4 -j ACCEPT"));
+        assert!(cure(&policy, Wrapping::Bare).ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"));
+        let nft = Rule { program: "nft", ..policy.clone() };
+        assert!(
+            cure(&nft, Wrapping::IpInIp)
+                .ends_with("run: nft insert rule ip filter INPUT meta l4proto 4 accept")
+        );
+        let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
+        assert!(
+            cure(&firewalld, Wrapping::IpInIp)
+                .starts_with("run: firewall-cmd --permanent --add-protocol=4 &&")
+        );
+        let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
+        assert_eq!(
+            cure(&ufw, Wrapping::IpInIp),
+            "add the same rules to /etc/ufw/before.rules, and run: iptables -I INPUT -p 4 -j ACCEPT"
         );
     }
 

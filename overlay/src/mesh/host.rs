@@ -4,11 +4,15 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::Wrapping;
+
 /// A host, as far as containers' packets pass through it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostState {
-    /// The UDP port of the tunnel.
+    /// The UDP port of the tunnel, or 0.
     pub port: u16,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ip_in_ip: bool,
     /// The VXLAN network identifier; `None` from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni: Option<u32>,
@@ -29,6 +33,16 @@ pub struct HostState {
     /// What keeps packets from passing. Where all of the host's own probes pass, only what drops containers' packets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<Fault>,
+}
+
+impl HostState {
+    pub fn wrapping(&self) -> Wrapping {
+        match self.port {
+            0 if self.is_ip_in_ip => Wrapping::IpInIp,
+            0 => Wrapping::Bare,
+            port => Wrapping::Udp(port),
+        }
+    }
 }
 
 /// How packets between a host and its peers are encrypted.

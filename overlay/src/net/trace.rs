@@ -18,10 +18,10 @@ use tracing::debug;
 
 use super::answers::{ERROR, messages};
 use super::nftables::{ARP, BRIDGE, DEVICE, INET, PROBES, PROTOCOL};
-use super::trace_events::{NEIGHBOUR_DISCOVERY, TCP, TraceEvent, UDP, event, icmp};
+use super::trace_events::{IP_IN_IP, NEIGHBOUR_DISCOVERY, TCP, TraceEvent, UDP, event, icmp};
 use crate::mesh::PORT;
 use crate::mesh::station::ip_header_bytes;
-use crate::types::{Family, Vni};
+use crate::types::{Family, Vni, Wrapping};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
@@ -56,7 +56,7 @@ pub(crate) struct TraceScope<'a> {
     /// The overlay and its family, which name the tables.
     pub(crate) vni: Vni,
     pub(crate) family: Family,
-    pub(crate) port: u16,
+    pub(crate) wrapping: Wrapping,
     /// The devices that packets come in through.
     pub(crate) devices: &'a [&'a str],
     /// The stand-in for a container, if there is one.
@@ -83,7 +83,7 @@ impl Tracing {
         ours.store(address.port_number(), Ordering::Relaxed);
         let mut tracing = Self { socket, table: format!("{PROBES}{}{name}", wanted.vni) };
         tracing.remove();
-        let (mut ip, mut arp) = (ip_rules(wanted.family, wanted.port), Vec::new());
+        let (mut ip, mut arp) = (ip_rules(wanted.family, wanted.wrapping), Vec::new());
         match wanted.station {
             Some(IpAddr::V4(station)) => arp.extend(arp_rules(station)),
             Some(IpAddr::V6(station)) => ip.extend(discovery_rules(station)),
@@ -180,17 +180,22 @@ impl Drop for Tracing {
 
 /// Marks UDP and TCP from or to the port of the probes, the tunnel's packets with the former in them, and the errors by which containers
 /// answer them.
-fn ip_rules(family: Family, tunnel: u16) -> Vec<Vec<u8>> {
+fn ip_rules(family: Family, wrapping: Wrapping) -> Vec<Vec<u8>> {
     let header = u32::from(ip_header_bytes(family));
     let port = |at: u32, port: u16| [load(2, at, 2), equal(&port.to_be_bytes())].concat();
-    // Before the inner UDP header are those of UDP, VXLAN, Ethernet and IP.
-    let inner = |at| [is(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat();
+    let inner = |at| match wrapping {
+        // Before the inner UDP header are those of UDP, VXLAN, Ethernet and IP.
+        Wrapping::Udp(tunnel) => {
+            Some([is(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat())
+        }
+        Wrapping::IpInIp => Some([is(IP_IN_IP), port(header + at, PORT)].concat()),
+        Wrapping::Bare => None,
+    };
     // Behind 8 bytes of ICMP and an IP header are the ports of the packet that it is about.
     let error = [is(icmp(family)), port(8 + header, PORT)].concat();
     let plain = |protocol, at| [is(protocol), port(at, PORT)].concat();
-    [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), inner(0), inner(2), error]
-        .map(|conditions| rule(&conditions))
-        .to_vec()
+    let all = [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), error].into_iter();
+    all.chain(inner(0)).chain(inner(2)).map(|conditions| rule(&conditions)).collect()
 }
 
 /// Marks the questions for the stand-in's hardware address, and its own.
@@ -300,8 +305,13 @@ mod tests {
                 String::from_utf8(listed).unwrap()
             };
             let station = Some([172, 17, 5, 254].into());
-            let wanted =
-                TraceScope { vni: Vni::DEFAULT, family: Family::V4, port: 8472, devices: &["lo"], station };
+            let wanted = TraceScope {
+                vni: Vni::DEFAULT,
+                family: Family::V4,
+                wrapping: Wrapping::Udp(8472),
+                devices: &["lo"],
+                station,
+            };
             let tracing = Tracing::start(&wanted).unwrap();
             for family in ["inet", "bridge", "arp", "netdev"] {
                 assert!(tables().contains(&format!("table {family} overlayd-probes-1")), "{}", tables());

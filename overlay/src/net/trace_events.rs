@@ -10,6 +10,7 @@ use crate::types::Family;
 const TRACE: u16 = (10 << 8) | 0x11;
 
 /// Numbers of protocols.
+pub(crate) const IP_IN_IP: u8 = 4;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 

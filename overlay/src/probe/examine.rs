@@ -88,7 +88,7 @@ impl Prober {
         let here = Here {
             network: self.me.network,
             subnet: self.me.subnet,
-            port: self.me.port,
+            wrapping: self.me.wrapping,
             underlay: Family::of(self.me.public_ip),
             station: stand_in.as_deref().map(StandIn::address),
         };
@@ -133,7 +133,7 @@ impl Prober {
         for _ in 0..KNOCKS {
             if let Some(own) = self.surroundings.knocks_from
                 && let Err(error) =
-                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.port)
+                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
             {
                 debug!("sending to the tunnel's port: {error}");
             }
@@ -154,7 +154,7 @@ impl Prober {
         let wanted = TraceScope {
             vni: self.me.vni,
             family: self.me.subnet.family(),
-            port: self.me.port,
+            wrapping: self.me.wrapping,
             devices,
             station,
         };
@@ -300,7 +300,8 @@ impl Prober {
             let rule = named::rule(id).await;
             let stages = rule::counting(&rule, stages, tried);
             if let Some(first) = stages.first() {
-                found.push((*first, rule::fault(&rule, &stages, &self.surroundings.wanted, self.me.port)));
+                found
+                    .push((*first, rule::fault(&rule, &stages, &self.surroundings.wanted, self.me.wrapping)));
             }
         }
         let first = found.iter().map(|(first, _)| *first).min();
@@ -337,7 +338,7 @@ impl Prober {
         let (chain, wanted) = (dropped.chain.clone(), &self.surroundings.wanted);
         let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
         let rule = named::legacy_rule(family, dropped).await?;
-        Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.port)))
+        Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.wrapping)))
     }
 }
 

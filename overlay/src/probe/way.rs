@@ -15,7 +15,7 @@ use super::{Identity, ProbeContext, underlay};
 use crate::mesh::station::Station;
 use crate::mesh::{Encryption, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::net::wireguard;
-use crate::types::{DeviceName, Subnet};
+use crate::types::{DeviceName, Subnet, Wrapping};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
 const CROSSING: Duration = Duration::from_millis(1300);
@@ -46,7 +46,8 @@ impl Prober {
     /// This host, before anything is found to be wrong.
     fn state(&self, unprobed: Option<Unprobed>) -> HostState {
         HostState {
-            port: self.me.port,
+            port: self.me.wrapping.port(),
+            is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,
             vni: Some(self.me.vni.get()),
             mtu: self.me.mtu.get(),
             encryption: self.me.is_encrypted.then(|| encryption(self.me.device)),

@@ -35,7 +35,7 @@ use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::service_manager;
 use crate::types::{
-    DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac,
+    DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac, Wrapping,
 };
 use crate::wire::lease::VXLAN;
 
@@ -68,8 +68,8 @@ impl Backend for Vxlan {
         self.config.vni
     }
 
-    fn port(&self, _: Family) -> u16 {
-        self.config.udp_port()
+    fn wrapping(&self, _: Family) -> Wrapping {
+        Wrapping::Udp(self.config.udp_port())
     }
 
     fn below_mtu_option(&self, family: Family) -> Option<u16> {

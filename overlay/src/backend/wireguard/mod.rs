@@ -33,7 +33,7 @@ use crate::datapath::status::{PeerReport, Report, Source};
 use crate::net::netlink::Netlink;
 use crate::net::wireguard::{self, DeviceChange};
 use crate::plan::{Change, KindSpec, LinkSpec};
-use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
+use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey, Wrapping};
 use crate::wire::gojson;
 use crate::wire::lease::WIREGUARD;
 
@@ -147,8 +147,8 @@ impl Backend for WireGuard {
         WIREGUARD
     }
 
-    fn port(&self, family: Family) -> u16 {
-        self.device(family).1
+    fn wrapping(&self, family: Family) -> Wrapping {
+        Wrapping::Udp(self.device(family).1)
     }
 
     fn below_mtu_option(&self, _: Family) -> Option<u16> {
