@@ -1,6 +1,6 @@
 //! What could keep hosts from becoming a cluster: each finding says what is wrong, what follows, and the command that mends it. Pure.
 
-use std::{cmp::Ordering, collections::BTreeMap, net::Ipv4Addr, time::Duration};
+use std::{cmp::Ordering, net::Ipv4Addr, time::Duration};
 
 use overlay::{netconf::NetworkConfig, types::Subnet};
 use pki::inspect::{self, Item};
@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 use super::{
     files,
     hosts::Host,
-    wire::{Address, Docker, Facts, Firewall, Installed, Port, Reached},
+    wire::{Address, Docker, Facts, Firewall, Installed},
 };
 use crate::output::quoted;
 
@@ -52,7 +52,7 @@ impl Finding {
         Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
     }
 
-    fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+    pub(super) fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
     }
 }
@@ -69,6 +69,8 @@ pub(super) struct Seen {
     pub(super) root_after: Duration,
     /// It was in this cluster before, and has files from then.
     pub(super) is_former: bool,
+    /// The firewall in which its ports are to be opened.
+    pub(super) opens: Option<Firewall>,
 }
 
 impl Seen {
@@ -218,7 +220,8 @@ pub(super) fn has_address(host: &Host, seen: &Seen) -> Option<Finding> {
 /// Checks each host by itself, and the clocks against each other.
 pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (host, Seen { facts, root_after, .. }) in hosts {
+    for (host, seen) in hosts {
+        let Seen { facts, root_after, .. } = seen;
         let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
         if facts.systemd.is_none() {
             problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
@@ -249,6 +252,14 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
             problem("space", format!("{free} MiB are free in /var/lib, and the store needs {ROOM_MIB}"));
         }
         let mut note = |check, text: String| found.push(Finding::note(check, &host.name, text));
+        // Those that are written anew get the right label. Some policies start a program with any label, so this stops nothing.
+        if !facts.mislabeled.is_empty() && !seen.lacks_programs() {
+            let programs = facts.mislabeled.join(" ");
+            let text = format!(
+                "SELinux may not let the services start, because programs have wrong labels: restorecon -v {programs}"
+            );
+            note("selinux", text);
+        }
         if !facts.has_vxlan {
             note(
                 "kernel",
@@ -273,8 +284,8 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
         }
         match &facts.docker {
             None if !facts.has_other_runtime => {
-                let text = "there is no Docker. It will find its subnet when it is installed. For containerd or podman, run `cli cluster up` \
-                            again then";
+                let text = "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For containerd or podman, \
+                            run `cli cluster up` again then";
                 note("docker", text.to_owned());
             }
             None if !facts.has_cni_plugins => {
@@ -335,48 +346,6 @@ pub(super) fn is_usual(docker: &Docker) -> bool {
             || word == "--ip-masq=false"
     };
     docker.command.split_whitespace().all(is_known)
-}
-
-/// Names the ports that are shut between hosts.
-pub(super) fn ports(hosts: &[(&Host, &Seen)], reached: &[(usize, Reached)]) -> Vec<Finding> {
-    let at = |address: Ipv4Addr| hosts.iter().find(|(host, _)| host.address == address);
-    let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
-    for (from, reached) in reached.iter().filter(|(_, reached)| !reached.arrives) {
-        let target = reached.target;
-        shut.entry((target.address, target.port)).or_default().push(&hosts[*from].0.name);
-    }
-    let found = shut.into_iter().filter_map(|((address, port), from)| {
-        let (host, seen) = at(address)?;
-        let from = from.join(", ");
-        let open = match (seen.facts.firewall, port) {
-            (Some(Firewall::Firewalld), _) => {
-                format!("On {}: firewall-cmd --permanent --add-port={port}; firewall-cmd --reload", host.name)
-            }
-            (Some(Firewall::Ufw), _) => format!("On {}: ufw allow {port}", host.name),
-            (None, _) => {
-                format!("Open it in the packet filter of {}, and in whatever is between the hosts", host.name)
-            }
-        };
-        let text = format!("{port} cannot be reached from {from}. {open}");
-        Some(Finding::problem("ports", &host.name, text))
-    });
-    found.collect()
-}
-
-/// The longest packet that gets from every host to every other, if that is not as long as their interfaces take.
-pub(super) fn path_mtu(reached: &[(usize, Reached)]) -> Option<u16> {
-    reached.iter().filter_map(|(_, reached)| reached.longest).min()
-}
-
-/// Says that longer packets get lost. A new network is given this MTU.
-pub(super) fn short_packets(mtu: u16) -> Finding {
-    Finding::note(
-        "length",
-        "all hosts",
-        format!(
-            "packets between them get lost that are longer than {mtu} bytes, so containers send shorter ones"
-        ),
-    )
 }
 
 /// Chooses a network for the containers that no host uses for anything else.
@@ -518,7 +487,7 @@ pub(super) fn still_there(host: &Host, by: &str) -> Finding {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::wire::Target;
+    use crate::cluster::wire::Port;
 
     fn seen(name: &str, addresses: &[(&str, &str)]) -> Seen {
         let address = |(interface, cidr): &(&str, &str)| {
@@ -629,29 +598,17 @@ mod tests {
     }
 
     #[test]
-    fn a_shut_port_is_named_once_with_all_who_need_it() {
-        let (one, two, three) = (host("web1", 1), host("web2", 2), host("web3", 3));
-        let mut guarded = seen("web1", &[]);
-        guarded.facts.firewall = Some(Firewall::Ufw);
-        let open = seen("x", &[]);
-        let all = [(&one, &guarded), (&two, &open), (&three, &open)];
-        let to = |port, arrives, longest| Reached {
-            target: Target { address: one.address, port },
-            arrives,
-            longest,
-        };
-        let reached = [
-            (1, to(Port::Udp(8472), false, None)),
-            (2, to(Port::Udp(8472), false, None)),
-            (1, to(Port::Tcp(2379), true, None)),
-            (1, to(Port::Udp(8472), true, Some(1400))),
-        ];
-        assert_eq!(
-            words(&ports(&all, &reached)),
-            ["ports web1: 8472/udp cannot be reached from web2, web3. On web1: ufw allow 8472/udp"]
+    fn wrong_labels_count_for_programs_that_stay() {
+        let (one, mut a) = (host("web1", 1), seen("web1", &[]));
+        a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
+        assert_eq!(hosts(&[(&one, &a)]), []);
+        a.facts.weft.version = Some("cli 0.1.0".to_owned());
+        a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
+        let found = words(&hosts(&[(&one, &a)])).concat();
+        assert!(
+            found.starts_with("selinux web1: ") && found.ends_with(": restorecon -v /usr/bin/store"),
+            "{found}"
         );
-        assert_eq!(path_mtu(&reached), Some(1400));
-        assert_eq!(path_mtu(&reached[..3]), None);
     }
 
     #[test]

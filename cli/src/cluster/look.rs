@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow};
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
 
 use super::{
@@ -20,17 +20,14 @@ use super::{
     connection::Connection,
     files,
     hosts::{self, Host},
+    ports,
     programs::Programs,
     ssh::{Login, Refusal, Ssh},
-    wire::{Facts, Port, Reached, Request, Target},
+    wire::{Facts, Request},
 };
 
 /// How many hosts are logged in to at once.
 const LOGINS: usize = 8;
-/// How many other hosts a host sends to, to find out whether ports are open.
-const NEIGHBOURS: usize = 8;
-const STORE_PORTS: [Port; 2] = [Port::Tcp(2379), Port::Tcp(2380)];
-const OVERLAY_PORT: Port = Port::Udp(8472);
 
 /// The host that leaves, and how to reach it if that is possible.
 pub(super) type Leaving = (Host, Option<(Seen, Connection)>);
@@ -63,12 +60,14 @@ pub(super) struct Change<'a> {
     pub(super) leaving: Option<&'a str>,
     /// Those that are to have a member of the store, if the operator has chosen them.
     pub(super) stores: &'a [String],
+    /// Whether ports may be opened in their firewalls.
+    pub(super) may_open: bool,
 }
 
 /// Logs in to the hosts, and looks at them. `None` if it is not clear which hosts are meant, which is told.
 pub(super) async fn look(
     args: &HostsArgs,
-    Change { leaving, stores }: Change<'_>,
+    Change { leaving, stores, may_open }: Change<'_>,
     ssh: &Ssh,
     programs: &Programs,
 ) -> Result<Option<Look>> {
@@ -147,11 +146,16 @@ pub(super) async fn look(
             Some((host.clone(), seen, connection))
         })
         .collect();
-    let ports = test_ports(&mut look.reached).await?;
-    look.path_mtu = checks::path_mtu(&ports);
-    let more = [checks::hosts(&look.seen()), checks::ports(&look.seen(), &ports)].concat();
+    let sites = look.reached.iter_mut().map(|(host, seen, connection)| (&*host, &*seen, connection));
+    let mut sent = ports::test(sites.collect()).await?;
+    for (host, seen, _) in &mut look.reached {
+        let is_shut = |sent: &ports::Sent| sent.is_lost_at(host);
+        seen.opens = seen.facts.firewall.filter(|_| may_open && sent.iter().any(is_shut));
+        sent.retain(|sent| seen.opens.is_none() || !is_shut(sent));
+    }
+    look.path_mtu = ports::path_mtu(&sent);
+    let more = [checks::hosts(&look.seen()), ports::findings(&look.seen(), &sent)].concat();
     look.found.extend(more);
-    look.found.extend(look.path_mtu.map(checks::short_packets));
     args.pass_over(&mut look.found);
     Ok(Some(look))
 }
@@ -248,52 +252,11 @@ async fn connect_to(
     facts.networks.extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
     // The host reads its clock last.
     let ahead_ms = facts.unix_ms - unix_ms();
-    let seen = Seen { ssh: destination.to_owned(), facts, ahead_ms, root_after, is_former: false };
+    let seen = Seen { ssh: destination.to_owned(), facts, ahead_ms, root_after, ..Seen::default() };
     Ok((seen, connection))
 }
 
 fn unix_ms() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-}
-
-/// Finds out which ports can be reached, except those of VXLAN devices that are there already. Returns who sent, and what arrived.
-async fn test_ports(hosts: &mut [(Host, Seen, Connection)]) -> Result<Vec<(usize, Reached)>> {
-    // Where the services run, they and `ping-mesh` find out by themselves.
-    let works = |seen: &Seen| seen.facts.weft.running.iter().any(|service| service == "overlayd");
-    if hosts.iter().all(|(_, seen, _)| works(seen)) {
-        return Ok(Vec::new());
-    }
-    let answering = join_all(hosts.iter_mut().map(async |(host, _, connection)| {
-        let store = if host.is_store { &STORE_PORTS[..] } else { &[] };
-        let ports: Vec<Port> = store.iter().copied().chain([OVERLAY_PORT]).collect();
-        let free: Vec<Port> = connection.ask(Request::Answer { ports: ports.clone() }).await?;
-        // Where a store runs, it takes connections itself.
-        let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
-        anyhow::Ok(ports.into_iter().filter(answers).collect())
-    }));
-    let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
-    let all: Vec<(Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| host.clone()).zip(answering).collect();
-    let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
-        let others = (1..all.len()).map(|step| &all[(from + step) % all.len()]);
-        let is_member = host.is_store;
-        let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
-            let is_near = nth < NEIGHBOURS;
-            let needed = move |port: &&Port| match port {
-                Port::Tcp(2380) => is_member,
-                Port::Tcp(_) => true,
-                Port::Udp(_) => is_near,
-            };
-            ports.iter().filter(needed).map(|&port| Target { address: other.address, port })
-        });
-        let reached: Vec<Reached> = connection.ask(Request::Reach { targets: targets.collect() }).await?;
-        anyhow::Ok(reached.into_iter().map(|reached| (from, reached)).collect::<Vec<_>>())
-    }));
-    let sent = sent.await.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    // The services need them.
-    let free = hosts
-        .iter_mut()
-        .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
-    join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
-    Ok(sent)
 }

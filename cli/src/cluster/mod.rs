@@ -4,7 +4,7 @@
 //! |---|---|
 //! | read the list of hosts | [`hosts`] |
 //! | log in, and run `cli host serve` as root on each host | [`ssh`], [`host`], which talk by [`wire`] |
-//! | look at the hosts, and decide whether something is in the way | [`look`], [`checks`] |
+//! | look at the hosts, and decide whether something is in the way | [`look`], [`checks`], [`ports`] |
 //! | decide what is left to do | [`plan`], with the [`files`] that a host should have |
 //! | tell it, and ask | [`screen`] |
 //! | do it | [`up`] and [`upkeep`], by [`steps`] and those of the [`store`], with certificates of the [`authority`] |
@@ -20,6 +20,7 @@ mod hosts;
 mod look;
 mod pack;
 mod plan;
+mod ports;
 mod programs;
 mod screen;
 mod site;
@@ -188,6 +189,9 @@ struct ChangeArgs {
     /// Hosts with a member of the store, separated by commas [default: the first three, or the first of two]
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     store: Vec<String>,
+    /// Open the cluster's ports in ufw or firewalld, on hosts where they are shut
+    #[arg(long)]
+    open_ports: bool,
     #[command(flatten)]
     consent: ConsentArgs,
 }

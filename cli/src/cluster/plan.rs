@@ -7,13 +7,16 @@ use super::{
     checks::{Seen, is_usual},
     files,
     hosts::Host,
-    wire::Docker,
+    ports,
+    wire::{Docker, Firewall},
 };
 
 /// What is left to do on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "a list of things, each of which is done or not")]
 pub(super) struct Work {
+    /// The firewall in which its ports are opened.
+    pub(super) open: Option<Firewall>,
     /// What it has from an earlier time in the cluster is put aside.
     pub(super) tidy: bool,
     /// The programs and what belongs to them.
@@ -61,6 +64,7 @@ impl Work {
         let restart_docker = is_docker_running && !has_subnet || docker.is_some() && seen.is_former;
         let is_special = seen.facts.docker.is_some() && docker.is_none();
         Self {
+            open: seen.opens,
             tidy: seen.is_former,
             install: seen.lacks_programs(),
             certificates: files::certificates_of(host).iter().filter(lacks).copied().collect(),
@@ -146,6 +150,9 @@ pub(super) fn print(work: &[(&Host, Work)], version: &str, network: &str) -> Str
     let mut text = String::new();
     for (summary, names) in groups {
         let _ = writeln!(text, "  {}: {summary}", names.join(", "));
+    }
+    for (host, firewall) in work.iter().filter_map(|(host, work)| Some((host, work.open?))) {
+        let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, ports::of(host)));
     }
     for (host, work) in work.iter().filter(|(_, work)| work.restart_docker) {
         let _ = writeln!(text, "  {}: restart Docker{}", host.name, stopped(&work.containers));

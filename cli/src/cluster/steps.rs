@@ -8,10 +8,12 @@ use overlay::types::Subnet;
 
 use super::{
     authority::Authority,
+    checks::Finding,
     files,
     hosts::Host,
     look::Look,
     plan::{Work, newest_crl},
+    ports,
     programs::Programs,
     screen::Screen,
     site::{STEP, Site, take_leave},
@@ -94,6 +96,31 @@ impl Cluster<'_> {
             "every host has failed. Run the same command again when this is fixed"
         );
         Ok(count)
+    }
+
+    /// Opens ports in the hosts' firewalls, and tests them again. Returns what that finds.
+    pub(super) async fn open_ports(&mut self) -> Result<Vec<Finding>> {
+        let networks: Vec<Subnet> = [self.network].into_iter().chain(self.ipv6).collect();
+        let open = async |site: &mut Site| {
+            let Some(firewall) = site.work.open else { return Ok(()) };
+            site.connection
+                .shell(&ports::opening(firewall, ports::of(&site.host), &networks), STEP)
+                .await
+                .map(drop)
+        };
+        let count = self.each(|site| site.work.open.is_some(), open).await?;
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
+        let sites = self.sites.iter_mut().map(|site| (&site.host, &site.seen, &mut site.connection));
+        let sent = ports::test(sites.collect()).await?;
+        let known = std::mem::replace(&mut self.path_mtu, ports::path_mtu(&sent));
+        let seen: Vec<_> = self.sites.iter().map(|site| (&site.host, &site.seen)).collect();
+        let mut found = ports::findings(&seen, &sent);
+        // The same length was told before.
+        found.retain(|finding| finding.is_problem || known != self.path_mtu);
+        Ok(found)
     }
 
     /// Installs the programs where they are missing.

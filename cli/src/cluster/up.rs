@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use overlay::types::Subnet;
 
 use super::{
-    ChangeArgs, NetworkArgs, VERSION,
+    ChangeArgs, HostsArgs, NetworkArgs, VERSION,
     authority::Authority,
     checks::{self, Finding, Seen},
     connection::Connection,
@@ -33,7 +33,7 @@ pub(super) async fn run(
     programs: &Programs,
     screen: &Screen,
 ) -> Result<Exit> {
-    let change = Change { leaving, stores: &args.store };
+    let change = Change { leaving, stores: &args.store, may_open: args.open_ports };
     let Some(mut look) = look(&args.hosts, change, ssh, programs).await? else { return Ok(Exit::Usage) };
     // A cluster keeps its network.
     let present = look.reached.iter().find_map(|(_, seen, _)| {
@@ -113,6 +113,9 @@ pub(super) async fn run(
     if hosts.is_empty() {
         return end_cluster(leaves, &args.hosts.list, screen).await;
     }
+    if !open_ports(&args.hosts, &mut cluster).await? {
+        return Ok(Exit::Failure);
+    }
     if needs_ca && authority.is_none() {
         authority = Some(ca()?);
     }
@@ -144,6 +147,17 @@ fn to_do(cluster: &Cluster<'_>, leaves: Option<&Leaving>) -> (String, bool) {
         text.push_str("  every host: the new list of hosts");
     }
     (text, stops_containers)
+}
+
+/// Returns whether all ports are open now.
+async fn open_ports(args: &HostsArgs, cluster: &mut Cluster<'_>) -> Result<bool> {
+    let mut found = cluster.open_ports().await?;
+    let is_shut = args.pass_over(&mut found);
+    cluster.screen.found(&found);
+    if is_shut {
+        cluster.screen.print("Nothing else was changed. Run the same command again when this is fixed.");
+    }
+    Ok(!is_shut)
 }
 
 /// Takes the last host out of the cluster.

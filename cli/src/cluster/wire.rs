@@ -107,6 +107,9 @@ pub(super) struct Facts {
     /// Whether there is `iptables` or `nft`.
     pub(super) has_packet_filter: bool,
     pub(super) firewall: Option<Firewall>,
+    /// Our programs whose labels are not those of the policy, if `SELinux` enforces one.
+    #[serde(default)]
+    pub(super) mislabeled: Vec<String>,
     /// Free bytes below /var/lib.
     pub(super) free: u64,
     /// How long the disk takes to save a write, in microseconds.

@@ -76,6 +76,7 @@ pub(super) async fn look() -> Result<Facts> {
         has_memory_limits: limits_memory(&text("/sys/fs/cgroup/cgroup.controllers"), &text("/proc/cgroups")),
         has_packet_filter: has_program("iptables") || has_program("nft"),
         firewall: firewall().await,
+        mislabeled: mislabeled().await,
         free: statvfs("/var/lib")
             .map(|room| room.blocks_available() * room.fragment_size())
             .context("/var/lib")?,
@@ -134,10 +135,23 @@ fn has_program(name: &str) -> bool {
 }
 
 async fn firewall() -> Option<Firewall> {
-    if said(&["firewall-cmd", "--state"]).await.is_some() {
+    // `firewall-cmd --state` takes seconds on a slow host.
+    if !active(&["firewalld"]).await.is_empty() {
         return Some(Firewall::Firewalld);
     }
     said(&["ufw", "status"]).await.filter(|text| text.contains("Status: active")).map(|_| Firewall::Ufw)
+}
+
+/// A program keeps its label when it is moved, and systemd may not start one that has the label of /tmp or of a home directory.
+async fn mislabeled() -> Vec<String> {
+    if text("/sys/fs/selinux/enforce") != "1" {
+        return Vec::new();
+    }
+    // This only names the files that it would change.
+    let command = [&["restorecon", "-inv"][..], &files::PROGRAMS].concat();
+    let wrong = said(&command).await.unwrap_or_default();
+    let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
+    files::PROGRAMS.into_iter().filter(is_named).map(str::to_owned).collect()
 }
 
 /// How long the disk takes to save a small write, on average.

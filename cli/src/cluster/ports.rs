@@ -1,0 +1,182 @@
+//! The ports that hosts need of each other: whether packets arrive there, and how a firewall opens them.
+
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use overlay::types::Subnet;
+
+use super::{
+    checks::{Finding, Seen},
+    connection::Connection,
+    hosts::Host,
+    wire::{Firewall, Port, Reached, Request, Target},
+};
+
+/// How many other hosts a host sends to, to find out whether the overlay's port is open.
+const NEIGHBOURS: usize = 8;
+
+/// The ports at which others must reach a host.
+pub(super) fn of(host: &Host) -> &'static [Port] {
+    if host.is_store { &[Port::Tcp(2379), Port::Tcp(2380), Port::Udp(8472)] } else { &[Port::Udp(8472)] }
+}
+
+/// What a host has found out about a port of another.
+#[derive(Debug)]
+pub(super) struct Sent {
+    from: String,
+    reached: Reached,
+}
+
+impl Sent {
+    pub(super) fn is_lost_at(&self, host: &Host) -> bool {
+        !self.reached.arrives && self.reached.target.address == host.address
+    }
+}
+
+/// Finds out which ports can be reached, except those of VXLAN devices that are there already.
+pub(super) async fn test(mut hosts: Vec<(&Host, &Seen, &mut Connection)>) -> Result<Vec<Sent>> {
+    // Where the services run, they and `ping-mesh` find out by themselves.
+    let works = |seen: &Seen| seen.facts.weft.running.iter().any(|service| service == "overlayd");
+    if hosts.iter().all(|(_, seen, _)| works(seen)) {
+        return Ok(Vec::new());
+    }
+    let answering = join_all(hosts.iter_mut().map(async |(host, _, connection)| {
+        let free: Vec<Port> = connection.ask(Request::Answer { ports: of(host).to_vec() }).await?;
+        // Where a store runs, it takes connections itself.
+        let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
+        anyhow::Ok(of(host).iter().copied().filter(answers).collect())
+    }));
+    let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
+    let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
+    let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
+        let others = (1..all.len()).map(|step| &all[(from + step) % all.len()]);
+        let is_member = host.is_store;
+        let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
+            let is_near = nth < NEIGHBOURS;
+            let needed = move |port: &&Port| match port {
+                Port::Tcp(2380) => is_member,
+                Port::Tcp(_) => true,
+                Port::Udp(_) => is_near,
+            };
+            ports.iter().filter(needed).map(|&port| Target { address: other.address, port })
+        });
+        let reached: Vec<Reached> = connection.ask(Request::Reach { targets: targets.collect() }).await?;
+        anyhow::Ok(
+            reached.into_iter().map(|reached| Sent { from: host.name.clone(), reached }).collect::<Vec<_>>(),
+        )
+    }));
+    let sent = sent.await.into_iter().collect::<Result<Vec<_>>>()?;
+    // The services need them.
+    let free = hosts
+        .iter_mut()
+        .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
+    join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
+    Ok(sent.into_iter().flatten().collect())
+}
+
+/// Names the ports that are shut between hosts, and says if longer packets get lost.
+pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> {
+    let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
+    for Sent { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
+        shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
+    }
+    let found = shut.into_iter().filter_map(|((address, port), from)| {
+        let (Host { name, .. }, seen) = hosts.iter().find(|(host, _)| host.address == address)?;
+        let open = match seen.facts.firewall.filter(|_| seen.opens.is_none()) {
+            Some(firewall) => {
+                format!(
+                    "`cli cluster up --open-ports` opens it, or on {name}: {}",
+                    opening(firewall, &[port], &[])
+                )
+            }
+            None => format!("Open it in the packet filter of {name}, and in whatever is between the hosts"),
+        };
+        let text = format!("{port} cannot be reached from {}. {open}", from.join(", "));
+        Some(Finding::problem("ports", name, text))
+    });
+    let short = path_mtu(sent).map(|mtu| {
+        let text = format!(
+            "packets between them get lost that are longer than {mtu} bytes, so containers send shorter ones"
+        );
+        Finding::note("length", "all hosts", text)
+    });
+    found.chain(short).collect()
+}
+
+/// The longest packet that gets from every host to every other, if that is not as long as their interfaces take. A new network is given
+/// this MTU.
+pub(super) fn path_mtu(sent: &[Sent]) -> Option<u16> {
+    sent.iter().filter_map(|sent| sent.reached.longest).min()
+}
+
+/// The commands that open these ports for good. firewalld would refuse what the containers of these `networks` send, too.
+pub(super) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
+    let commands: Vec<String> = match firewall {
+        Firewall::Ufw => ports.iter().map(|port| format!("ufw allow {port}")).collect(),
+        Firewall::Firewalld => {
+            // A reload would lose what others have changed only until the next boot. The ports come last: if they are open, all is done.
+            let trusted = networks.iter().map(|network| format!("--zone=trusted --add-source={network}"));
+            let open = ports.iter().map(|port| format!("--add-port={port}")).collect::<Vec<_>>().join(" ");
+            let twice = |change| format!("firewall-cmd --permanent {change} && firewall-cmd {change}");
+            trusted.chain([open]).map(twice).collect()
+        }
+    };
+    commands.join(" && ")
+}
+
+/// The same in the operator's words.
+pub(super) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
+    let ports = ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ");
+    match firewall {
+        Firewall::Ufw => format!("open {ports} in ufw, for everybody"),
+        Firewall::Firewalld => {
+            format!(
+                "open {ports} in firewalld, for everybody, and put the containers' addresses into the zone trusted"
+            )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shut_port_is_named_once_with_all_who_need_it() {
+        let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
+        let host = Host { ssh: name.clone(), name, address, is_store: true };
+        let mut seen = Seen::default();
+        seen.facts.firewall = Some(Firewall::Ufw);
+        let sent = [
+            ("web2", Port::Udp(8472), false, None),
+            ("web3", Port::Udp(8472), false, None),
+            ("web2", Port::Tcp(2379), true, None),
+            ("web4", Port::Udp(8472), true, Some(1400)),
+        ]
+        .map(|(from, port, arrives, longest)| Sent {
+            from: from.to_owned(),
+            reached: Reached { target: Target { address, port }, arrives, longest },
+        });
+        let found = findings(&[(&host, &seen)], &sent);
+        assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
+        assert_eq!(
+            found[0].text,
+            "8472/udp cannot be reached from web2, web3. `cli cluster up --open-ports` opens it, or on web1: ufw allow 8472/udp"
+        );
+        assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
+        // That was done already.
+        seen.opens = seen.facts.firewall;
+        assert!(findings(&[(&host, &seen)], &sent)[0].text.ends_with("whatever is between the hosts"));
+    }
+
+    #[test]
+    fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
+        let network = Subnet::new([172, 17, 0, 0].into(), 16);
+        assert_eq!(
+            opening(Firewall::Firewalld, &[Port::Tcp(2379), Port::Udp(8472)], network.as_slice()),
+            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
+             firewall-cmd --permanent --add-port=2379/tcp --add-port=8472/udp && firewall-cmd --add-port=2379/tcp --add-port=8472/udp"
+        );
+    }
+}
