@@ -16,9 +16,13 @@ use super::{
 /// How many other hosts a host sends to, to find out whether the overlay's port is open.
 const NEIGHBOURS: usize = 8;
 
+/// Those of a member of the store, and the overlay's.
+pub(super) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
+const OVERLAY: Port = Port::Udp(8472);
+
 /// The ports at which others must reach a host.
 pub(super) fn of(host: &Host) -> &'static [Port] {
-    if host.is_store { &[Port::Tcp(2379), Port::Tcp(2380), Port::Udp(8472)] } else { &[Port::Udp(8472)] }
+    if host.is_store { &ALL } else { &[OVERLAY] }
 }
 
 /// What a host has found out about a port of another.
@@ -160,6 +164,7 @@ mod tests {
         });
         let found = findings(&[(&host, &seen)], &sent);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
+        assert_eq!(found[0].host, "web1");
         assert_eq!(
             found[0].text,
             "8472/udp cannot be reached from web2, web3. `cli cluster up --open-ports` opens it, or on web1: ufw allow 8472/udp"

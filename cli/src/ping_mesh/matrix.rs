@@ -782,6 +782,23 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn packets_that_are_no_udp_have_no_port() {
+        use overlay::types::Wrapping;
+        let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
+        for (wrapping, words) in [
+            (Wrapping::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
+            (
+                Wrapping::Bare,
+                "packets with containers' addresses are lost from 192.168.31.1 to 192.168.31.2;",
+            ),
+        ] {
+            let fault = PathFault::Port { wrapping, is_back: false, no_ping: false };
+            let said = crate::ping_mesh::words::fault_in_words(fault, &mesh.nodes[0], &mesh.nodes[1]);
+            assert!(said.starts_with(words), "{said}");
+        }
+    }
+
+    #[test]
     fn two_leases_of_one_address_are_told_apart() {
         let mut second = lease(2);
         second.value.public_ip = ip(1);

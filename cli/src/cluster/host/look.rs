@@ -23,6 +23,7 @@ use overlay::{
 use super::output;
 use crate::cluster::{
     files::{self, SEEN, sha256},
+    ports,
     wire::{Address, Docker, Facts, Firewall, Installed, Port},
 };
 
@@ -32,8 +33,6 @@ const LIMIT: Duration = Duration::from_secs(10);
 const RIVALS: [&str; 7] = ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
 /// Where runtimes look for the plugins that make containers' networks.
 const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
-/// Ports that Weft needs.
-const PORTS: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), Port::Udp(8472)];
 
 /// Looks at this host.
 pub(super) async fn look() -> Result<Facts> {
@@ -82,7 +81,7 @@ pub(super) async fn look() -> Result<Facts> {
             .context("/var/lib")?,
         save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
         networks: networks.collect(),
-        taken: PORTS.into_iter().filter_map(|port| Some((port, holder(port)?))).collect(),
+        taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port)?))).collect(),
         rivals: active(&RIVALS).await,
         docker: docker(bridge).await,
         has_other_runtime: has_program("containerd") || has_program("podman"),
