@@ -10,7 +10,6 @@ mod decode;
 pub mod firewall;
 pub(crate) mod hooks;
 mod host;
-mod multicast;
 pub mod netlink;
 mod nftables;
 pub mod notifications;

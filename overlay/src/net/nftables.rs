@@ -13,15 +13,13 @@ use super::answers::{DONE, ERROR, attribute, messages};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
 pub(super) const PROTOCOL: isize = 12;
-/// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`: the group that hears of changes.
-pub(super) const CHANGES: u32 = 7;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
 const GET_RULE: u16 = (10 << 8) | 7;
 /// `NLM_F_REQUEST | NLM_F_DUMP`.
 const LIST: u16 = 0x301;
 const REQUEST_BYTES: u32 = 20;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
-const TABLE: u16 = 1;
+pub(super) const TABLE: u16 = 1;
 
 /// What the names of the tables begin with that [`super::trace`] makes.
 pub(super) const PROBES: &str = "overlayd-probes-";

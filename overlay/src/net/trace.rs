@@ -10,7 +10,6 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use nix::libc;
@@ -41,15 +40,6 @@ const IN: u32 = 0;
 const ARP_OUT: u32 = 1;
 const OUT: u32 = 3;
 
-/// The kernel's number for the socket of each family's last tracing, by which its changes are told from those of others.
-static OURS: [AtomicU32; 2] = [const { AtomicU32::new(0) }; 2];
-
-/// Whether the notification of a change is about tracing.
-pub(super) fn is_ours(notification: &[u8]) -> bool {
-    let sender = notification.get(12..).and_then(|rest| rest.first_chunk().copied()).map(u32::from_ne_bytes);
-    sender.is_some_and(|sender| sender != 0 && OURS.iter().any(|ours| sender == ours.load(Ordering::Relaxed)))
-}
-
 /// Where probes are to be seen.
 #[derive(Debug)]
 pub(crate) struct TraceScope<'a> {
@@ -75,12 +65,8 @@ impl Tracing {
     /// When the kernel has no nftables, or this process may not change it.
     pub(crate) fn start(wanted: &TraceScope<'_>) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
-        let address = socket.socket_mut().bind_auto()?;
-        let (ours, name) = match wanted.family {
-            Family::V4 => (&OURS[0], ""),
-            Family::V6 => (&OURS[1], "-ipv6"),
-        };
-        ours.store(address.port_number(), Ordering::Relaxed);
+        socket.socket_mut().bind_auto()?;
+        let name = if wanted.family == Family::V6 { "-ipv6" } else { "" };
         let mut tracing = Self { socket, table: format!("{PROBES}{}{name}", wanted.vni) };
         tracing.remove();
         let (mut ip, mut arp) = (ip_rules(wanted.family, wanted.wrapping), Vec::new());
