@@ -14,7 +14,7 @@ use crate::programs;
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// `dpkg -x` into the root directory would replace the link /lib.
-const KERNEL: &str = "apt-get -q update; mkdir /kernel; cd /kernel
+const KERNEL: &str = "mkdir /kernel; cd /kernel
     apt-get -q download $(apt-cache depends linux-image-cloud-amd64 | sed -n 's/.*Depends: //p')
     dpkg -x *.deb .; mv lib/modules /usr/lib; mv boot/vmlinuz-* vmlinuz; depmod $(ls /usr/lib/modules)";
 

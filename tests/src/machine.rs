@@ -107,7 +107,7 @@ impl Root {
     /// # Errors
     /// When `apt-get` fails.
     pub fn install(&self, packages: &str) -> Result<()> {
-        let script = format!("apt-get update && apt-get install -y --no-install-recommends {packages}");
+        let script = format!("apt-get install -y --no-install-recommends {packages}");
         self.run_within(DOWNLOAD_LIMIT, &script)?.ok()?;
         Ok(())
     }
