@@ -16,6 +16,8 @@ use weft_tests::programs;
 const GUIDE: &str = include_str!("../../docs/install/manual.md");
 /// What a new cluster takes until it is healthy, with a machine that has other things to do.
 const LIMIT: Duration = Duration::from_secs(900);
+/// The address of a fourth host.
+const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 
 /// The commands below this heading.
 fn commands(heading: &str) -> Result<Vec<&'static str>> {
@@ -86,11 +88,26 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
 #[test]
 fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     let _turn = one_at_a_time();
-    let spare = Ipv4Addr::new(192, 168, 31, 67);
-    let fabric = Fabric::new(&[&HOSTS[..], &[spare]].concat())?;
+    let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat())?;
     let operator = Operator::new(&fabric)?;
     let disks = host_disks::<4>(&operator)?;
+    disks[1].install("ufw")?;
     let mut machines = boot(&fabric, &disks)?;
+    life_of_a_cluster(&fabric, &operator, &disks, &mut machines).with_context(|| last_words(&machines))
+}
+
+/// What the services have said last on each machine.
+fn last_words(machines: &[Machine]) -> String {
+    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -n 30").ok();
+    machines.iter().filter_map(journal).map(|said| said.stdout).collect()
+}
+
+fn life_of_a_cluster(
+    fabric: &Fabric,
+    operator: &Operator<'_>,
+    disks: &[Root],
+    machines: &mut Vec<Machine>,
+) -> Result<()> {
     let page = include_str!("../../docs/install/README.md");
     let up =
         page.split("```sh\n").nth(1).and_then(|rest| rest.lines().next()).context("the first command")?;
@@ -110,17 +127,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     };
     let goes_on = |command: &str| goes_on_after(command, &mut |_| Ok(()));
 
-    // Something is in the way: it is named, and nothing is changed.
-    machines[1].run("iptables -I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
-    machines[2].run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
-    let refused = types(up)?;
-    ensure!(refused.code == Some(3), "{refused}");
-    says(&refused, "web2: 8472/udp cannot be reached from web1, web3.")?;
-    says(&refused, "web3: etcd runs there, and is left alone.")?;
-    machines[1].run("iptables -F INPUT; test ! -e /etc/weft")?.ok()?;
-    machines[2].run("systemctl stop etcd")?.ok()?;
-    // Longer packets get lost on the way to the second host.
-    fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
+    names_what_is_in_the_way(fabric, machines, &|flags| types(&format!("{up} {flags}")))?;
 
     // Containers are stopped only by those who say so.
     machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
@@ -145,7 +152,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     let run =
         "docker run --detach --rm --name hello busybox sleep 600 >/dev/null && docker exec hello hostname -i";
     let address = machines[0].run(run)?.ok()?.trim().to_owned();
-    says(&machines[2].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
+    says(&machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
 
     let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
     let before = certificate()?;
@@ -174,11 +181,11 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     says(&upgraded, "not reached: web3")?;
     // Not before the store takes changes.
     machines[0].run("systemctl stop store")?.ok()?;
-    let early = types(&format!("cli cluster replace web3 root@{spare}"))?;
+    let early = types(&format!("cli cluster replace web3 root@{SPARE}"))?;
     ensure!(early.code == Some(3), "{early}");
     says(&early, "web3: without it, the store takes no changes")?;
     machines[0].run("systemctl start store")?.ok()?;
-    let replace = format!("PATH={path}:$PATH cli cluster replace web3 ops@{spare}");
+    let replace = format!("PATH={path}:$PATH cli cluster replace web3 ops@{SPARE}");
     let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
     let replaced = operator.answers(&replace, &answers, LIMIT)?;
     ensure!(replaced.code == Some(0), "{replaced}");
@@ -192,7 +199,43 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     goes_on("cli cluster remove web2 --restart-docker")?;
     has_nothing_left(&machines[1])?;
 
-    becomes_a_cluster_of_its_own(&operator, (&machines[1], &disks[1]), &asks)
+    becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)
+}
+
+/// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.
+fn names_what_is_in_the_way(
+    fabric: &Fabric,
+    machines: &[Machine],
+    up: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
+    let (web2, web3) = (&machines[1], &machines[2]);
+    web2.run("ufw allow 22/tcp; ufw --force enable")?.ok()?;
+    web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
+    let refused = up("")?;
+    ensure!(refused.code == Some(3), "{refused}");
+    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp cannot be reached from web1, web3.")?;
+    says(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
+    says(&refused, "web3: etcd runs there, and is left alone.")?;
+    web3.run("systemctl stop etcd")?.ok()?;
+
+    // ufw does not know of this rule.
+    let rule = "INPUT -p udp --dport 8472 -j DROP";
+    web2.run(&format!("iptables -I {rule}"))?.ok()?;
+    let opened = up("--open-ports")?;
+    ensure!(opened.code == Some(1), "{opened}");
+    says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
+    says(&opened, "web2: 8472/udp cannot be reached from web1, web3. Open it in the packet filter of web2")?;
+    web2.run(&format!("iptables -D {rule}"))?.ok()?;
+
+    // Longer packets get lost on the way to web2.
+    fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
+    let cure = "ip link set eth0 mtu 1400";
+    let short = up("")?;
+    ensure!(short.code == Some(3), "{short}");
+    says(&short, "web2: long packets between it and web1, web3 get lost")?;
+    says(&short, cure)?;
+    web2.run(&format!("{cure}; test ! -e /etc/weft"))?.ok()?;
+    Ok(())
 }
 
 /// Without ssh web2 gets a cluster of its own, which ends when it leaves.

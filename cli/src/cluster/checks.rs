@@ -29,9 +29,9 @@ const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flanne
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// The checks that find problems, for `--ignore`.
-pub(super) const NAMES: [&str; 14] = [
-    "clones", "address", "system", "taken", "space", "clock", "ports", "network", "version", "package",
-    "store", "leaving", "login", "kernel",
+pub(super) const NAMES: [&str; 15] = [
+    "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
+    "package", "store", "leaving", "login", "kernel",
 ];
 
 /// What a check has found.

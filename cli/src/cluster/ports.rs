@@ -1,6 +1,9 @@
 //! The ports that hosts need of each other: whether packets arrive there, and how a firewall opens them.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
 
 use anyhow::Result;
 use futures_util::future::join_all;
@@ -15,6 +18,8 @@ use super::{
 
 /// How many other hosts a host sends to, to find out whether the overlay's port is open.
 const NEIGHBOURS: usize = 8;
+/// What nearly every network carries.
+const SAFE_MTU: u16 = 1280;
 
 /// Those of a member of the store, and the overlay's.
 pub(super) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
@@ -85,18 +90,24 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
     for Sent { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
         shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
     }
-    let found = shut.into_iter().filter_map(|((address, port), from)| {
+    // Ports of a host that are shut for the same others are named together.
+    let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
+    for ((address, port), from) in shut {
+        together.entry((address, from)).or_default().push(port);
+    }
+    let found = together.into_iter().filter_map(|((address, from), ports)| {
         let (Host { name, .. }, seen) = hosts.iter().find(|(host, _)| host.address == address)?;
+        let them = if ports.len() == 1 { "it" } else { "them" };
         let open = match seen.facts.firewall.filter(|_| seen.opens.is_none()) {
             Some(firewall) => {
-                format!(
-                    "`cli cluster up --open-ports` opens it, or on {name}: {}",
-                    opening(firewall, &[port], &[])
-                )
+                let command = opening(firewall, &ports, &[]);
+                format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
             }
-            None => format!("Open it in the packet filter of {name}, and in whatever is between the hosts"),
+            None => {
+                format!("Open {them} in the packet filter of {name}, and in whatever is between the hosts")
+            }
         };
-        let text = format!("{port} cannot be reached from {}. {open}", from.join(", "));
+        let text = format!("{} cannot be reached from {}. {open}", list(&ports), from.join(", "));
         Some(Finding::problem("ports", name, text))
     });
     let short = path_mtu(sent).map(|mtu| {
@@ -105,7 +116,36 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
         );
         Finding::note("length", "all hosts", text)
     });
-    found.chain(short).collect()
+    found.chain(hanging(hosts, sent)).chain(short).collect()
+}
+
+/// Names the hosts at which long packets vanish. A shorter MTU of the overlay does not help the store's own connections.
+fn hanging(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> {
+    let mut pairs: Vec<[&str; 2]> = Vec::new();
+    for Sent { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
+        let to = hosts.iter().find(|(host, _)| host.address == reached.target.address);
+        pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
+    }
+    let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
+    let mut found = Vec::new();
+    // Both ends of a connection keep to the MTU of either, so it is enough to change the hosts that are in the most pairs.
+    while let Some((Host { name, address, .. }, seen)) = hosts
+        .iter()
+        .max_by_key(|(host, _)| pairs.iter().filter(|pair| pair.contains(&host.name.as_str())).count())
+        .filter(|_| !pairs.is_empty())
+    {
+        let its = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
+        let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
+        let device = seen.facts.addresses.iter().find(|known| known.ip == *address);
+        let text = format!(
+            "long packets between it and {} get lost without a word, so connections to the store would hang. On {name}, and in its \
+             network settings: ip link set {} mtu {mtu}",
+            Vec::from_iter(others).join(", "),
+            device.map_or("INTERFACE", |known| &known.interface),
+        );
+        found.push(Finding::problem("length", name, text));
+    }
+    found
 }
 
 /// The longest packet that gets from every host to every other, if that is not as long as their interfaces take. A new network is given
@@ -131,7 +171,7 @@ pub(super) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -
 
 /// The same in the operator's words.
 pub(super) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
-    let ports = ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ");
+    let ports = list(ports);
     match firewall {
         Firewall::Ufw => format!("open {ports} in ufw, for everybody"),
         Firewall::Firewalld => {
@@ -142,12 +182,16 @@ pub(super) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
     }
 }
 
+fn list(ports: &[Port]) -> String {
+    ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_shut_port_is_named_once_with_all_who_need_it() {
+    fn shut_ports_are_named_once_with_all_who_need_them() {
         let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
         let host = Host { ssh: name.clone(), name, address, is_store: true };
         let mut seen = Seen::default();
@@ -156,23 +200,52 @@ mod tests {
             ("web2", Port::Udp(8472), false, None),
             ("web3", Port::Udp(8472), false, None),
             ("web2", Port::Tcp(2379), true, None),
+            ("web2", Port::Tcp(2380), false, None),
+            ("web3", Port::Tcp(2380), false, None),
             ("web4", Port::Udp(8472), true, Some(1400)),
         ]
         .map(|(from, port, arrives, longest)| Sent {
             from: from.to_owned(),
-            reached: Reached { target: Target { address, port }, arrives, longest },
+            reached: Reached { target: Target { address, port }, arrives, longest, hangs: false },
         });
         let found = findings(&[(&host, &seen)], &sent);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
         assert_eq!(found[0].host, "web1");
         assert_eq!(
             found[0].text,
-            "8472/udp cannot be reached from web2, web3. `cli cluster up --open-ports` opens it, or on web1: ufw allow 8472/udp"
+            "2380/tcp, 8472/udp cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
+             ufw allow 2380/tcp && ufw allow 8472/udp"
         );
         assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
         // That was done already.
         seen.opens = seen.facts.firewall;
         assert!(findings(&[(&host, &seen)], &sent)[0].text.ends_with("whatever is between the hosts"));
+    }
+
+    #[test]
+    fn of_hosts_that_lose_long_packets_the_one_is_named_that_mends_most() {
+        let hosts = [1, 2, 3].map(|last| {
+            let name = format!("web{last}");
+            Host { ssh: name.clone(), name, address: Ipv4Addr::new(10, 0, 0, last), is_store: true }
+        });
+        let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
+            let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };
+            Sent {
+                from: hosts[from].name.clone(),
+                reached: Reached { target, arrives: true, longest: None, hangs: true },
+            }
+        });
+        let seen = Seen::default();
+        let found = findings(&hosts.each_ref().map(|host| (host, &seen)), &sent);
+        assert_eq!(
+            found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),
+            [("web2", true)]
+        );
+        assert!(
+            found[0].text.starts_with("long packets between it and web1, web3 get lost"),
+            "{}",
+            found[0].text
+        );
     }
 
     #[test]

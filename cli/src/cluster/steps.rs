@@ -103,10 +103,8 @@ impl Cluster<'_> {
         let networks: Vec<Subnet> = [self.network].into_iter().chain(self.ipv6).collect();
         let open = async |site: &mut Site| {
             let Some(firewall) = site.work.open else { return Ok(()) };
-            site.connection
-                .shell(&ports::opening(firewall, ports::of(&site.host), &networks), STEP)
-                .await
-                .map(drop)
+            let command = ports::opening(firewall, ports::of(&site.host), &networks);
+            site.connection.shell(&command, STEP).await.map(drop).context("its ports were not opened")
         };
         let count = self.each(|site| site.work.open.is_some(), open).await?;
         if count == 0 {

@@ -205,7 +205,7 @@ async fn in_the_way_of_store(
 fn tell_what_is_left(cluster: &Cluster<'_>) {
     for name in &cluster.unfinished {
         cluster.screen.print(&format!(
-            "{name} is not finished. When it is back, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
+            "{name} is not finished. When that is fixed, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
         ));
     }
     let members = cluster.hosts.iter().filter(|host| host.is_store).count();

@@ -71,6 +71,8 @@ pub(super) struct Reached {
     pub(super) arrives: bool,
     /// For UDP, the longest IP packet that arrived without being cut, if the longest that the interface takes did not.
     pub(super) longest: Option<u16>,
+    /// For TCP, whether a connection is made, but its longest packets get lost.
+    pub(super) hangs: bool,
 }
 
 /// How a program ended.

@@ -8,24 +8,29 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use nix::sys::socket::{getsockopt, sockopt};
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use tokio::{
-    io::AsyncWriteExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
     task::JoinSet,
     time::timeout,
 };
 
-use crate::cluster::wire::{Port, Reached, Target};
+use crate::cluster::{
+    ports,
+    wire::{Port, Reached, Target},
+};
 
 /// How long an answer is waited for.
 const LIMIT: Duration = Duration::from_millis(700);
-/// How often a datagram is sent: one may be lost, or wait for ARP.
+/// How often a packet is sent: one may be lost, or wait for ARP.
 const ATTEMPTS: u32 = 2;
 /// Longer IP packets are not tried: the overlay's are as long as those of Ethernet at least.
 const LONGEST: u16 = 1500;
-/// Which lengths are tried if that of the interface does not arrive.
-const SHORTER: [u16; 4] = [1450, 1400, 1300, 100];
+/// The least that IPv4 must carry, and that IPv6 must. Tunnels mostly leave more than the second.
+const SHORTEST: [u16; 2] = [576, 1280];
+/// How far the lengths are apart that are tried above these.
+const STEP: usize = 10;
 /// An IP header and a UDP header.
 const HEADERS: u16 = 28;
 /// A VXLAN header with the network 0xffffff, and an Ethernet header with a type for experiments, to nobody.
@@ -48,7 +53,8 @@ impl Answering {
                     };
                     self.0.spawn(async move {
                         while let Ok((mut stream, _)) = listener.accept().await {
-                            let _ = stream.write_all(b"weft").await;
+                            // The end of the connection is the answer.
+                            tokio::spawn(async move { timeout(LIMIT * 8, stream.read(&mut [0])).await });
                         }
                     });
                 }
@@ -56,8 +62,8 @@ impl Answering {
                     let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, number)).await else { continue };
                     self.0.spawn(async move {
                         let mut packet = [0; 2048];
-                        while let Ok((len, from)) = socket.recv_from(&mut packet).await {
-                            let _ = socket.send_to(&answer_to(len), from).await;
+                        while let Ok((_, from)) = socket.recv_from(&mut packet).await {
+                            let _ = socket.send_to(&VXLAN, from).await;
                         }
                     });
                 }
@@ -71,57 +77,85 @@ impl Answering {
 /// Sends something to each of these ports.
 pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     join_all(targets.iter().map(async |&target| {
-        let (arrives, longest) = match target.port {
+        let lost = Reached { target, arrives: false, longest: None, hangs: false };
+        match target.port {
+            // The kernel tries again after a second.
             Port::Tcp(port) => {
-                let connected = timeout(LIMIT, TcpStream::connect((target.address, port))).await;
-                (matches!(connected, Ok(Ok(_))), None)
+                match timeout(LIMIT * ATTEMPTS, TcpStream::connect((target.address, port))).await {
+                    Ok(Ok(stream)) => {
+                        let hangs = ports::ALL.contains(&target.port) && hangs(stream).await;
+                        Reached { arrives: true, hangs, ..lost }
+                    }
+                    _ => lost,
+                }
             }
             Port::Udp(port) => match datagrams((target.address, port).into()).await {
-                Ok(longest) => (true, longest),
-                Err(_) => (false, None),
+                Ok(longest) => Reached { arrives: true, longest, ..lost },
+                Err(_) => lost,
             },
-        };
-        Reached { target, arrives, longest }
+        }
     }))
     .await
 }
 
-/// Sends packets as long as the interface takes them, and then shorter ones, until one arrives. Returns its length if it was not the first.
+/// Whether a packet of the connection's full length is never acknowledged. The kernel sends shorter ones only if a router tells it to.
+async fn hangs(mut stream: TcpStream) -> bool {
+    let patience = LIMIT * ATTEMPTS;
+    let sent = async {
+        setsockopt(
+            &stream,
+            sockopt::TcpUserTimeout,
+            &u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
+        )?;
+        stream.write_all(&vec![0; getsockopt(&stream, sockopt::TcpMaxSeg)? as usize]).await?;
+        stream.read(&mut [0]).await
+    };
+    // A program that does not answer is another matter.
+    matches!(timeout(patience + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
+}
+
+/// Sends a packet as long as the interface takes it, and if that is lost, shorter ones. Returns the longest of those that arrives.
 ///
 /// # Errors
 /// None arrives.
 async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
-    socket.connect(to).await?;
-    // The kernel sends a packet whole that is not longer than this, and learns what routers say about it.
-    let path_mtu = || io::Result::Ok(u16::try_from(getsockopt(&socket, sockopt::IpMtu)?).unwrap_or(u16::MAX));
-    let first = path_mtu()?.min(LONGEST);
-    let shorter = SHORTER.into_iter().filter(|length| *length < first);
-    for length in std::iter::once(first).chain(shorter) {
-        let mut packet = VXLAN.to_vec();
-        packet.resize(usize::from(length - HEADERS), 0);
-        for _ in 0..ATTEMPTS {
-            if path_mtu()? < length {
-                break;
-            }
-            let mut answer = [0; 64];
-            // An error may be that of the packet before: nobody listens there, or it was too long.
-            if socket.send(&packet).await.is_err() {
-                continue;
-            }
-            if let Ok(Ok(len)) = timeout(LIMIT, socket.recv(&mut answer)).await
-                && answer[..len] == answer_to(packet.len())
-            {
-                return Ok((length != first).then_some(length));
-            }
+    let first = path_mtu(&socket_to(to).await?)?.min(LONGEST);
+    if datagram(to, first).await.is_ok() {
+        return Ok(None);
+    }
+    let told = path_mtu(&socket_to(to).await?)?;
+    let shorter = [SHORTEST[0], told].into_iter().chain((SHORTEST[1]..first).step_by(STEP));
+    let shorter = shorter.filter(|length| *length < first);
+    let sent = join_all(shorter.map(async |length| datagram(to, length).await.map(|()| length))).await;
+    sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
+}
+
+/// Sends a packet of this length until it is answered. With a socket of its own, a late answer counts for no other.
+async fn datagram(to: SocketAddr, length: u16) -> io::Result<()> {
+    let socket = socket_to(to).await?;
+    let mut packet = VXLAN.to_vec();
+    packet.resize(usize::from(length - HEADERS), 0);
+    for _ in 0..ATTEMPTS {
+        // An error may be that of the packet before: nobody listens there, or it was too long.
+        if path_mtu(&socket)? >= length
+            && socket.send(&packet).await.is_ok()
+            && let Ok(Ok(_)) = timeout(LIMIT, socket.recv(&mut [0; VXLAN.len()])).await
+        {
+            return Ok(());
         }
     }
     Err(io::ErrorKind::TimedOut.into())
 }
 
-/// The answer to a packet says how long that was, so that a late one counts for no other.
-fn answer_to(len: usize) -> Vec<u8> {
-    [&VXLAN[..], &len.to_be_bytes()].concat()
+async fn socket_to(to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+    socket.connect(to).await?;
+    Ok(socket)
+}
+
+/// The kernel sends a packet whole that is not longer than this, and learns what routers say about it.
+fn path_mtu(socket: &UdpSocket) -> io::Result<u16> {
+    Ok(u16::try_from(getsockopt(socket, sockopt::IpMtu)?).unwrap_or(u16::MAX))
 }
 
 #[cfg(test)]
@@ -139,7 +173,10 @@ mod tests {
         let mut answering = Answering::default();
         assert_eq!(answering.start(&[taken, tcp, udp]).await, [tcp, udp]);
         let reached = reach(&[target(tcp), target(udp)]).await;
-        assert!(reached.iter().all(|reached| reached.arrives && reached.longest.is_none()), "{reached:?}");
+        assert!(
+            reached.iter().all(|reached| reached.arrives && reached.longest.is_none() && !reached.hangs),
+            "{reached:?}"
+        );
         assert_eq!(answering.start(&[udp]).await, [udp]);
         assert!(!reach(&[target(tcp)]).await[0].arrives);
     }
