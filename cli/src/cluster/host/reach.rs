@@ -23,13 +23,17 @@ use crate::cluster::{
 
 /// How long an answer is waited for.
 const LIMIT: Duration = Duration::from_millis(700);
-/// How often a packet is sent: one may be lost, or wait for ARP.
+/// How often a datagram is sent: one may be lost, or wait for ARP.
 const ATTEMPTS: u32 = 2;
+/// How long TCP is waited for. The kernel sends its first packet again after a second.
+const TCP_LIMIT_MS: u32 = 1400;
+const TCP_LIMIT: Duration = Duration::from_millis(TCP_LIMIT_MS as u64);
 /// Longer IP packets are not tried: the overlay's are as long as those of Ethernet at least.
 const LONGEST: u16 = 1500;
-/// The least that IPv4 must carry, and that IPv6 must. Tunnels mostly leave more than the second.
-const SHORTEST: [u16; 2] = [576, 1280];
-/// How far the lengths are apart that are tried above these.
+/// The least that IPv4 must carry.
+const SHORTEST: u16 = 576;
+/// The least that IPv6 must carry, and so most tunnels do. From there on lengths are tried that are [`STEP`] apart.
+const SHORT: u16 = 1280;
 const STEP: usize = 10;
 /// An IP header and a UDP header.
 const HEADERS: u16 = 28;
@@ -79,16 +83,13 @@ pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     join_all(targets.iter().map(async |&target| {
         let lost = Reached { target, arrives: false, longest: None, hangs: false };
         match target.port {
-            // The kernel tries again after a second.
-            Port::Tcp(port) => {
-                match timeout(LIMIT * ATTEMPTS, TcpStream::connect((target.address, port))).await {
-                    Ok(Ok(stream)) => {
-                        let hangs = ports::ALL.contains(&target.port) && hangs(stream).await;
-                        Reached { arrives: true, hangs, ..lost }
-                    }
-                    _ => lost,
+            Port::Tcp(port) => match timeout(TCP_LIMIT, TcpStream::connect((target.address, port))).await {
+                Ok(Ok(stream)) => {
+                    let hangs = ports::ALL.contains(&target.port) && hangs(stream).await;
+                    Reached { arrives: true, hangs, ..lost }
                 }
-            }
+                _ => lost,
+            },
             Port::Udp(port) => match datagrams((target.address, port).into()).await {
                 Ok(longest) => Reached { arrives: true, longest, ..lost },
                 Err(_) => lost,
@@ -100,18 +101,13 @@ pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
 
 /// Whether a packet of the connection's full length is never acknowledged. The kernel sends shorter ones only if a router tells it to.
 async fn hangs(mut stream: TcpStream) -> bool {
-    let patience = LIMIT * ATTEMPTS;
     let sent = async {
-        setsockopt(
-            &stream,
-            sockopt::TcpUserTimeout,
-            &u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
-        )?;
+        setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_LIMIT_MS)?;
         stream.write_all(&vec![0; getsockopt(&stream, sockopt::TcpMaxSeg)? as usize]).await?;
         stream.read(&mut [0]).await
     };
     // A program that does not answer is another matter.
-    matches!(timeout(patience + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
+    matches!(timeout(TCP_LIMIT + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
 }
 
 /// Sends a packet as long as the interface takes it, and if that is lost, shorter ones. Returns the longest of those that arrives.
@@ -124,7 +120,7 @@ async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
         return Ok(None);
     }
     let told = path_mtu(&socket_to(to).await?)?;
-    let shorter = [SHORTEST[0], told].into_iter().chain((SHORTEST[1]..first).step_by(STEP));
+    let shorter = [SHORTEST, told].into_iter().chain((SHORT..first).step_by(STEP));
     let shorter = shorter.filter(|length| *length < first);
     let sent = join_all(shorter.map(async |length| datagram(to, length).await.map(|()| length))).await;
     sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
@@ -135,11 +131,13 @@ async fn datagram(to: SocketAddr, length: u16) -> io::Result<()> {
     let socket = socket_to(to).await?;
     let mut packet = VXLAN.to_vec();
     packet.resize(usize::from(length - HEADERS), 0);
+    let mut answer = [0; 64];
     for _ in 0..ATTEMPTS {
         // An error may be that of the packet before: nobody listens there, or it was too long.
         if path_mtu(&socket)? >= length
             && socket.send(&packet).await.is_ok()
-            && let Ok(Ok(_)) = timeout(LIMIT, socket.recv(&mut [0; VXLAN.len()])).await
+            && let Ok(Ok(len)) = timeout(LIMIT, socket.recv(&mut answer)).await
+            && answer[..len] == VXLAN
         {
             return Ok(());
         }
@@ -162,6 +160,18 @@ fn path_mtu(socket: &UdpSocket) -> io::Result<u16> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn what_another_program_says_is_no_answer() {
+        let other = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let to = other.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((_, from)) = other.recv_from(&mut [0]).await {
+                other.send_to(b"what?", from).await.unwrap();
+            }
+        });
+        assert!(datagram(to, SHORTEST).await.is_err());
+    }
 
     #[tokio::test]
     async fn free_ports_answer_until_others_are_named() {
