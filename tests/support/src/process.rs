@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -16,13 +15,6 @@ use crate::wait::wait_for;
 
 /// The unit of the kernel's processor times: `USER_HZ` is 100 on every architecture Linux has today.
 pub const CPU_TICK: Duration = Duration::from_millis(10);
-
-/// Held by a test that starts whole clusters, so that the tests of one file do not compete for the processor.
-pub fn one_at_a_time() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    // A test that failed in its turn has told so itself.
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Lets this process have as many files and sockets as it may.
 ///

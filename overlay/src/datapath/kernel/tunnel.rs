@@ -533,7 +533,7 @@ mod tests {
         }
     }
 
-    /// `overlay/tests/rust_datapath.rs` has those that arrive, because they need a tunnel.
+    /// `overlay/tests/linux/rust_datapath.rs` has those that arrive, because they need a tunnel.
     #[test]
     fn only_peers_get_packets_from_the_device_of_their_family() {
         let (job, map) = (ProgramJob::Carry { vni: Vni::DEFAULT, source_check: true }, PeerMap::default());

@@ -1,0 +1,615 @@
+//! Compares `cli`, linked as `etcdctl`, with the real etcdctl where `ETCDCTL_API` is 3: the same command lines, each on a
+//! new etcd, and ours on a new `store` too. Standard output and exit code must be equal, byte for byte, and standard error
+//! where it says as much.
+//!
+//! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::support::{
+    CommandResult, Link, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin, wait_for,
+};
+
+fn start() -> SingleEtcd {
+    let mut etcd = SingleEtcd::start();
+    etcd.api = "3";
+    etcd
+}
+
+fn start_store() -> SingleEtcd {
+    let mut store = SingleEtcd::start_store();
+    store.api = "3";
+    store
+}
+
+/// What differs between two servers, with the word that stands for it: ids in decimal and in hexadecimal, and the URL.
+struct Names(Vec<(String, &'static str)>);
+
+impl Names {
+    /// Asks the server, and grants a lease that commands can use as `LEASE`.
+    fn of(etcd: &SingleEtcd) -> Self {
+        let number = |text: &str, name: &str| -> u64 {
+            let rest = text.split_once(name).unwrap().1;
+            rest[..rest.find(|c: char| !c.is_ascii_digit()).unwrap()].parse().unwrap()
+        };
+        let lease = run("etcdctl", etcd, &["lease", "grant", "10000", "-w", "json"]).stdout;
+        let ids = [("\"cluster_id\":", "CLUSTER"), ("\"member_id\":", "MEMBER"), ("\"ID\":", "LEASE")];
+        let members = run("etcdctl", etcd, &["member", "list"]).stdout;
+        let peer = members.split(", ").nth(3).unwrap().to_owned();
+        let ids = ids.map(|(field, name)| (number(&lease, field), name));
+        let decimal = ids.map(|(id, name)| (id.to_string(), name));
+        let padded = ids.map(|(id, name)| (format!("{id:016x}"), name));
+        let hexadecimal = ids.map(|(id, name)| (format!("{id:x}"), name));
+        let urls = [(etcd.url.clone(), "URL"), (peer, "PEER")];
+        Self([decimal, padded, hexadecimal].into_iter().flatten().chain(urls).collect())
+    }
+
+    fn in_arguments(&self, args: &[&str]) -> Vec<String> {
+        let (lease, _) = self.0.iter().rev().find(|(_, name)| *name == "LEASE").unwrap();
+        args.iter().map(|arg| arg.replace("LEASE", lease)).collect()
+    }
+
+    /// The outcome with the words, without the log lines that etcd's client writes, and without times.
+    fn normal(&self, outcome: CommandResult) -> CommandResult {
+        let clean = |text: String| {
+            let text = self.0.iter().fold(text, |text, (id, name)| text.replace(id, name));
+            let lines = text.lines().filter(|line| !line.starts_with("{\"level\":"));
+            lines.flat_map(|line| [without_time(line), "\n".to_owned()]).collect::<String>()
+        };
+        CommandResult { stdout: clean(outcome.stdout), stderr: clean(outcome.stderr), code: outcome.code }
+    }
+}
+
+/// The line without the time that an answer took, or that a lease has left.
+fn without_time(line: &str) -> String {
+    for (begin, end) in
+        [("took = ", ""), ("\"took\":\"", "\""), ("\"Took\" : ", ""), ("remaining(", "s)"), ("\"ttl\":", ",")]
+    {
+        if let Some((before, rest)) = line.split_once(begin) {
+            let after = if end.is_empty() { "" } else { rest.split_once(end).unwrap().1 };
+            return format!("{before}{begin}*{end}{after}");
+        }
+    }
+    line.to_owned()
+}
+
+/// Command lines with standard input, in this order for both programs, so that the revisions are equal.
+const EQUAL: &[(&[&str], &str)] = &[
+    (&["put", "foo", "bar"], ""),
+    (&["put", "foo", "baz", "--prev-kv"], ""),
+    (&["put", "foo", "x", "--prev-kv", "-w", "json"], ""),
+    (&["put", "foo", "x", "--prev-kv", "-w", "fields"], ""),
+    (&["put", "foo"], "from a\nfile\n"),
+    (&["put", "foo"], ""),
+    (&["put"], ""),
+    (&["put", "foo", "--ignore-value"], ""),
+    (&["put", "foo", "x", "--ignore-value"], ""),
+    (&["put", "nokey", "--ignore-value"], ""),
+    (&["put", "number", "--", "-1"], ""),
+    (&["put", "--", "number", "-2"], ""),
+    (&["put", "", "x"], ""),
+    (&["put", "host", "up", "--lease=LEASE"], ""),
+    (&["put", "host", "up", "--lease=99"], ""),
+    (&["put", "host", "up2", "--ignore-lease"], ""),
+    (&["put", "odd \"\\\n\t\u{7}\u{fc}\u{2028}\u{a0}", "<&>'\u{1b}\u{7f}"], ""),
+    (&["get", "foo"], ""),
+    (&["get", "foo", "-w", "json"], ""),
+    (&["get", "foo", "-w=fields"], ""),
+    (&["--write-out", "table", "get", "foo"], ""),
+    (&["get", "foo", "--hex"], ""),
+    (&["get", "foo", "--hex", "-w", "json"], ""),
+    (&["get", "nokey"], ""),
+    (&["get", "nokey", "-w", "json"], ""),
+    (&["get", "nokey", "-w", "fields"], ""),
+    (&["get", "--prefix", ""], ""),
+    (&["get", "--prefix=true", "", "--keys-only=true"], ""),
+    (&["get", "--prefix", "", "-w", "fields"], ""),
+    (&["get", "--prefix", "", "-w", "json", "--limit", "2"], ""),
+    (&["get", "--from-key", "g", "--print-value-only"], ""),
+    (&["get", "f", "h"], ""),
+    (&["get", "f", "h", "--sort-by", "modify", "--order=DESCEND"], ""),
+    (&["get", "", "--from-key", "--sort-by=value", "--consistency=s"], ""),
+    (&["get", "foo", "--rev", "3"], ""),
+    (&["get", "foo", "--rev", "999"], ""),
+    (&["get", "foo", "--order", "up"], ""),
+    (&["get", "foo", "--sort-by", "size"], ""),
+    (&["get", "foo", "--consistency", "x"], ""),
+    (&["get", "foo", "--print-value-only", "-w", "json"], ""),
+    (&["get", "foo", "--prefix", "--from-key"], ""),
+    (&["get", "foo", "g", "--prefix"], ""),
+    (&["get"], ""),
+    (&["get", ""], ""),
+    (&["txn"], "mod(\"foo\") > \"0\"\n\nput a \"q w\"\nget foo\ndel number --prev-kv\n\n\n"),
+    (&["txn", "-w", "json"], "mod(\"foo\") > \"0\"\n\nput a \"q w\"\nget foo\ndel number --prev-kv\n\n\n"),
+    (&["txn", "-w", "fields"], "mod(\"foo\") > \"0\"\n\nput a b --prev-kv\nget foo\ndel number\n\n\n"),
+    (&["txn", "-w", "table"], "\n\n\n"),
+    (&["txn", "-i"], "val(\"foo\") = \"y\"\nver(\"a\") != \"0\"\n\nput a b\n\nput a \"\\x01\\n\"\n\n"),
+    (&["txn"], "create(`foo`) < \"1\"\n\n\nget a\n\n"),
+    (&["txn"], "\nput a b\nput a c\n\n\n"),
+    (&["del", "foo", "--prev-kv"], ""),
+    (&["del", "foo"], ""),
+    (&["del", "a", "-w", "json", "--prev-kv"], ""),
+    (&["del", "a", "-w", "fields"], ""),
+    (&["del", "--prefix", "o"], ""),
+    (&["del", "--prefix", "o", "--from-key"], ""),
+    (&["del"], ""),
+    (&["lease", "timetolive", "LEASE"], ""),
+    (&["lease", "timetolive", "LEASE", "--keys"], ""),
+    (&["lease", "timetolive", "LEASE", "--keys", "-w", "json"], ""),
+    (&["lease", "timetolive", "LEASE", "-w", "json"], ""),
+    (&["lease", "timetolive", "99"], ""),
+    (&["lease", "timetolive", "99", "-w", "json"], ""),
+    (&["lease", "timetolive", "99", "-w", "fields"], ""),
+    (&["lease", "timetolive"], ""),
+    (&["lease", "list"], ""),
+    (&["lease", "list", "-w", "json"], ""),
+    (&["lease", "list", "-w", "fields"], ""),
+    (&["lease", "keep-alive", "--once", "LEASE"], ""),
+    (&["lease", "keep-alive", "--once", "LEASE", "-w", "json"], ""),
+    (&["lease", "keep-alive", "--once", "LEASE", "-w", "fields"], ""),
+    (&["lease", "keep-alive", "--once", "99"], ""),
+    (&["lease", "keep-alive", "99"], ""),
+    (&["lease", "revoke", "LEASE"], ""),
+    (&["lease", "revoke", "LEASE"], ""),
+    (&["lease", "grant"], ""),
+    (&["get", "host"], ""),
+    (&["alarm", "list"], ""),
+    (&["alarm", "disarm"], ""),
+    (&["move-leader"], ""),
+    (&["move-leader", "zz"], ""),
+    (&["move-leader", "1"], ""),
+    (&["member", "list"], ""),
+    (&["member", "list", "-w", "json"], ""),
+    (&["member", "list", "-w", "fields"], ""),
+    (&["endpoint", "health", "-w", "json"], ""),
+    (&["endpoint", "health", "-w", "fields", "--cluster"], ""),
+    (&["compaction", "5"], ""),
+    (&["compaction", "5"], ""),
+    (&["compaction", "--physical", "6"], ""),
+    (&["compaction", "9999"], ""),
+    (&["compaction"], ""),
+    (&["get", "foo", "--rev", "4"], ""),
+    (&["defrag"], ""),
+    (&["defrag", "--cluster"], ""),
+    (&["watch", "foo", "--rev", "1"], ""),
+    (&["watch", "foo", "g", "--prefix"], ""),
+    (&["watch", "b", "a"], ""),
+    (&["lock"], ""),
+    (&["elect"], ""),
+    (&["elect", "name"], ""),
+    (&["elect", "name", "me", "--listen"], ""),
+];
+
+/// As [`EQUAL`], but our standard error says more than etcdctl's.
+const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
+    (&["get", "foo", "--bogus"], ""),
+    (&["get", "foo", "--limit", "x"], ""),
+    (&["get", "foo", "-w", "yaml"], ""),
+    (&["get", "foo", "--dial-timeout", "x"], ""),
+    (&["put", "a", "b", "--lease=zz"], ""),
+    (&["del", "a", "b", "c"], ""),
+    (&["lease", "grant", "x"], ""),
+    (&["lease", "revoke", "zz"], ""),
+    (&["lease", "revoke", "1", "2"], ""),
+    (&["compaction", "x"], ""),
+    (&["alarm", "list", "x"], ""),
+    (&["watch"], ""),
+    (&["txn", "x"], ""),
+    (&["txn"], "\nput a b\n"),
+    (&["txn"], "val(\"foo\") = x\n\n\n\n"),
+    (&["txn"], "size(\"foo\") = \"1\"\n\n\n\n"),
+    (&["txn"], "ver(\"foo\") = \"x\"\n\n\n\n"),
+    (&["txn"], "\nmove a b\n\n\n"),
+    (&["txn"], "\nput a b --bogus\n\n\n"),
+    (&["bogus"], ""),
+];
+
+#[test]
+fn every_command_prints_and_exits_as_etcdctl() {
+    let (link, theirs) = (Link::new(), start());
+    let expected = outcomes("etcdctl", &theirs);
+    for server in [start(), start_store()] {
+        let differences: Vec<_> = outcomes(&link.path(), &server)
+            .iter()
+            .zip(&expected)
+            .filter(|(ours, theirs)| ours != theirs)
+            .map(|(ours, theirs)| format!("{:?}\n  ours:   {:?}\n  theirs: {:?}", ours.0, ours.1, theirs.1))
+            .collect();
+        assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
+    }
+}
+
+/// What a program makes of all command lines.
+fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str], CommandResult)> {
+    let names = Names::of(server);
+    let run = |(args, stdin): &(&'static [&'static str], &str)| {
+        let words = names.in_arguments(args);
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        (*args, names.normal(run_with_stdin(program, server, &words, stdin)))
+    };
+    let without_stderr = |(args, mut outcome): (_, CommandResult)| {
+        assert!(outcome.code == 0 || !outcome.stderr.is_empty(), "{args:?}: {outcome:?}");
+        outcome.stderr.clear();
+        if outcome.stdout.starts_with("NAME:") {
+            // etcdctl's whole help, which we print only if asked.
+            outcome.stdout.clear();
+        }
+        (args, outcome)
+    };
+    EQUAL.iter().map(run).chain(EQUAL_BUT_FOR_STDERR.iter().map(run).map(without_stderr)).collect()
+}
+
+/// Command lines about users, in this order. From `auth enable` on, only users are let in.
+const USERS: &[&[&str]] = &[
+    &["auth", "enable"],
+    &["user", "add", "root:rp"],
+    &["user", "add", "root:rp"],
+    &["user", "add", ":rp"],
+    &["user", "add"],
+    &["user", "add", "u", "--new-user-password", "up"],
+    &["user", "add", "cert", "--no-password"],
+    &["user", "list"],
+    &["user", "list", "-w", "json"],
+    &["role", "add", "r"],
+    &["role", "add", "r"],
+    &["role", "add"],
+    &["role", "grant-permission", "r", "read", "a", "c"],
+    &["role", "grant-permission", "r", "readwrite", "/p/", "--prefix"],
+    &["role", "grant-permission", "r", "write", "w"],
+    &["role", "grant-permission", "r", "read", "x", "--from-key"],
+    &["role", "grant-permission", "r", "read"],
+    &["role", "grant-permission", "none", "read", "a"],
+    &["role", "get", "r"],
+    &["role", "get", "r", "-w", "json"],
+    &["role", "get", "r", "-w", "fields"],
+    &["role", "get", "none"],
+    &["role", "list"],
+    &["role", "list", "-w", "fields"],
+    &["user", "grant-role", "u", "r"],
+    &["user", "grant-role", "u", "r"],
+    &["user", "grant-role", "u", "none"],
+    &["user", "grant-role", "none", "r"],
+    &["user", "grant-role", "u"],
+    &["user", "get", "u"],
+    &["user", "get", "u", "-w", "json"],
+    &["user", "get", "u", "--detail"],
+    &["user", "get", "none"],
+    &["auth", "enable"],
+    &["put", "a", "1"],
+    &["get", "a"],
+    &["user", "list"],
+    &["get", "a", "--user", "u:wrong"],
+    &["get", "a", "--user", "none:up"],
+    &["get", "a", "--user", "cert:"],
+    &["put", "a", "1", "--user", "root:rp"],
+    &["put", "a", "2", "--user", "u:up"],
+    &["put", "/p/a", "2", "--user", "u:up", "--prev-kv"],
+    &["put", "w", "2", "--user=u:up"],
+    &["get", "a", "b", "--user", "u:up"],
+    &["get", "a", "--from-key", "--user", "u:up"],
+    &["get", "w", "--user", "u:up"],
+    &["del", "/p/", "--prefix", "--user", "u:up"],
+    &["del", "a", "--user", "u:up"],
+    &["user", "get", "u", "--user", "u:up"],
+    &["user", "get", "root", "--user", "u:up"],
+    &["role", "get", "r", "--user", "u:up"],
+    &["user", "delete", "root", "--user", "root:rp"],
+    &["user", "revoke-role", "root", "root", "--user", "root:rp"],
+    &["role", "revoke-permission", "r", "a", "c", "--user", "root:rp"],
+    &["role", "revoke-permission", "r", "a", "c", "--user", "root:rp"],
+    &["get", "a", "--user", "u:up"],
+    &["user", "revoke-role", "u", "r", "--user", "root:rp"],
+    &["user", "revoke-role", "u", "r", "--user", "root:rp"],
+    &["role", "delete", "r", "--user", "root:rp"],
+    &["user", "delete", "u", "--user", "root:rp"],
+    &["get", "a", "--user", "u:up"],
+    &["auth", "disable", "--user", "root:rp"],
+    &["get", "a"],
+    &["auth", "disable"],
+    &["user", "delete", "root"],
+    &["user", "list"],
+];
+
+#[test]
+fn users_are_managed_as_by_etcdctl() {
+    let link = Link::new();
+    let ours = link.path();
+    let outcomes = |program: &str, server: &SingleEtcd| {
+        let names = Names::of(server);
+        let run = |args: &&'static [&'static str]| {
+            let mut outcome = run(program, server, args);
+            let is_warned = outcome.takes_warning("v2");
+            let is_on = *args == ["auth", "enable"] && outcome.code == 0 && program == ours;
+            assert_eq!(is_warned, is_on, "{args:?}: {outcome:?}");
+            (*args, names.normal(outcome))
+        };
+        USERS.iter().map(run).collect::<Vec<_>>()
+    };
+    let expected = outcomes("etcdctl", &start());
+    for (program, server) in [(&*ours, start()), (&ours, start_store()), ("etcdctl", start_store())] {
+        let differences: Vec<_> = outcomes(program, &server)
+            .iter()
+            .zip(&expected)
+            .filter(|(ours, theirs)| ours != theirs)
+            .map(|(ours, theirs)| format!("{:?}\n  ours:   {:?}\n  theirs: {:?}", ours.0, ours.1, theirs.1))
+            .collect();
+        assert!(
+            differences.is_empty(),
+            "{program}: {} differ:\n{}",
+            differences.len(),
+            differences.join("\n")
+        );
+    }
+}
+
+#[test]
+fn the_state_of_a_member_is_shown_as_by_etcdctl() {
+    let (link, etcd) = (Link::new(), start());
+    assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
+    let members = ["member", "list", "-w", "table"];
+    assert_eq!(run(&link.path(), &etcd, &members), run("etcdctl", &etcd, &members));
+    for command in ["status", "hashkv"] {
+        for format in ["simple", "fields", "json", "table", "protobuf"] {
+            let args = ["endpoint", command, "--write-out", format];
+            let (cli, etcdctl) = (run(&link.path(), &etcd, &args), run("etcdctl", &etcd, &args));
+            assert_eq!(cli, etcdctl, "{args:?}");
+            let args = [args.as_slice(), &["--cluster"]].concat();
+            assert_eq!(run(&link.path(), &etcd, &args), etcdctl, "{args:?}");
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_is_told_as_by_etcdctl() {
+    let (link, dir) = (Link::new(), tempfile::tempdir().unwrap());
+    for (name, server) in [("theirs.db", start()), ("ours.db", start_store())] {
+        let file = dir.path().join(name).display().to_string();
+        for args in [["put", "a", "b"], ["put", "a", "c"], ["snapshot", "save", file.as_str()]] {
+            assert_eq!(run(&link.path(), &server, &args).code, 0, "{args:?}");
+        }
+        for format in ["simple", "fields", "json", "table"] {
+            let args = ["snapshot", "status", &file, "-w", format];
+            assert_eq!(run(&link.path(), &server, &args), run("etcdctl", &server, &args), "{args:?}");
+        }
+        // etcd 3.5 has the commands for files in a program of their own.
+        let (etcdutl, data) = (dir.path().join("etcdutl"), dir.path().join(format!("{name}.data")));
+        let _ = std::os::unix::fs::symlink(cli(), &etcdutl);
+        let data_dir = ["--data-dir", data.to_str().unwrap()];
+        let bump = ["--bump-revision", "1000", "--mark-compacted", "-w", "json"];
+        let args = [&data_dir[..], &["snapshot", "restore", &file], &bump].concat();
+        assert_eq!(run(etcdutl.to_str().unwrap(), &server, &args).code, 0);
+        assert!(data.join("member").exists());
+    }
+}
+
+#[test]
+fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
+    let (link, ours, theirs) = (Link::new(), start(), start());
+    let (our_names, their_names) = (Names::of(&ours), Names::of(&theirs));
+    // One after the other, because etcd lists several in any order.
+    for (member, alarm) in [(5, "NOSPACE"), (6, "CORRUPT")] {
+        for etcd in [&ours, &theirs] {
+            let request = format!(r#"{{"action":"ACTIVATE","memberID":{member},"alarm":"{alarm}"}}"#);
+            assert!(etcd.post("/v3/maintenance/alarm", &request).contains(" 200 "));
+        }
+        for args in [
+            ["alarm", "list"].as_slice(),
+            &["alarm", "list", "-w", "json"],
+            &["put", "a", "b"],
+            &["alarm", "disarm"],
+            &["alarm", "list"],
+        ] {
+            let cli = our_names.normal(run(&link.path(), &ours, args));
+            assert_eq!(cli, their_names.normal(run("etcdctl", &theirs, args)), "{args:?}");
+        }
+    }
+}
+
+#[test]
+fn a_watch_prints_what_etcdctl_prints() {
+    let (link, ours, theirs) = (Link::new(), start(), start());
+    let watched = |program: &str, etcd: &SingleEtcd| {
+        let done = |args: &[&str]| assert_eq!(run("etcdctl", etcd, args).code, 0);
+        done(&["put", "w/a", "1"]);
+        done(&["put", "w/a", "2\n\u{1b}"]);
+        done(&["del", "w/a"]);
+        let mut printed = Vec::new();
+        let script = "echo $ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
+        for (args, lines) in [
+            (["watch", "w/a", "--rev", "2"].as_slice(), 10),
+            (&["watch", "--prefix", "w/", "--rev=2", "--prev-kv"], 15),
+            (&["watch", "w/", "w0", "--rev=2", "--hex"], 9),
+            (&["watch", "w/a", "--rev=3", "--prev-kv", "-w", "json"], 1),
+            (&["watch", "w/a", "--rev=3", "--prev-kv", "-w", "fields"], 30),
+            (&["watch", "w/a", "--rev=2", "--", "sh", "-c", script], 13),
+        ] {
+            printed.push(RunningCommand::start(program, etcd, args).lines(lines).join("\n"));
+        }
+        let mut watch = RunningCommand::start(program, etcd, &["watch", "w/b", "--rev=5"]);
+        done(&["put", "w/b", "new"]);
+        printed.extend(watch.lines(3));
+        assert_eq!(watch.interrupt(), None, "the signal ends it");
+        printed
+    };
+    let names = (Names::of(&ours), Names::of(&theirs));
+    let normal = |names: &Names, lines: Vec<String>| {
+        names.normal(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 }).stdout
+    };
+    let (cli, etcdctl) = (watched(&link.path(), &ours), watched("etcdctl", &theirs));
+    assert_eq!(normal(&names.0, cli), normal(&names.1, etcdctl));
+}
+
+#[test]
+fn locks_and_elections_are_shared_with_etcdctl() {
+    let (link, etcd) = (Link::new(), start());
+    let link = link.path();
+    let keys = |name: &str| {
+        run("etcdctl", &etcd, &["get", "--prefix", name, "--keys-only"]).stdout.lines().count() / 2
+    };
+    for (command, value) in [(["lock", "l"].as_slice(), ""), (&["elect", "e", "me"], "me")] {
+        let name = format!("{}/", command[1]);
+        let mut holder = RunningCommand::start("etcdctl", &etcd, command);
+        let line = holder.lines(2);
+        assert!(line[0].starts_with(&name) && line[1] == value, "{line:?}");
+        for program in [link.as_str(), "etcdctl", &link] {
+            let mut next = RunningCommand::start(program, &etcd, command);
+            wait_for("the next one to stand in line", || keys(&name) == 2);
+            assert!(next.is_silent(), "{program} does not wait");
+            assert_eq!(holder.interrupt(), Some(0));
+            let line = next.lines(2);
+            assert!(line[0].starts_with(&name) && line[1] == value, "{line:?}");
+            holder = next;
+        }
+        let waiting = RunningCommand::start(&link, &etcd, command);
+        wait_for("the last one to stand in line", || keys(&name) == 2);
+        assert_eq!(waiting.interrupt(), Some(1));
+        assert_eq!(keys(&name), 1);
+        assert_eq!(holder.interrupt(), Some(0));
+        assert_eq!(keys(&name), 0, "the place is given up");
+    }
+}
+
+#[test]
+fn a_lock_is_held_while_a_command_runs() {
+    let (link, etcd) = (Link::new(), start());
+    let script = "echo $ETCD_LOCK_KEY; exit 3";
+    let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=5", "--", "sh", "-c", script]);
+    assert_eq!((outcome.code, outcome.stdout.starts_with("l/")), (3, true), "{outcome:?}");
+    let outcome = run(&link.path(), &etcd, &["lock", "l", "no-such-program"]);
+    assert_eq!((outcome.code, outcome.stderr.contains("no-such-program")), (1, true), "{outcome:?}");
+    assert_eq!(run("etcdctl", &etcd, &["get", "--prefix", "l/"]).stdout, "");
+}
+
+#[test]
+fn an_observer_sees_each_leader() {
+    let (link, etcd) = (Link::new(), start());
+    let mut observers = [link.path().as_str(), "etcdctl"]
+        .map(|program| RunningCommand::start(program, &etcd, &["elect", "-l", "e"]));
+    for leader in ["one", "two"] {
+        let mut leads = RunningCommand::start(&link.path(), &etcd, &["elect", "e", leader]);
+        let line = leads.lines(2);
+        for observer in &mut observers {
+            assert_eq!(observer.lines(2), line);
+        }
+        assert_eq!(leads.interrupt(), Some(0));
+    }
+    let [ours, _] = observers;
+    assert_eq!(ours.interrupt(), Some(0));
+}
+
+#[test]
+fn the_variable_decides_between_the_two_apis() {
+    let (link, mut etcd) = (Link::new(), SingleEtcd::start());
+    let link = link.path();
+    for api in ["2", ""] {
+        etcd.api = api;
+        assert_eq!(run(&link, &etcd, &["set", "/a", "v2"]).stdout, "v2\n");
+        for args in [["put", "a", "b"], ["get", "a", "--prefix"], ["snapshot", "save", "a.db"]] {
+            let outcome = run(&link, &etcd, &args);
+            assert!(outcome.code != 0 && outcome.stderr.contains("ETCDCTL_API=3"), "{outcome:?}");
+        }
+    }
+    etcd.api = "3";
+    assert_eq!(run(&link, &etcd, &["put", "/a", "v3"]).stdout, "OK\n");
+    assert_eq!(run(&link, &etcd, &["get", "/a"]).stdout, "/a\nv3\n");
+    // Under its own name, the program does not look at the variable.
+    assert_eq!(run(&cli(), &etcd, &["get", "/a"]).stdout, "v2\n");
+    assert_eq!(
+        run(&cli(), &etcd, &["-w", "json", "kv", "get", "/a"]).stdout,
+        run("etcdctl", &etcd, &["get", "/a", "-w=json"]).stdout
+    );
+    assert_eq!(
+        run(&cli(), &etcd, &["member", "list", "-w", "table"]),
+        run("etcdctl", &etcd, &["member", "list", "-w", "table"])
+    );
+    etcd.api = "4";
+    let outcome = run(&link, &etcd, &["get", "/a"]);
+    assert!(outcome.code == 1 && outcome.stderr.contains("ETCDCTL_API"), "{outcome:?}");
+}
+
+#[test]
+fn what_is_missing_is_refused_by_name() {
+    let (link, mut nobody) = (Link::new(), SingleEtcd::nobody());
+    nobody.api = "3";
+    for (args, says) in [
+        (["make-mirror", "x"].as_slice(), "make-mirror is not supported: "),
+        (&["get", "a", "--discovery-srv", "example.com"], "--endpoints"),
+        (&["get", "a", "--insecure-skip-tls-verify"], "--cacert"),
+        (&["watch", "-i"], "--interactive"),
+    ] {
+        let outcome = run(&link.path(), &nobody, args);
+        assert!(outcome.code == 4 && outcome.stderr.contains(says), "{args:?}: {outcome:?}");
+    }
+}
+
+#[test]
+fn without_a_server_the_exit_codes_are_etcdctls() {
+    let (link, mut nobody) = (Link::new(), SingleEtcd::nobody());
+    nobody.api = "3";
+    for args in [
+        ["get", "a"].as_slice(),
+        &["put", "a", "b"],
+        &["endpoint", "health"],
+        &["endpoint", "status"],
+        &["endpoint", "hashkv"],
+        &["defrag"],
+        &["member", "list"],
+        &["alarm", "list"],
+        &["lease", "grant", "10"],
+    ] {
+        let args = [args, &["--command-timeout=300ms"]].concat();
+        let (cli, etcdctl) = (run(&link.path(), &nobody, &args), run("etcdctl", &nobody, &args));
+        assert_eq!((cli.code, &cli.stdout), (etcdctl.code, &etcdctl.stdout), "{args:?}");
+        assert!(cli.stderr.contains("http://127.0.0.1:1") || cli.stderr.contains("127.0.0.1:1"), "{cli:?}");
+    }
+}
+
+#[test]
+fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
+    let etcd = start();
+    let value = "one\ttwo\n\u{1b}]0;title\u{7}";
+    assert_eq!(run(&cli(), &etcd, &["kv", "put", "a", value]).code, 0);
+    let args = ["kv", "get", "a", "--print-value-only"];
+    assert_eq!(run(&cli(), &etcd, &args).stdout, format!("{value}\n"));
+    let message = ["get", "a", "-w", "protobuf"];
+    assert_eq!(run(&Link::new().path(), &etcd, &message), run("etcdctl", &etcd, &message));
+    // `script` gives the command a terminal.
+    let command = format!("{} --endpoints {} {}", cli(), etcd.url, args.join(" "));
+    let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
+    assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");
+    // As `expect` types a password.
+    let command = format!("{} --endpoints {} user add typed --interactive=false", cli(), etcd.url);
+    let shown = run_program("script", &["-qec", &command, "/dev/null"], "secret\n");
+    assert!(shown.stdout.contains("User typed created") && !shown.stdout.contains("assword"), "{shown:?}");
+}
+
+/// Guides write the options of a command before it as well.
+#[test]
+fn options_may_stand_before_the_command() {
+    let (etcd, link) = (start(), Link::new());
+    assert_eq!(run(&cli(), &etcd, &["kv", "put", "/a", "1"]).code, 0);
+    for (program, args) in [
+        (link.path(), &["--prefix", "--keys-only=true", "get", "/"][..]),
+        (link.path(), &["--prefix", "--keys-only", "get", "/"]),
+        (cli(), &["--prefix", "--keys-only", "kv", "get", "/"]),
+        (cli(), &["--limit", "1", "--keys-only", "kv", "get", "/a"]),
+    ] {
+        let outcome = run(&program, &etcd, args);
+        assert_eq!((outcome.stdout.trim(), outcome.code), ("/a", 0), "{args:?}: {outcome:?}");
+    }
+}
+
+#[test]
+fn the_speed_is_checked_and_nothing_stays_behind() {
+    let etcd = start();
+    let check = ["check", "perf", "--duration=1", "--auto-compact", "--auto-defrag"];
+    let outcome = run(&cli(), &etcd, &check);
+    let lines: Vec<_> = outcome.stdout.lines().collect();
+    assert!(lines[0].starts_with("Compacted") && lines[1].starts_with("Defragmented"), "{outcome:?}");
+    assert!(lines[2].contains("Throughput") && outcome.stdout.contains(" writes/s\n"), "{outcome:?}");
+    assert_eq!(outcome.code, i32::from(lines.last() != Some(&"PASS")), "{outcome:?}");
+    assert_eq!(run("etcdctl", &etcd, &["get", "--prefix", ""]).stdout, "");
+
+    assert_eq!(run("etcdctl", &etcd, &["put", "/etcdctl-check-perf/mine", "1"]).code, 0);
+    assert_eq!(run(&cli(), &etcd, &check).code, 3);
+    assert_eq!(run(&cli(), &etcd, &["check", "perf", "--load=xxl"]).code, 4);
+}

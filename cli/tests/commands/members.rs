@@ -1,0 +1,286 @@
+//! Changes of the members: the same command lines with `cli`, linked as `etcdctl`, and with the real etcdctl; and members that
+//! are started with what the commands print.
+//!
+//! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::process::{Child, Command, Stdio};
+
+use weft_test_support::held_port::HeldPort;
+
+use crate::support::{CommandResult, Link, SingleEtcd, cli, run, wait_for};
+
+/// The members as etcdctl 3 lists them, each with its id, state, name and peer URL.
+fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
+    let listed = run(&cli(), etcd, &["member", "list", "-w", "simple"]);
+    assert_eq!(listed.code, 0, "{listed:?}");
+    let row =
+        |line: &str| line.split(", ").take(4).map(str::to_owned).collect::<Vec<_>>().try_into().unwrap();
+    listed.stdout.lines().map(row).collect()
+}
+
+/// A command's outcome without ids, ports and the log lines that etcd's client writes. Lists of members are sorted, because
+/// their order is that of the ids.
+fn normal(outcome: &CommandResult) -> CommandResult {
+    let clean = |text: &str| {
+        let mut words = String::new();
+        let mut rest = text;
+        while let Some(at) = rest.find(|c: char| c.is_ascii_hexdigit()) {
+            let (before, from) = rest.split_at(at);
+            let (number, after) =
+                from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
+            words.push_str(before);
+            let is_own = number.len() > 10 || words.ends_with("127.0.0.1:");
+            // A short id is padded.
+            while is_own && words.ends_with("  ") {
+                words.pop();
+            }
+            words.push_str(if is_own { "*" } else { number });
+            rest = after;
+        }
+        let words = words + rest;
+        let mut lines: Vec<String> = words
+            .lines()
+            .filter(|line| !line.starts_with("{\"level\":"))
+            .map(|line| match line.strip_prefix("ETCD_INITIAL_CLUSTER=") {
+                Some(list) => {
+                    let mut parts: Vec<_> = list.trim_matches('"').split(',').collect();
+                    parts.sort_unstable();
+                    format!("ETCD_INITIAL_CLUSTER=\"{}\"", parts.join(","))
+                }
+                None => line.to_owned(),
+            })
+            .collect();
+        if lines.iter().all(|line| line.starts_with('*')) {
+            lines.sort();
+        }
+        lines.join("\n")
+    };
+    CommandResult { stdout: clean(&outcome.stdout), stderr: clean(&outcome.stderr), code: outcome.code }
+}
+
+/// Command lines for one member, in this order. `PEER` stands for its peer URL, `NEW` for the id of another member.
+const V3: &[&[&str]] = &[
+    &["member", "add"],
+    &["member", "add", "n2"],
+    &["member", "add", "n2", "--peer-urls="],
+    &["member", "add", "n2", "http://h:1"],
+    &["member", "add", "n2", "x", "--peer-urls=http://h:1"],
+    &["member", "add", "n2", "--peer-urls=http://"],
+    &["member", "add", "n2", "--peer-urls=foo"],
+    &["member", "add", "n2", "--peer-urls=http://h:1/path"],
+    &["member", "add", "n2", "--peer-urls=PEER"],
+    &["member", "add", "n \"2\"", "--learner", "--peer-urls=http://127.0.0.2:2,http://127.0.0.2:1"],
+    &["member", "add", "n3", "--learner", "--peer-urls=http://127.0.0.3:1"],
+    &["member", "list"],
+    &["member", "promote"],
+    &["member", "promote", "zz"],
+    &["member", "promote", "1fd9073b56d4868cb"],
+    &["member", "promote", "1"],
+    &["member", "promote", "NEW"],
+    &["member", "update"],
+    &["member", "update", "NEW"],
+    &["member", "update", "zz", "--peer-urls=http://127.0.0.2:3"],
+    &["member", "update", "1", "--peer-urls=http://127.0.0.2:3"],
+    &["member", "update", "NEW", "--peer-urls=PEER"],
+    &["member", "update", "NEW", "--peer-urls=foo"],
+    &["member", "update", "NEW", "--peer-urls=http://127.0.0.2:3"],
+    &["member", "list"],
+    &["member", "remove"],
+    &["member", "remove", "zz"],
+    &["member", "remove", "1"],
+    &["member", "remove", "1", "2"],
+    &["member", "remove", "NEW"],
+    &["member", "remove", "NEW"],
+    &["member", "add", "n4", "--peer-urls=http://127.0.0.4:1"],
+    &["member", "add", "n5", "--peer-urls=http://127.0.0.5:1"],
+];
+
+/// The same for etcdctl's v2 mode.
+const V2: &[&[&str]] = &[
+    &["member", "add"],
+    &["member", "add", "n2"],
+    &["member", "add", "n2", "foo"],
+    &["member", "add", "n2", "http://"],
+    &["member", "add", "n2", "http://h:1,http://h:2"],
+    &["member", "add", "n2", "PEER"],
+    &["member", "add", "n2", "http://127.0.0.2:1", "x"],
+    &["member", "remove"],
+    &["member", "remove", "zz"],
+    &["member", "remove", "1", "2"],
+    &["member", "update"],
+    &["member", "update", "1"],
+    &["member", "update", "zz", "http://127.0.0.2:1"],
+    &["member", "update", "1", "http://127.0.0.2:1"],
+    &["member", "update", "1", "foo"],
+    &["member", "add", "n2", "http://127.0.0.2:1"],
+    &["member", "list"],
+];
+
+#[test]
+fn every_command_prints_and_exits_as_etcdctl() {
+    let link = Link::new();
+    let mut differences = Vec::new();
+    for (api, commands) in [("3", V3), ("2", V2)] {
+        let mut servers =
+            vec![("etcdctl".to_owned(), SingleEtcd::start()), (link.path(), SingleEtcd::start())];
+        if api == "2" {
+            servers.push(("etcdctl".to_owned(), SingleEtcd::start_store()));
+        }
+        // Each server gets all of them before the next one: with a second member that never starts it soon has no leader, and
+        // lists nobody any more.
+        let sides = servers.into_iter().map(|(program, mut etcd)| {
+            etcd.api = api;
+            let (peer, mut new) = (members(&etcd).swap_remove(0)[3].clone(), String::new());
+            let outcomes = commands.iter().map(|args| {
+                if args.contains(&"NEW") && new.is_empty() {
+                    new = members(&etcd).into_iter().find(|member| member[1] == "unstarted").unwrap()[0]
+                        .clone();
+                }
+                let args: Vec<String> =
+                    args.iter().map(|arg| arg.replace("PEER", &peer).replace("NEW", &new)).collect();
+                normal(&run(&program, &etcd, &args.iter().map(String::as_str).collect::<Vec<_>>()))
+            });
+            outcomes.collect::<Vec<_>>()
+        });
+        let sides: Vec<_> = sides.collect();
+        for (n, args) in commands.iter().enumerate() {
+            let outcomes: Vec<_> = sides.iter().map(|outcomes| &outcomes[n]).collect();
+            if outcomes.iter().any(|outcome| *outcome != outcomes[0]) {
+                differences.push(format!("{api} {args:?}: {outcomes:#?}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
+}
+
+/// A URL on loopback where nobody listens. It is held until this process ends.
+fn free_url() -> String {
+    let port = HeldPort::new().unwrap();
+    let url = format!("http://{}", port.address);
+    std::mem::forget(port);
+    url
+}
+
+/// A member that was started with printed settings; it is killed when this is dropped.
+struct Joined {
+    process: Child,
+    /// Where clients reach it.
+    url: String,
+    _data: tempfile::TempDir,
+}
+
+impl Joined {
+    /// Starts a member with the variables in `printed`, and those that every member needs where there are none.
+    fn start(program: &str, printed: &str, peer_url: &str) -> Self {
+        let data = tempfile::tempdir().unwrap();
+        let url = free_url();
+        let mut command = Command::new(program);
+        command.env_clear().env("ETCD_DATA_DIR", data.path().join("data")).env("ETCD_ENABLE_V2", "true");
+        for name in ["ETCD_LISTEN_PEER_URLS", "ETCD_INITIAL_ADVERTISE_PEER_URLS"] {
+            command.env(name, peer_url);
+        }
+        for name in ["ETCD_LISTEN_CLIENT_URLS", "ETCD_ADVERTISE_CLIENT_URLS"] {
+            command.env(name, &url);
+        }
+        let mut url = url;
+        for line in printed.lines().filter(|line| line.starts_with("ETCD_")) {
+            let (name, value) = line.split_once('=').unwrap();
+            let value = value.strip_prefix('"').unwrap().strip_suffix('"').unwrap();
+            command.env(name, value);
+            if name == "ETCD_ADVERTISE_CLIENT_URLS" {
+                value.clone_into(&mut url);
+            }
+        }
+        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        Self { process, url, _data: data }
+    }
+}
+
+impl Drop for Joined {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn wait_started(etcd: &SingleEtcd, name: &str) {
+    wait_for("the new member to have started", || {
+        members(etcd).iter().any(|member| member[1] == "started" && member[2] == name)
+    });
+}
+
+#[test]
+fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
+    // What our store does with the same commands is in `tests/store/replace.rs`.
+    let program = "etcd";
+    let etcd = SingleEtcd::start();
+    let ok = |args: &[&str]| {
+        let outcome = run(&cli(), &etcd, args);
+        assert_eq!(outcome.code, 0, "{args:?}: {outcome:?}");
+        outcome.stdout
+    };
+    // etcd changes the members only when all have been connected for five seconds.
+    let settled = |args: &[&str]| {
+        let mut stdout = String::new();
+        wait_for("the members to be connected", || {
+            let outcome = run(&cli(), &etcd, args);
+            let may_pass = ["unhealthy cluster", "HTTP status 500", "in sync with leader"];
+            let is_expected = may_pass.iter().any(|words| outcome.stderr.contains(words));
+            assert!(outcome.code == 0 || is_expected, "{args:?}: {outcome:?}");
+            stdout = outcome.stdout;
+            outcome.code == 0
+        });
+        stdout
+    };
+    ok(&["set", "/kept", "yes"]);
+
+    // A voting member, by v2.
+    let peer_url = free_url();
+    let second = Joined::start(program, &ok(&["member", "add", "second", &peer_url]), &peer_url);
+    wait_started(&etcd, "second");
+    // A learner, by v3. It is promoted when it has caught up.
+    let peer_url = free_url();
+    let printed = settled(&["member", "add", "third", "--learner", &format!("--peer-urls={peer_url}")]);
+    let third = Joined::start(program, &printed, &peer_url);
+    wait_started(&etcd, "third");
+    let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
+    let said = settled(&["member", "promote", &id]);
+    assert!(said.starts_with(&format!("Member {id:>16} promoted in cluster ")), "{said}");
+
+    let (new, refused) = (free_url(), |args: &[&str]| {
+        let outcome = run(&cli(), &etcd, &[&["member", "replace"], args].concat());
+        assert_eq!((outcome.code, outcome.stdout.as_str()), (1, ""), "{outcome:?}");
+        outcome.stderr
+    });
+    let said = refused(&["third", "--peer-url", &new]);
+    assert!(said.contains(&format!("third ({id}) still answers: stop it first")), "{said}");
+    let client_url = third.url.clone();
+    drop(third);
+    let said = refused(&["thrid", "--peer-url", &new, "-w", "json"]);
+    assert!(said.contains("no member is called thrid: the members are ") && said.contains(&id), "{said}");
+
+    let printed = ok(&["member", "replace", "third", "--peer-url", &new]);
+    assert!(printed.contains(&format!("ETCD_ADVERTISE_CLIENT_URLS=\"{client_url}\"\n")), "{printed}");
+    let third = Joined::start(program, &printed, "");
+    wait_started(&etcd, "third");
+    assert!(members(&etcd).iter().all(|member| member[0] != id), "the dead member is still there");
+    wait_for("the new member to have the keys", || {
+        let args = ["--no-sync", "--endpoints", &third.url, "get", "/kept"];
+        run(&cli(), &etcd, &args).stdout == "yes\n"
+    });
+
+    // One of two that are left cannot do without the other.
+    let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
+    let mut said = String::new();
+    wait_for("the removal", || {
+        let outcome = run(&cli(), &etcd, &["member", "remove", &id]);
+        said += &outcome.stdout;
+        // etcd may carry it out and still answer with an error.
+        outcome.code == 0 || outcome.stderr.contains("Couldn't find a member")
+    });
+    assert!(said.is_empty() || said == format!("Removed member {id} from cluster\n"), "{said}");
+    drop(second);
+    let said = refused(&["second", "--peer-url", &free_url()]);
+    assert!(said.contains("1 of 2 members answer, but 2 are needed to change the members"), "{said}");
+}

@@ -1,0 +1,174 @@
+//! `cli migrate` from Debian's etcd to our store, and back.
+//!
+//! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::support::{RunningCommand, SingleEtcd, cli, run, run_program, wait_for};
+
+/// All keys of a store with their values, as etcdctl prints them.
+fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
+    let list = run("etcdctl", store, &["ls", "--recursive", "--sort", "-p"]).stdout;
+    let value = |key: &str| {
+        if key.ends_with('/') { String::new() } else { run("etcdctl", store, &["get", key]).stdout }
+    };
+    list.lines().map(|key| (key.to_owned(), value(key))).collect()
+}
+
+#[test]
+fn keys_move_and_changes_follow_until_the_switch() {
+    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let at = |store: &SingleEtcd, args: &[&str]| {
+        let outcome = run("etcdctl", store, args);
+        assert_eq!(outcome.code, 0, "{args:?}: {outcome:?}");
+        outcome.stdout
+    };
+    at(&old, &["set", "/coreos.com/network/config", "{\"Network\": \"172.17.0.0/16\"}"]);
+    at(&old, &["set", "/odd key/ü", "two\nlines"]);
+    at(&old, &["mkdir", "/empty"]);
+    at(&old, &["set", "/short", "lived", "--ttl", "600"]);
+    for n in ["1", "2", "3"] {
+        assert!(old.post("/v2/keys/queue?value=x", "").contains(" 201 "), "{n}");
+    }
+    let from = ["migrate", "--from", &old.url];
+    let once = [from.as_slice(), &["--once"]].concat();
+    let nothing = run(&cli(), &new, &[once.as_slice(), &["--prefix", "/none"]].concat());
+    assert!(nothing.code == 1 && nothing.stderr.contains("no key /none"), "{nothing:?}");
+    let outcome = run(&cli(), &new, &once);
+    assert!(outcome.code == 0 && outcome.stdout.contains("Copied "), "{outcome:?}");
+    assert_eq!(keys(&new), keys(&old));
+    let lives_on = |store: &SingleEtcd, key| {
+        let shown = at(store, &["-o", "extended", "get", key]);
+        let ttl = shown.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u32>();
+        assert!((500..=600).contains(&ttl.unwrap()), "{shown}");
+    };
+    lives_on(&new, "/short");
+    // The next name in order comes after those that were copied.
+    assert!(new.post("/v2/keys/queue?value=x", "").contains(" 201 "));
+    let names = |store: &SingleEtcd| {
+        at(store, &["ls", "--sort", "/queue"]).lines().map(str::to_owned).collect::<Vec<_>>()
+    };
+    let (before, after) = (names(&old), names(&new));
+    assert_eq!((after.len(), &after[..3]), (4, &before[..]));
+
+    let refused = run(&cli(), &new, &once);
+    assert!(refused.code == 1 && refused.stderr.contains("--overwrite"), "{refused:?}");
+    let same = run(&cli(), &old, &[once.as_slice(), &["--overwrite"]].concat());
+    assert!(same.code == 1 && same.stderr.contains("this is the new store itself"), "{same:?}");
+
+    let mut following = RunningCommand::start(&cli(), &new, &[from.as_slice(), &["--overwrite"]].concat());
+    let lines = following.lines(3);
+    assert!(lines[1].contains("begins with _") && lines[2].starts_with("Following"), "{lines:?}");
+    assert_eq!(names(&new), before, "the new store's own key is gone");
+    at(&old, &["set", "/later", "1"]);
+    at(&old, &["rm", "--recursive", "/odd key"]);
+    wait_for("the changes", || keys(&new) == keys(&old));
+    assert_eq!(following.interrupt(), Some(0));
+
+    // The way back.
+    at(&new, &["set", "/written/here", "2", "--ttl", "600"]);
+    at(&new, &["rm", "/later"]);
+    let back = run(&cli(), &old, &["migrate", "--from", &new.url, "--once", "--overwrite"]);
+    assert!(back.code == 0 && back.stdout.contains("Copied "), "{back:?}");
+    assert_eq!(keys(&old), keys(&new));
+    lives_on(&old, "/written/here");
+}
+
+/// What etcdctl prints for a key.
+fn value(store: &SingleEtcd, key: &str) -> String {
+    run("etcdctl", store, &["get", key]).stdout
+}
+
+#[test]
+fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
+    for old in [SingleEtcd::start(), SingleEtcd::start_store()] {
+        let set = |key: &str, value: &str| {
+            assert_eq!(run("etcdctl", &old, &["set", key, value]).code, 0, "{key}");
+        };
+        for key in ["/_quiet/a", "/jobs/_quiet", "/jobs/1", "/_quiet/b/_deep"] {
+            set(key, "1");
+        }
+        // So much that their changes are forgotten.
+        for n in 0..1000 {
+            assert!(old.post("/v2/keys/many?value=x", "").contains(" 201 "), "{n}");
+        }
+        set("/jobs/_busy/2", "1");
+        let listed = run_program(&cli(), &["store", "dump", "--hidden", &old.data_dir()], "");
+        let names = "/_quiet\n/_quiet/b/_deep\n/jobs/_busy\n/jobs/_quiet\n";
+        assert_eq!((listed.stdout.as_str(), listed.code), (names, 0), "{listed:?}");
+
+        let from = ["migrate", "--from", &old.url];
+        let new = SingleEtcd::start_store();
+        let once = run(&cli(), &new, &[&from[..], &["--once"]].concat());
+        let told: Vec<&str> = once.stdout.lines().filter(|line| line.contains("begins with _")).collect();
+        assert!(
+            told.len() == 1
+                && told[0].contains("found and copied: /jobs/_busy)")
+                && told[0].contains("cli store dump --hidden"),
+            "{once:?}"
+        );
+        assert_eq!([value(&new, "/jobs/_busy/2"), value(&new, "/jobs/_quiet")], ["1\n", ""]);
+
+        // All that were listed, but for one.
+        let places = ["--overwrite", "--prefix=/", "--prefix=/_quiet", "--prefix=/_quiet/b/_deep"];
+        let mut following = RunningCommand::start(&cli(), &new, &[&from[..], &places].concat());
+        let lines = following.lines(3);
+        assert!(lines[1].contains("/_quiet, /_quiet/b/_deep, /jobs/_busy"), "{lines:?}");
+        assert_eq!([value(&new, "/_quiet/a"), value(&new, "/_quiet/b/_deep")], ["1\n", "1\n"]);
+        // Changes of hidden names alone, which wake no watch above them.
+        set("/_quiet/a", "2");
+        set("/_new/x", "1");
+        set("/jobs/_quiet", "2");
+        wait_for("the changes", || {
+            ["/_quiet/a", "/_new/x", "/jobs/_quiet"].map(|key| value(&new, key)) == ["2\n", "1\n", "2\n"]
+        });
+        assert_eq!(run("etcdctl", &old, &["rm", "--recursive", "/_quiet/b"]).code, 0);
+        set("/_last", "1");
+        assert_eq!(following.interrupt(), Some(0));
+        assert_eq!([value(&new, "/_quiet/b/_deep"), value(&new, "/_last")], ["", "1\n"]);
+    }
+}
+
+#[test]
+fn several_places_are_followed_and_nothing_beside_them() {
+    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let set =
+        |key: &str, value: &str| assert_eq!(run("etcdctl", &old, &["set", key, value]).code, 0, "{key}");
+    for key in ["/a/b/1", "/a/c/2", "/a/d/3", "/_h"] {
+        set(key, "1");
+    }
+    let args = ["migrate", "--from", &old.url, "--prefix", "/a/b", "--prefix", "/a/c/2", "--prefix", "/_h"];
+    let mut following = RunningCommand::start(&cli(), &new, &args);
+    assert!(following.lines(3)[0].starts_with("Copied 3 v2 keys"));
+    set("/a/d/3", "2");
+    set("/a/c/2", "2");
+    wait_for("the change", || value(&new, "/a/c/2") == "2\n");
+    assert_eq!(run("etcdctl", &old, &["rm", "--recursive", "/a"]).code, 0);
+    wait_for("the removal", || value(&new, "/a/b/1").is_empty() && value(&new, "/a/c/2").is_empty());
+    assert_eq!(following.interrupt(), Some(0));
+    assert_eq!([value(&new, "/_h"), value(&new, "/a/d/3")], ["1\n", ""]);
+}
+
+#[test]
+fn what_is_not_copied_is_named() {
+    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let args = ["migrate", "--from", &old.url, "--once"];
+    let plain = run(&cli(), &new, &args);
+    assert_eq!(
+        (plain.stdout.as_str(), plain.code),
+        ("Everything is copied: the old store has no such keys\n", 0)
+    );
+    for (path, json) in [
+        ("v3/kv/put", r#"{"key":"YQ==","value":"MQ=="}"#),
+        ("v2/auth/users/root", r#"{"user":"root","password":"x"}"#),
+    ] {
+        let (method, url) =
+            (if path.starts_with("v3") { "POST" } else { "PUT" }, format!("{}/{path}", old.url));
+        let sent = run("curl", &old, &["-sf", "-X", method, "-d", json, &url]);
+        assert_eq!(sent.code, 0, "{sent:?}");
+    }
+    let named = run(&cli(), &new, &args);
+    assert!(named.code == 1 && named.stderr.contains("the old store has v3 keys (1)"), "{named:?}");
+    let named = run(&cli(), &new, &[&args[..], &["--only=v2"]].concat());
+    assert_eq!(named.code, 0, "{named:?}");
+    assert!(named.stdout.contains("users of the v2 API, which are not copied"), "{named:?}");
+}

@@ -1,0 +1,67 @@
+//! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
+
+const PREFIX: &str = "/coreos.com/network";
+
+#[test]
+fn a_report_cannot_fake_a_whole_mesh() {
+    let etcd = SingleEtcd::start();
+    let set = |key: &str, value: &str| {
+        assert_eq!(run("etcdctl", &etcd, &["set", &format!("{PREFIX}/{key}"), value]).code, 0);
+    };
+    for host in [5, 6] {
+        set(&format!("subnets/172.17.{host}.0-24"), &format!(r#"{{"PublicIP":"10.0.0.{host}"}}"#));
+    }
+    // So long may the reports below take on a busy machine.
+    let args = ["ping-mesh", "--count", "1", "--timeout-ms", "30000"];
+    let outcome = std::thread::scope(|scope| {
+        let asked = scope.spawn(|| run(&cli(), &etcd, &args));
+        let mut id = String::new();
+        wait_for("the request", || {
+            let listed = run("etcdctl", &etcd, &["ls", &format!("{PREFIX}/mesh/requests")]);
+            id = listed.stdout.trim().rsplit('/').next().unwrap_or_default().to_owned();
+            !id.is_empty()
+        });
+        for (host, other) in [(5, 6), (6, 5)] {
+            let report = format!(
+                r#"{{"version":1,"subnet":"172.17.{host}.0/24","public_ip":"10.0.0.{host}","hostname":"\u001b[2J","probes":[
+                {{"subnet":"172.17.{other}.0/24","public_ip":"10.0.0.{other}","sent":1,"received":0,"rtt_us":null,
+                "error":"\u001b[2J\u009b1;1H\nmesh is complete: 2 hosts, 2 of 2 paths\n"}}]}}"#
+            );
+            set(&format!("mesh/results/{id}/172.17.{host}.0-24"), &report);
+        }
+        asked.join().unwrap()
+    });
+    assert_eq!(outcome.code, 1, "{outcome:?}");
+    let forged = r#""\u001b[2J\u009b1;1H\nmesh is complete: 2 hosts, 2 of 2 paths\n""#;
+    assert_eq!(
+        outcome.stdout,
+        format!(
+            "\
+from \\ to     10.0.0.5     10.0.0.6
+10.0.0.5             -  unreachable
+10.0.0.6   unreachable            -
+no container's packets probed at 10.0.0.5, 10.0.0.6: overlayd there is of an earlier release
+10.0.0.5 -> 10.0.0.6: unreachable: none of 1 probes answered ({forged})
+10.0.0.6 -> 10.0.0.5: unreachable: none of 1 probes answered ({forged})
+mesh is broken: 2 hosts, 0 of 2 paths
+"
+        )
+    );
+}
+
+#[test]
+fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
+    let etcd = SingleEtcd::start();
+    let value = "one\ttwo\n\u{1b}]0;title\u{7}\u{9b}2Jthree";
+    assert_eq!(run("etcdctl", &etcd, &["set", "/a", value]).code, 0);
+    let piped = run(&cli(), &etcd, &["get", "/a"]);
+    assert_eq!((piped.stdout, piped.code), (format!("{value}\n"), 0));
+
+    // `script` gives the command a terminal.
+    let command = format!("{} --endpoints {} get /a", cli(), etcd.url);
+    let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
+    assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\\u009b2Jthree\n");
+}

@@ -1,0 +1,77 @@
+//! What overlayd says when a backend cannot work on a host, or cannot reach another one.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::fs::File;
+use std::net::UdpSocket;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns};
+use weft_test_support::programs;
+use weft_test_support::wait::eventually;
+
+use crate::support::{Hosts, exit_code};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn config(backend: &str) -> String {
+    format!(r#"{{"Network":"172.17.0.0/16","Backend":{{"Type":"{backend}"}}}}"#)
+}
+
+/// One test, because the hosts and their store take longer to start than all of this.
+#[test]
+fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
+    let hosts = Hosts::new(&config("host-gw"));
+
+    // The other host is behind a router.
+    hosts.set("subnets/172.17.50.0-24", r#"{"PublicIP":"10.50.0.9","BackendType":"host-gw"}"#);
+    let (daemon, _) = hosts.ready(0, &[]);
+    let why =
+        "containers in 172.17.50.0/24 cannot be reached: their host 10.50.0.9 is not in the LAN of eth0";
+    eventually(why, SOON, || daemon.log().contains(why).then_some(()));
+    assert!(daemon.log().contains(r#"Set the Backend to {"Type": "vxlan", "DirectRouting": true}"#));
+    assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
+    drop(daemon);
+
+    // Another program has the port of `udp`.
+    hosts.set("config", &config("udp"));
+    let namespace = format!("/run/netns/{}", hosts.exec(0, &["ip", "netns", "identify"]).trim());
+    let others = std::thread::spawn(move || {
+        setns(File::open(namespace).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+        ["0.0.0.0:8285", "0.0.0.0:51820"].map(|address| UdpSocket::bind(address).unwrap())
+    });
+    let others = others.join().unwrap();
+    let mut daemon = hosts.overlayd(0, &[], &[]);
+    assert_eq!(exit_code(&mut daemon), 1);
+    let log = daemon.log();
+    assert!(log.contains("UDP 10.99.0.2:8285") && log.contains("Address already in use"), "{log}");
+    assert!(log.contains("`ss -lunp` shows which program has the port"), "{log}");
+    hosts.set("config", &config("wireguard"));
+    let daemon = hosts.overlayd(0, &[], &[]);
+    let why = "another program has UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
+    eventually(why, SOON, || daemon.log().contains(why).then_some(()));
+    drop((daemon, others));
+    hosts.set("config", &config("udp"));
+    drop(hosts.ready(0, &[]));
+
+    // Neither the kernel nor a program encrypts.
+    hosts.set("config", &config("wireguard"));
+    let bin = hosts.dir.path().join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    for name in ["ip", "sh", "mount", "iptables"] {
+        symlink(programs::tool(name).unwrap(), bin.join(name)).unwrap();
+    }
+    let mut daemon = hosts.overlayd(0, &[], &[("PATH", bin.to_str().unwrap())]);
+    if hosts.try_exec(1, &["ip", "link", "add", "wg0", "type", "wireguard"]).ok().is_ok() {
+        // This machine's kernel does.
+        eventually("readiness", SOON, || daemon.log().contains(": ready subnet=").then_some(()));
+        return;
+    }
+    assert_eq!(exit_code(&mut daemon), 1);
+    let log = daemon.log();
+    assert!(
+        log.contains("the kernel has no WireGuard") && log.contains("install the package wireguard-go"),
+        "{log}"
+    );
+}

@@ -1,0 +1,230 @@
+//! Two hosts with overlayd under each backend but VXLAN: packets pass, the leases are flannel's, and nothing is left that leads packets another
+//! way when the backend changes.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::path::Path;
+use std::time::Duration;
+
+use weft_test_support::process::Process;
+use weft_test_support::wait::eventually;
+
+use crate::support::{Hosts, Ping, exit_code, run};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn config(backend: &str) -> String {
+    format!(r#"{{"Network":"172.17.0.0/16","Backend":{backend}}}"#)
+}
+
+/// Starts both daemons and waits until each host reaches the other's overlay address. Returns them and the subnets.
+fn both(hosts: &Hosts) -> [(Process, String); 2] {
+    let both = [hosts.ready(0, &["--ip-masq"]), hosts.ready(1, &["--ip-masq"])];
+    for (from, to) in [(0, &both[1].1), (1, &both[0].1)] {
+        eventually(&format!("host {from} reaches {to}"), SOON, || {
+            hosts.try_exec(from, &["ping", "-c", "1", "-W", "1", to]).ok().is_ok().then_some(())
+        });
+    }
+    both
+}
+
+fn mtu(hosts: &Hosts, host: usize) -> String {
+    let text = std::fs::read_to_string(hosts.env_file(host)).unwrap();
+    text.lines().find_map(|line| line.strip_prefix("FLANNEL_MTU=")).unwrap().to_owned()
+}
+
+/// The way of packets to an address, as the kernel says it.
+fn way(hosts: &Hosts, host: usize, to: &str) -> String {
+    hosts.ip(host, &["route", "get", to]).lines().next().unwrap().to_owned()
+}
+
+#[test]
+fn each_backend_takes_the_place_of_the_one_before() {
+    let hosts = Hosts::new(&config(r#"{"Type":"host-gw"}"#));
+    let [(first, a), (second, b)] = both(&hosts);
+    let lease = |subnet: &str| hosts.get(&format!("subnets/{subnet}-24")).unwrap();
+    assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#);
+    assert!(hosts.ip(0, &["route"]).contains(&format!("{b}/24 via 10.99.0.3 dev eth0")));
+    assert_eq!(mtu(&hosts, 0), "1500");
+    // Its own routes are no networks of the host's that the overlay must leave alone.
+    assert!(!first.log().contains("overlaps"), "{}", first.log());
+    drop((first, second));
+
+    // Both hosts keep their subnets throughout.
+    let change = |backend: &str| {
+        hosts.set("config", &config(backend));
+        let [(first, a_now), (second, b_now)] = both(&hosts);
+        assert_eq!((&a_now, &b_now), (&a, &b), "{backend}");
+        (first, second)
+    };
+    let daemons = change(r#"{"Type":"vxlan"}"#);
+    assert!(way(&hosts, 0, &b).contains("dev flannel.1"));
+    drop(daemons);
+
+    // In one LAN the tunnel is not used.
+    let daemons = change(r#"{"Type":"vxlan","DirectRouting":true}"#);
+    assert!(way(&hosts, 0, &b).contains("via 10.99.0.3 dev eth0"));
+    assert_eq!(mtu(&hosts, 0), "1450");
+    drop(daemons);
+
+    let daemons = change(r#"{"Type":"udp"}"#);
+    assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2"}"#);
+    assert!(way(&hosts, 0, &b).contains("dev flannel0"));
+    assert_eq!(mtu(&hosts, 0), "1472");
+    assert!(!hosts.ip(0, &["link"]).contains("flannel.1"), "packets might still go there");
+    // Who deletes the device gets it back.
+    hosts.ip(0, &["link", "delete", "flannel0"]);
+    eventually("the device is back", SOON, || {
+        hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
+    });
+    // A connection to nobody fails at once.
+    let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", "5", "http://172.17.255.9/"]);
+    assert!(refused.stderr.contains("unreachable"), "{}", refused.stderr);
+    drop(daemons);
+
+    let daemons = change(r#"{"Type":"host-gw"}"#);
+    assert!(way(&hosts, 0, &b).contains("via 10.99.0.3 dev eth0"));
+    // A host with another address keeps its subnet, although nothing else in its lease is known to be its.
+    hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
+    hosts.ip(1, &["addr", "add", "10.99.0.9/24", "dev", "eth0"]);
+    hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.1"]);
+    eventually("the new way", SOON, || way(&hosts, 0, &b).contains("via 10.99.0.9 dev eth0").then_some(()));
+    assert_eq!(hosts.subnet(1), b);
+    drop(daemons);
+
+    // Whoever routes by himself, and in another network, finds nothing of all that in the way.
+    hosts.set("config", r#"{"Network":"172.20.0.0/16","Backend":{"Type":"alloc"}}"#);
+    hosts.set("subnets/172.20.9.0-24", r#"{"PublicIP":"10.99.0.9"}"#);
+    hosts.ip(0, &["route", "add", "172.20.9.0/24", "via", "10.99.0.9"]);
+    let _daemon = hosts.ready(0, &["--ip-masq"]);
+    let routes = eventually("the routes of before are gone", SOON, || {
+        let routes = hosts.ip(0, &["route", "show", "table", "all"]);
+        (!routes.contains("proto 70") && !routes.contains("172.17.")).then_some(routes)
+    });
+    assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
+}
+
+/// Who deletes the first host's key gets a new one, and packets wait until the other host knows it. Returns the new daemon.
+fn takes_a_new_key_without_loss(hosts: &Hosts, mut daemon: Process, args: &[&str], key: &Path) -> Process {
+    let [a, b] = [0, 1].map(|host| hosts.subnet(host));
+    let lease = || hosts.get(&format!("subnets/{a}-24")).unwrap();
+    let mut received = Vec::new();
+    // Only 128 packets wait, which may be too few where other tests keep the machine busy.
+    while received.len() < 4 {
+        let before = lease();
+        let pings = [hosts.background_ping(0, &b, 200), hosts.background_ping(1, &a, 200)];
+        drop(daemon);
+        std::fs::remove_file(key).unwrap();
+        daemon = hosts.ready(0, args).0;
+        assert_ne!(lease(), before);
+        received.push(pings.map(Ping::received));
+        if received.last() == Some(&[200, 200]) {
+            return daemon;
+        }
+    }
+    panic!("of 200 echoes each way, these were answered: {received:?}");
+}
+
+/// Whether packets that reach an address can be read between the hosts.
+fn can_be_read(hosts: &Hosts, to: &str) -> bool {
+    let file = hosts.dir.path().join("wire.pcap");
+    let tcpdump =
+        ["tcpdump", "-i", "eth0", "--immediate-mode", "-Z", "root", "-U", "-w", file.to_str().unwrap()];
+    let mut capture = hosts.start(0, &tcpdump, &[], "tcpdump.log");
+    capture.wait_for_log("listening on", SOON).unwrap();
+    // 0x77 is "w".
+    hosts.exec(0, &["ping", "-c", "3", "-i", "0.1", "-p", "77", to]);
+    // A busy machine may not have let it read them yet.
+    let captured = eventually("the captured packets", SOON, || {
+        Some(std::fs::read(&file).unwrap()).filter(|captured| captured.len() > 500)
+    });
+    capture.terminate(SOON).unwrap();
+    captured.windows(16).any(|bytes| bytes == [0x77; 16])
+}
+
+#[test]
+fn wireguard_encrypts_also_where_the_kernel_has_none() {
+    let mut hosts = Hosts::new(&config(r#"{"Type":"vxlan"}"#));
+    let [(first, _), (second, b)] = both(&hosts);
+    assert!(can_be_read(&hosts, &b));
+    // The first host had flannel before, whose key is known to the others.
+    let flannels = hosts.run_dir(0).join("flannel/wgkey");
+    std::fs::write(&flannels, "GHLjbiVqSIJ8Ksu1qxNRb3Ugr4lvqjvWEYBWWVUZ+2E=").unwrap();
+    hosts.set("config", &config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":5}"#));
+    // One host after the other.
+    drop(first);
+    let kept = hosts.dir.path().join("kept");
+    let saves = format!("-saved-subnet-file={}/subnet.env", kept.display());
+    let args = ["--ip-masq", &saves];
+    // A key that flannel could still use is not taken over by halves.
+    hosts.exec(0, &["chattr", "+i", flannels.to_str().unwrap()]);
+    let refused = [0, 1]
+        .map(|_| hosts.overlayd(0, &args, &[]))
+        .map(|mut daemon| (exit_code(&mut daemon), daemon.log()));
+    hosts.exec(0, &["chattr", "-i", flannels.to_str().unwrap()]);
+    for (code, log) in refused {
+        assert!(code == 1 && log.contains("/run/flannel/wgkey: Operation not permitted"), "{log}");
+    }
+    let (first, a) = hosts.ready(0, &args);
+    drop(second);
+    let second = hosts.ready(1, &["--ip-masq"]);
+    eventually("the hosts know each other's keys", SOON, || {
+        hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
+    });
+    assert!(!can_be_read(&hosts, &b));
+    let lease = hosts.get(&format!("subnets/{a}-24")).unwrap();
+    let known = [
+        r#""PublicIP":"10.99.0.2","BackendType":"wireguard""#,
+        r#""PublicKey":"uOdB7zXjAmV+IAAIS1yz2VOJglrJfYcw0bFLMaZ5ulc=""#,
+        r#""Port":51820"#,
+    ];
+    assert!(known.iter().all(|part| lease.contains(part)), "{lease}");
+    assert_eq!(mtu(&hosts, 0), "1420");
+    // flannel leaves its device and routes, which win, and packets go on in the clear.
+    assert!(way(&hosts, 0, &b).contains("dev flannel-wg"));
+    assert!(!hosts.ip(0, &["link"]).contains("flannel.1"));
+    // Whatever happens to the device: nothing leaves for the router in the clear.
+    assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16 proto 70"));
+
+    // A restart interrupts nothing, and the key stays.
+    let pings = hosts.background_ping(1, &a, 300);
+    drop(first);
+    std::thread::sleep(Duration::from_secs(1));
+    let (first, again) = hosts.ready(0, &args);
+    assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
+    assert_eq!(pings.received(), 300);
+
+    let first = takes_a_new_key_without_loss(&hosts, first, &args, &kept.join("overlayd.wgkey"));
+    drop((first, second));
+
+    // After a reboot containers start before the store answers, but nothing they send leaves for the router.
+    hosts.ip(0, &["link", "delete", "flannel-wg"]);
+    hosts.ip(0, &["route", "flush", "proto", "70"]);
+    std::fs::remove_file(hosts.env_file(0)).unwrap();
+    hosts.stop_etcd();
+    let _daemon = hosts.overlayd(0, &args, &[]);
+    eventually("containers can start", SOON, || hosts.env_file(0).exists().then_some(()));
+    assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16"));
+}
+
+#[test]
+fn wireguard_reaches_a_host_behind_nat() {
+    let mut hosts = Hosts::new(&config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":1}"#));
+    let router = hosts.put_behind_nat();
+    let (outside, _) = hosts.ready(0, &[]);
+    // Its lease names an address that nobody outside reaches.
+    let (_inside, b) = hosts.ready(1, &[]);
+    assert!(hosts.get(&format!("subnets/{b}-24")).unwrap().contains(r#""PublicIP":"192.168.7.2""#));
+    let is_reached = || hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(());
+    eventually("the way in", SOON, is_reached);
+
+    // A restart leaves the endpoint that the device has learned.
+    let pings = hosts.background_ping(0, &b, 200);
+    drop(outside);
+    let _outside = hosts.ready(0, &[]);
+    assert_eq!(pings.received(), 200);
+
+    // The router forgets the connection, and gives the next one another port.
+    run(&["ip", "netns", "exec", &router, "conntrack", "--delete", "--proto", "udp"]);
+    eventually("the new way in", SOON, is_reached);
+}

@@ -1,0 +1,665 @@
+//! The data path's TAP queues and sockets on the real kernel, each test in network namespaces of its own.
+//!
+//! ```text
+//!   here: lo, a0 10.99.0.2/24, fd99::2/64 ──── veth ──── b0 10.99.0.3/24, fd99::3/64, lo :there
+//! ```
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{ErrorKind, IoSlice};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::process::Command;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::libc;
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::socket::{setsockopt, sockopt};
+use overlay::datapath::engine::Queue;
+use overlay::datapath::engine::packet_io::Sockets;
+use overlay::datapath::kernel::left::{self, Expected};
+use overlay::datapath::kernel::socket::{
+    self, DATAGRAM_BUFFER_BYTES, Message, Receive, SENDERS, SendRefusal, SocketError, Transmit,
+};
+use overlay::datapath::kernel::socket_holder::SocketHolder;
+use overlay::datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap, TapError, TapOffloads};
+use overlay::datapath::kernel::wait::{EventFd, Ready, wait};
+use overlay::types::Vni;
+
+const PORT: u16 = 8472;
+
+/// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends. One at a time: a program that another
+/// test starts has this one's sockets open for a moment, and they would go on receiving.
+fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let thread = std::thread::spawn(move || {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (these tests need root)");
+        sh("ip link set lo up");
+        body();
+    });
+    if let Err(panic) = thread.join() {
+        std::panic::resume_unwind(panic);
+    }
+}
+
+/// The namespace on the other end of a veth pair; goes when it is closed.
+struct There(File);
+
+impl There {
+    fn new(mtu: u16) -> Self {
+        let current = || File::open("/proc/thread-self/ns/net").unwrap();
+        let here = current();
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let there = Self(current());
+        setns(&here, CloneFlags::CLONE_NEWNET).unwrap();
+        // The path is that of this process in the child's eyes, so the file must be given by the process's id.
+        let path = format!("/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(&there.0));
+        sh(&format!("ip link add a0 mtu {mtu} type veth peer name b0 mtu {mtu} netns {path}"));
+        let up = |device: &str, host: u8| {
+            sh(&format!(
+                "ip addr add 10.99.0.{host}/24 dev {device} && ip addr add fd99::{host}/64 dev {device} nodad && \
+                 ip link set lo up && ip link set {device} up"
+            ));
+        };
+        up("a0", 2);
+        there.enter(|| up("b0", 3));
+        there
+    }
+
+    /// Does something in that namespace. Sockets stay in the one they were made in.
+    fn enter<T>(&self, body: impl FnOnce() -> T) -> T {
+        let here = File::open("/proc/thread-self/ns/net").unwrap();
+        setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
+        let result = body();
+        setns(&here, CloneFlags::CLONE_NEWNET).unwrap();
+        result
+    }
+}
+
+/// Runs a shell command in this thread's namespace and returns what it prints.
+fn sh(command: &str) -> String {
+    let output = Command::new("sh").args(["-c", command]).output().unwrap();
+    assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Tries until it yields something.
+fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        if let Some(value) = condition() {
+            return value;
+        }
+        assert!(Instant::now() < deadline, "not within 30 s: {what}");
+        std::thread::yield_now();
+    }
+}
+
+/// Opens the sockets. A child of another test may still have the port that we had, between fork and exec.
+fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(Receive, Vec<Transmit>)> {
+    let local = local.into();
+    eventually("the port", || {
+        socket::open(local, PORT, Vni::DEFAULT, queues)
+            .inspect_err(|error| assert!(matches!(error, SocketError::PortTaken { .. }), "{error}"))
+            .ok()
+    })
+}
+
+/// Opens the device, which such a child may still have as well.
+fn device(name: &str, queues: usize) -> (Vec<Tap>, TapOffloads, bool) {
+    eventually("the device", || {
+        tap::open(name, queues)
+            .inspect_err(|error| assert!(matches!(error, TapError::InUse { .. }), "{error}"))
+            .ok()
+    })
+}
+
+/// Bytes that differ from place to place.
+fn pattern(bytes: usize, seed: u8) -> Vec<u8> {
+    (0..=250).cycle().map(|n: u8| n ^ seed).take(bytes).collect()
+}
+
+fn one(sockets: Vec<(Receive, Vec<Transmit>)>) -> (Receive, Vec<Transmit>) {
+    sockets.into_iter().next().unwrap()
+}
+
+/// A datagram as it was on the wire: bytes, ECN bits, sender, and whether it came in a run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Datagram {
+    bytes: Vec<u8>,
+    ecn: u8,
+    from: SocketAddr,
+    run: bool,
+}
+
+/// Receives this many datagrams.
+fn collect(receive: &mut Receive, count: usize) -> Vec<Datagram> {
+    let mut buffers: Vec<Box<[u8]>> = (0..8).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
+    let (mut seen, mut out) = (Vec::new(), Vec::new());
+    eventually(&format!("{count} datagrams"), || {
+        receive.receive(&mut buffers, &mut out).unwrap();
+        for (what, buffer) in out.iter().zip(&buffers) {
+            let length = what.segment.map_or(what.len, usize::from);
+            seen.extend(buffer[..what.len].chunks(length.max(1)).map(|bytes| Datagram {
+                bytes: bytes.to_vec(),
+                ecn: what.ecn,
+                from: what.from,
+                run: what.segment.is_some(),
+            }));
+        }
+        (seen.len() >= count).then_some(())
+    });
+    assert_eq!(receive.receive(&mut buffers, &mut out).unwrap(), 0, "more than {count} datagrams");
+    seen
+}
+
+/// What an operator sees of the device.
+fn look() -> String {
+    sh(
+        "ip -o link show flannel.1 | cut -d: -f1; ip -4 -o addr show flannel.1; ip route show dev flannel.1 | cut -d' ' -f1-3",
+    )
+}
+
+#[test]
+fn a_restart_adopts_the_device_with_all_that_hangs_on_it() {
+    in_own_namespace(|| {
+        let (taps, offloads, adopted) = device("flannel.1", 1);
+        assert_eq!((taps.len(), adopted), (1, false));
+        eprintln!("offloads here: {offloads}");
+        sh("ip addr add 10.32.5.0/32 dev flannel.1 && ip link set flannel.1 up && \
+            ip route add 10.32.6.0/24 via 10.32.6.0 dev flannel.1 onlink");
+        let link = sh("ip -d link show flannel.1");
+        for words in ["tun type tap pi off vnet_hdr on", "multi_queue", "numqueues 1", "persist on"] {
+            assert!(link.contains(words), "{words}: {link}");
+        }
+        let before = look();
+        drop(taps);
+        for queues in [4, 1, 2] {
+            let (taps, again, adopted) = device("flannel.1", queues);
+            assert_eq!((taps.len(), again, adopted), (queues, offloads, true));
+            assert_eq!(look(), before);
+        }
+    });
+}
+
+#[test]
+fn a_device_in_use_and_a_device_of_another_kind_are_named() {
+    in_own_namespace(|| {
+        let taps = device("flannel.1", 2);
+        let error = tap::open("flannel.1", 1).unwrap_err();
+        let TapError::InUse { holder: SocketHolder::Process { id, .. }, .. } = &error else {
+            panic!("{error}")
+        };
+        assert_eq!(*id, std::process::id());
+        assert!(
+            error.to_string().starts_with(&format!("TAP device flannel.1 is in use by process {id} (")),
+            "{error}"
+        );
+        drop(taps);
+        for (device, make) in [
+            ("flannel.2", "ip link add flannel.2 type vxlan id 2 dstport 8472 local 127.0.0.1"),
+            ("flannel.3", "ip tuntap add dev flannel.3 mode tap"),
+            ("flannel.4", "ip tuntap add dev flannel.4 mode tun multi_queue"),
+        ] {
+            sh(make);
+            let error = tap::open(device, 1).unwrap_err();
+            assert!(matches!(&error, TapError::OtherKind(name) if name == device), "{device}: {error}");
+            assert!(error.to_string().contains(&format!("ip link del {device}")), "{error}");
+            // Nothing is held after a failure.
+            sh(&format!("ip link del {device}"));
+            let (_, _, adopted) = self::device(device, 1);
+            assert!(!adopted);
+        }
+    });
+}
+
+#[test]
+fn without_the_driver_the_module_is_named() {
+    in_own_namespace(|| {
+        unshare(CloneFlags::CLONE_FS).unwrap();
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        sh("mount --make-rprivate / && mount -t tmpfs none /dev/net");
+        let error = tap::open("flannel.1", 1).unwrap_err();
+        assert!(matches!(error, TapError::NoDriver(_)), "{error}");
+        assert!(error.to_string().contains("modprobe tun"), "{error}");
+    });
+}
+
+/// A device that is up, with 10.32.5.1/24 and a neighbour 10.32.5.9; and a socket bound to port 7000 at it.
+fn device_with_neighbour() -> (Vec<Tap>, TapOffloads, UdpSocket) {
+    let (taps, offloads, _) = device("flannel.1", 1);
+    sh("ip addr add 10.32.5.1/24 dev flannel.1 && ip link set flannel.1 up && \
+        ip neigh add 10.32.5.9 lladdr 02:00:00:00:00:09 dev flannel.1 nud permanent");
+    let inner = UdpSocket::bind("10.32.5.1:7000").unwrap();
+    inner.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    (taps, offloads, inner)
+}
+
+/// Reads frames until one is UDP over IPv4; header and frame.
+fn read_udp(tap: &Tap) -> (Vec<u8>, Vec<u8>) {
+    let mut buffer = vec![0; FRAME_BUFFER_BYTES];
+    eventually("a UDP frame from the TAP", || {
+        let len = tap.read(&mut buffer).unwrap()?;
+        let (header, frame) = buffer[..len].split_at(HEADER_BYTES);
+        (frame[12..14] == [8, 0] && frame[23] == 17).then(|| (header.to_vec(), frame.to_vec()))
+    })
+}
+
+/// Exchanges source and destination of an Ethernet frame with IPv4; no checksum changes by that.
+fn turn_round(frame: &mut [u8]) {
+    frame[..12].rotate_left(6);
+    frame[26..34].rotate_left(4);
+}
+
+#[test]
+fn frames_pass_in_both_directions_also_as_super_frames() {
+    in_own_namespace(|| {
+        let (taps, offloads, inner) = device_with_neighbour();
+        inner.send_to(&pattern(100, 0), "10.32.5.9:7000").unwrap();
+        let (header, frame) = read_udp(&taps[0]);
+        assert_eq!(frame.len(), 14 + 20 + 8 + 100);
+        if offloads >= TapOffloads::Checksum {
+            // NEEDS_CSUM, no segmentation, summing begins at UDP and the sum goes to its offset 6.
+            assert_eq!((header[0], header[1], &header[6..]), (1, 0, &[34, 0, 6, 0][..]));
+        }
+        if offloads < TapOffloads::TcpUdp {
+            return;
+        }
+        // A run of 5 x 1000 + 500 bytes leaves the kernel as one frame, and comes back cut.
+        setsockopt(&inner, sockopt::UdpGsoSegment, &1000).unwrap();
+        let payload = pattern(5500, 7);
+        inner.send_to(&payload, "10.32.5.9:7000").unwrap();
+        let (header, mut frame) = read_udp(&taps[0]);
+        let (segmentation, segment) = (header[1], u16::from_le_bytes([header[4], header[5]]));
+        assert_eq!((segmentation, segment, frame.len()), (5, 1000, 14 + 20 + 8 + 5500));
+        turn_round(&mut frame);
+        let parts: Vec<IoSlice<'_>> = header.chunks(3).chain(frame.chunks(97)).map(IoSlice::new).collect();
+        taps[0].write(&parts).unwrap();
+        let (mut got, mut buffer) = (Vec::new(), [0; 2000]);
+        for expected in [1000, 1000, 1000, 1000, 1000, 500] {
+            assert_eq!(inner.recv(&mut buffer).unwrap(), expected);
+            got.extend_from_slice(&buffer[..expected]);
+        }
+        assert_eq!(got, payload);
+    });
+}
+
+#[test]
+fn a_device_that_is_down_is_told_from_one_that_is_gone() {
+    in_own_namespace(|| {
+        let (taps, _, _) = device_with_neighbour();
+        let frame = vec![0; HEADER_BYTES + 60];
+        let slices = vec![IoSlice::new(&[]); 1025];
+        assert_eq!(taps[0].write(&slices).unwrap_err().kind(), ErrorKind::InvalidInput);
+        taps[0].write(&[IoSlice::new(&frame)]).unwrap();
+        sh("ip link set flannel.1 down");
+        let error = taps[0].write(&[IoSlice::new(&frame)]).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+        // Nor is there anything to read, or a reason not to sleep.
+        let mut buffer = vec![0; FRAME_BUFFER_BYTES];
+        while taps[0].read(&mut buffer).unwrap().is_some() {}
+        let (receive, _) = one(sockets(LOOPBACK, 1));
+        let (wake, moment) = (EventFd::new().unwrap(), Duration::from_millis(5));
+        assert_eq!(wait(&taps[0], &receive, &wake, Some(moment)).unwrap(), Ready::default());
+        sh("ip link set flannel.1 up");
+        taps[0].write(&[IoSlice::new(&frame)]).unwrap();
+        sh("ip link del flannel.1");
+        let error = eventually("the end of the device", || taps[0].read(&mut buffer).err());
+        assert_eq!(error.raw_os_error(), Some(libc::EBADFD), "{error}");
+        let error = taps[0].write(&[IoSlice::new(&frame)]).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EBADFD), "{error}");
+    });
+}
+
+#[test]
+fn a_sleeper_is_woken_by_a_frame_a_datagram_a_call_and_the_end_of_the_device() {
+    in_own_namespace(|| {
+        let (taps, _, inner) = device_with_neighbour();
+        let (mut receive, mut transmit) = one(sockets(LOOPBACK, 1));
+        let wake = Arc::new(EventFd::new().unwrap());
+        let mut buffer = vec![0; FRAME_BUFFER_BYTES];
+        let mut drain = || while taps[0].read(&mut buffer).unwrap().is_some() {};
+        let sleep = |receive: &Receive, timeout| wait(&taps[0], receive, &wake, timeout).unwrap();
+        eventually("silence", || {
+            drain();
+            (sleep(&receive, Some(Duration::ZERO)) == Ready::default()).then_some(())
+        });
+        inner.send_to(&[0; 10], "10.32.5.9:7000").unwrap();
+        assert!(sleep(&receive, None).tap);
+        drain();
+        let message = Message {
+            to: SocketAddr::new(LOOPBACK, PORT),
+            parts: &[IoSlice::new(b"x")],
+            segment: None,
+            ecn: 0,
+        };
+        assert!(matches!(transmit[0].send(&[message]), (1, None)));
+        assert!(sleep(&receive, None).socket);
+        collect(&mut receive, 1);
+        let waker = Arc::clone(&wake);
+        let thread = std::thread::spawn(move || waker.wake());
+        eventually("the call", || sleep(&receive, None).woken.then(&mut drain));
+        thread.join().unwrap();
+        assert!(wake.clear() && !wake.clear());
+        sh("ip link del flannel.1");
+        assert!(sleep(&receive, None).tap);
+    });
+}
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOOPBACKS: [IpAddr; 2] = [LOOPBACK, IpAddr::V6(Ipv6Addr::LOCALHOST)];
+/// This namespace and the one at the other end of the veth pair.
+const ENDS: [[&str; 2]; 2] = [["10.99.0.2", "10.99.0.3"], ["fd99::2", "fd99::3"]];
+
+/// A message of each kind: alone and in runs, with each ECN value, in one slice and in many.
+fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Vec<Datagram> {
+    let payloads = [pattern(60, 1), pattern(1450 * 3 + 20, 2), pattern(64 * 90, 3), pattern(1400, 4)];
+    let slices: Vec<Vec<IoSlice<'_>>> =
+        payloads.iter().zip([60, 61, 7, 1]).map(|(p, n)| p.chunks(n).map(IoSlice::new).collect()).collect();
+    let to = SocketAddr::new(local, PORT);
+    let kinds = [(None, 0), (Some(1450), 1), (Some(90), 2), (None, 3)];
+    let messages: Vec<Message<'_>> = slices
+        .iter()
+        .zip(kinds)
+        .map(|(parts, (segment, ecn))| Message { to, parts: &parts[..parts.len().min(1024)], segment, ecn })
+        .collect();
+    let expected: Vec<(Vec<u8>, u8)> = messages
+        .iter()
+        .flat_map(|m| {
+            let bytes: Vec<u8> = m.parts.iter().flat_map(|part| part.to_vec()).collect();
+            let length = m.segment.map_or(bytes.len(), usize::from);
+            bytes.chunks(length).map(|b| (b.to_vec(), m.ecn)).collect::<Vec<_>>()
+        })
+        .collect();
+    assert_eq!(expected.len(), 1 + 4 + 64 + 1);
+
+    let (taken, error) = transmit.send(&messages);
+    assert!(taken == 4 && error.is_none(), "{taken} {error:?}");
+    let seen = collect(receive, expected.len());
+    assert_eq!(seen.iter().map(|d| (d.bytes.clone(), d.ecn)).collect::<Vec<_>>(), expected);
+
+    for message in &messages {
+        let datagrams = expected.iter().filter(|(_, ecn)| *ecn == message.ecn).count();
+        let (taken, error) = transmit.send_plain(message);
+        assert!(taken == datagrams && error.is_none(), "{taken} of {datagrams}: {error:?}");
+    }
+    let plain = collect(receive, expected.len());
+    assert_eq!(plain.iter().map(|d| (d.bytes.clone(), d.ecn)).collect::<Vec<_>>(), expected);
+    let from = transmit.local_addr().unwrap();
+    assert!(seen.iter().chain(&plain).all(|d| d.from == from), "{from}: {seen:?}");
+    seen
+}
+
+#[test]
+fn runs_of_datagrams_cross_loopback_and_a_veth_with_their_ecn_bits() {
+    in_own_namespace(|| {
+        let there = There::new(1500);
+        // Those of IPv4 and of IPv6 have the port at the same time.
+        let mut open = ENDS.map(|ends| {
+            let [here, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
+            (here, peer, one(sockets(here, 1)), one(there.enter(|| sockets(peer, 1))))
+        });
+        for (here, peer, (receive, transmit), (far, _)) in &mut open {
+            assert!(receive.coalescing() && transmit.iter().all(Transmit::segmentation));
+            assert_eq!(receive.queue_bytes(), 8 << 20);
+            let seen = exchange(*here, &mut transmit[0], receive);
+            assert!(seen.iter().any(|d| d.run), "loopback hands over runs");
+            exchange(*peer, &mut transmit[1], far);
+            assert_eq!(far.overflows(), 0);
+        }
+    });
+}
+
+#[test]
+fn what_a_full_socket_drops_is_known_without_receiving() {
+    in_own_namespace(|| {
+        let (mut receive, _) = one(sockets(LOOPBACK, 1));
+        let sender = UdpSocket::bind((LOOPBACK, 0)).unwrap();
+        let sent = 40_000;
+        // What does not fit is dropped without an error.
+        (0..sent).for_each(|_| assert!(sender.send_to(&[7; 512], (LOOPBACK, PORT)).is_ok()));
+        let dropped = receive.overflows();
+        let mut buffers: Vec<Box<[u8]>> = (0..64).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
+        let (mut got, mut out) = (0, Vec::new());
+        while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
+            got += out.iter().map(|r| r.len.div_ceil(512)).sum::<usize>();
+        }
+        assert!(dropped > 0, "all of them fit");
+        assert_eq!((got + dropped as usize, receive.overflows()), (sent, dropped));
+    });
+}
+
+#[test]
+fn the_sending_sockets_have_a_port_each() {
+    in_own_namespace(|| {
+        let opened = sockets(LOOPBACK, 3);
+        let ports: BTreeSet<u16> =
+            opened.iter().flat_map(|(_, t)| t).map(|t| t.local_addr().unwrap().port()).collect();
+        assert_eq!((opened.len(), ports.len()), (3, 3 * SENDERS));
+        assert!(!ports.contains(&PORT));
+        for (receive, _) in &opened {
+            assert_eq!(receive.local_addr().unwrap(), "0.0.0.0:8472".parse().unwrap());
+        }
+    });
+}
+
+#[test]
+fn a_flow_stays_on_one_of_several_receiving_sockets() {
+    in_own_namespace(|| {
+        let mut opened = sockets(LOOPBACK, 4);
+        let parts = [IoSlice::new(b"frame")];
+        let message = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
+        for _ in 0..5 {
+            for transmit in opened.iter_mut().flat_map(|(_, transmit)| transmit) {
+                assert!(matches!(transmit.send(&[message]), (1, None)));
+            }
+        }
+        // On loopback everything has arrived when the sender is done.
+        let mut buffers: Vec<Box<[u8]>> = (0..64).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
+        let mut flows: BTreeMap<SocketAddr, Vec<usize>> = BTreeMap::new();
+        for (number, (receive, _)) in opened.iter_mut().enumerate() {
+            let mut out = Vec::new();
+            while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
+                for datagram in &out {
+                    flows.entry(datagram.from).or_default().push(number);
+                }
+            }
+        }
+        assert_eq!(flows.len(), 4 * SENDERS);
+        assert!(flows.values().all(|seen| *seen == [seen[0]; 5]), "{flows:?}");
+        let used: BTreeSet<usize> = flows.values().map(|seen| seen[0]).collect();
+        assert!(used.len() > 1, "{flows:?}");
+    });
+}
+
+#[test]
+fn what_the_kernel_does_not_cut_is_sent_plain_and_fragmented() {
+    in_own_namespace(|| {
+        let there = There::new(1300);
+        for ends in ENDS {
+            let [local, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
+            let mut transmit = one(sockets(local, 1)).1.remove(0);
+            let mut far = one(there.enter(|| sockets(peer, 1))).0;
+            let payload = pattern(1400 * 4 + 1, 9);
+            let (to, small) = (SocketAddr::new(peer, PORT), [0; 50]);
+            let fits = Message { to, parts: &[IoSlice::new(&small)], segment: None, ecn: 0 };
+            let message = Message { to, parts: &[IoSlice::new(&payload)], segment: Some(1400), ecn: 1 };
+            let (taken, error) = transmit.send(&[fits, fits, message, fits]);
+            let error = error.unwrap();
+            assert_eq!((taken, SendRefusal::of(&error, &message)), (2, SendRefusal::Segmentation), "{error}");
+            assert!(matches!(transmit.send_plain(&message), (5, None)));
+            assert!(matches!(transmit.send(&[fits]), (1, None)));
+            let seen = collect(&mut far, 8);
+            let lengths: Vec<usize> = seen.iter().map(|d| d.bytes.len()).collect();
+            assert_eq!(lengths, [50, 50, 1400, 1400, 1400, 1400, 1, 50]);
+            assert_eq!(seen[2..7].iter().flat_map(|d| d.bytes.clone()).collect::<Vec<_>>(), payload);
+        }
+    });
+}
+
+#[test]
+fn what_cannot_be_sent_at_all_is_said() {
+    in_own_namespace(|| {
+        let mut transmit = one(sockets(LOOPBACK, 1)).1.remove(0);
+        let parts = [IoSlice::new(b"x")];
+        let lost = Message { to: "192.0.2.1:8472".parse().unwrap(), parts: &parts, segment: None, ecn: 0 };
+        let (taken, error) = transmit.send(&[lost]);
+        assert_eq!((taken, SendRefusal::of(&error.unwrap(), &lost)), (0, SendRefusal::Unsendable));
+        let huge = pattern(65_508, 0);
+        let parts = [IoSlice::new(&huge)];
+        let huge = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
+        let (taken, error) = transmit.send(&[huge]);
+        assert_eq!((taken, SendRefusal::of(&error.unwrap(), &huge)), (0, SendRefusal::Unsendable));
+        assert!(matches!(transmit.send(&[]), (0, None)));
+    });
+}
+
+#[test]
+fn a_full_queue_on_the_way_out_is_told_from_other_refusals() {
+    in_own_namespace(|| {
+        let _there = There::new(1500);
+        // A link that passes 8 kbit/s from a queue far larger than the socket's share of memory.
+        sh("tc qdisc add dev a0 root tbf rate 8kbit burst 2000 limit 100000000");
+        let mut transmit = one(sockets([10, 99, 0, 2], 1)).1.remove(0);
+        let payload = pattern(60_000, 0);
+        let parts = [IoSlice::new(&payload)];
+        let to = "10.99.0.3:8472".parse().unwrap();
+        let message = Message { to, parts: &parts, segment: Some(1400), ecn: 0 };
+        let error = (0..1000).find_map(|_| transmit.send(&[message]).1).expect("the queue never was full");
+        assert_eq!(SendRefusal::of(&error, &message), SendRefusal::Full, "{error}");
+    });
+}
+
+#[test]
+fn a_port_that_is_taken_is_named_with_its_holder() {
+    in_own_namespace(|| {
+        for queues in [1, 2] {
+            // A child of another test may still have it, between fork and exec.
+            let other = eventually("the port", || UdpSocket::bind(("0.0.0.0", PORT)).ok());
+            let error = socket::open(LOOPBACK, PORT, Vni::DEFAULT, queues).unwrap_err();
+            let SocketError::PortTaken { port: PORT, holder: SocketHolder::Process { id, .. } } = &error
+            else {
+                panic!("{error}")
+            };
+            assert_eq!(*id, std::process::id());
+            drop(other);
+            let ours = sockets(LOOPBACK, queues);
+            let error = socket::open(LOOPBACK, PORT, Vni::DEFAULT, 2).unwrap_err();
+            assert!(matches!(error, SocketError::PortTaken { .. }), "{error}");
+            drop(ours);
+        }
+        sh("ip link add flannel.1 type vxlan id 1 dstport 8472 local 127.0.0.1 && ip link set flannel.1 up");
+        let error = socket::open(LOOPBACK, PORT, Vni::DEFAULT, 1).unwrap_err();
+        assert!(matches!(error, SocketError::PortTaken { holder: SocketHolder::Kernel, .. }), "{error}");
+        assert!(
+            error.to_string().contains("UDP port 8472 is taken by the kernel, probably for a VXLAN device"),
+            "{error}"
+        );
+        let error = socket::open([10, 1, 1, 1], 8473, Vni::DEFAULT, 1).unwrap_err();
+        assert!(error.to_string().contains("10.1.1.1 is not an address of this machine"), "{error}");
+    });
+}
+
+/// How many of the datagrams that are sent here, some to each VNI from different ports, come to these sockets, by VNI.
+fn received(sockets: &mut [(Receive, Vec<Transmit>)]) -> [usize; 4] {
+    let mut counts = [0; 4];
+    let mut buffers = vec![vec![0u8; DATAGRAM_BUFFER_BYTES].into_boxed_slice(); 8];
+    let mut out = Vec::new();
+    // On a busy machine some are still on their way.
+    for _ in 0..3 {
+        std::thread::sleep(Duration::from_millis(20));
+        for (receive, _) in &mut *sockets {
+            while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
+                for buffer in buffers.iter().take(out.len()) {
+                    counts[usize::from(buffer[6])] += 1;
+                }
+            }
+        }
+    }
+    counts
+}
+
+#[test]
+fn networks_with_different_vnis_share_a_port() {
+    for loopback in LOOPBACKS {
+        in_own_namespace(move || share_a_port(loopback));
+    }
+}
+
+fn share_a_port(loopback: IpAddr) {
+    const EACH: usize = 40;
+    let open = |vni: u64, queues| {
+        eventually("the port", || socket::open(loopback, PORT, Vni::try_from(vni).unwrap(), queues).ok())
+    };
+    let send = || {
+        for _ in 0..EACH {
+            let from = UdpSocket::bind((loopback, 0)).unwrap();
+            for vni in 1..=3 {
+                from.send_to(&[8, 0, 0, 0, 0, 0, vni, 0, 1, 2, 3], (loopback, PORT)).unwrap();
+            }
+        }
+    };
+    let mut first = open(1, 1);
+    send();
+    assert_eq!(received(&mut first), [0, EACH, EACH, EACH], "alone");
+    let mut second = open(2, 3);
+    for restarted in ["nobody", "the first", "the second"] {
+        send();
+        let (one, two) = (received(&mut first), received(&mut second));
+        assert_eq!((one[1], one[2], two[1], two[2]), (EACH, 0, 0, EACH), "{restarted} has been restarted");
+        assert_eq!(one[3] + two[3], EACH, "what is nobody's comes to somebody, who counts it");
+        if restarted == "nobody" {
+            drop(first);
+            first = open(1, 2);
+        } else {
+            drop(second);
+            second = open(2, 1);
+        }
+    }
+}
+
+/// Also while another network has the port as well.
+#[test]
+fn what_waits_in_the_files_of_a_data_path_comes_to_the_next_one() {
+    for loopback in LOOPBACKS {
+        in_own_namespace(move || wait_in_files(loopback));
+    }
+}
+
+fn wait_in_files(loopback: IpAddr) {
+    const EACH: usize = 40;
+    const QUEUES: usize = 2;
+    let vni = |vni: u64| Vni::try_from(vni).unwrap();
+    let open =
+        |network, queues| eventually("the port", || socket::open(loopback, PORT, vni(network), queues).ok());
+    let left = |taps: Vec<Tap>, sockets: Vec<(Receive, Vec<Transmit>)>| {
+        let pairs = taps.into_iter().zip(sockets);
+        let queues =
+            pairs.map(|(tap, (receive, transmit))| Queue { tap, sockets: Sockets { receive, transmit } });
+        let mut files: Vec<OwnedFd> = queues.flat_map(Queue::into_files).collect();
+        // As systemd returns them.
+        files.reverse();
+        files
+    };
+    let mut other = open(2, 1);
+    let files = left(device("flannel.1", QUEUES).0, open(1, QUEUES));
+    for _ in 0..EACH {
+        let from = UdpSocket::bind((loopback, 0)).unwrap();
+        for vni in 1..=2 {
+            from.send_to(&[8, 0, 0, 0, 0, 0, vni, 0, 1, 2, 3], (loopback, PORT)).unwrap();
+        }
+    }
+    let wanted = Expected { device: "flannel.1", queues: QUEUES, local: loopback, port: PORT, vni: vni(1) };
+    let (taps, offloads, mut sockets) = left::adopt(files, wanted).unwrap();
+    assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
+    assert_eq!((received(&mut sockets), received(&mut other)), ([0, EACH, 0, 0], [0, 0, EACH, 0]));
+    // What does not fit is closed.
+    let refusal = left::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err();
+    assert!(refusal.contains("1 queues of flannel.1 at port 8472 were wanted"), "{refusal}");
+    assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
+    open(1, 1);
+}

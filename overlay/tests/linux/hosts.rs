@@ -1,0 +1,528 @@
+//! overlayd on hosts whose own networks and addresses get in its way: it leaves them alone, and follows them when they
+//! change.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use weft_test_support::process::Process;
+use weft_test_support::wait::eventually;
+
+use crate::support::{Hosts, PREFIX, exit_code};
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// The value of a lease of a host that does not exist.
+fn peer(host: u8) -> String {
+    format!(
+        r#"{{"PublicIP":"203.0.113.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:{host}"}}}}"#
+    )
+}
+
+fn says(daemon: &Process, words: &str) {
+    eventually(&format!("{words:?} in the log"), SOON, || daemon.log().contains(words).then_some(()));
+}
+
+fn stop(mut daemon: Process) {
+    daemon.signal(Signal::SIGTERM).unwrap();
+    assert_eq!(exit_code(&mut daemon), 0);
+}
+
+#[test]
+fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
+    // The hosts' own network is the first of four subnets.
+    let hosts =
+        Hosts::new(r#"{"Network":"10.99.0.0/22","SubnetMin":"10.99.0.0","Backend":{"Type":"vxlan"}}"#);
+    let (first, a) = hosts.ready(0, &[]);
+    let (_second, b) = hosts.ready(1, &[]);
+    assert!(a != "10.99.0.0" && b != "10.99.0.0" && a != b, "{a} {b}");
+    assert!(
+        first.log().contains(
+            "the overlay network 10.99.0.0/22 overlaps 10.99.0.0/24, the network of interface eth0: no subnets are leased there"
+        ),
+        "{}",
+        first.log()
+    );
+    hosts.ping(0, "10.99.0.3");
+
+    // Another host has leased it all the same.
+    hosts.set("subnets/10.99.0.0-24", &peer(41));
+    says(
+        &first,
+        "ignoring the lease 10.99.0.0/24: it contains 10.99.0.2, the PublicIP of this host's own subnet",
+    );
+    eventually("the other host", SOON, || {
+        (hosts.routes(0) == [format!("{b}/24 via {b} onlink")]).then_some(())
+    });
+    hosts.ping(0, "10.99.0.3");
+    hosts.ping(0, &b);
+
+    // A network that appears where another host's containers are: the route to them goes, and comes back afterwards.
+    let free = ["10.99.1.0", "10.99.2.0", "10.99.3.0"].into_iter().find(|s| *s != a && *s != b).unwrap();
+    hosts.set(&format!("subnets/{free}-24"), &peer(42));
+    let programmed = || hosts.routes(0).contains(&format!("{free}/24 via {free} onlink"));
+    eventually("the peer", SOON, || programmed().then_some(()));
+    hosts.ip(0, &["link", "add", "lan1", "type", "veth", "peer", "name", "lan2"]);
+    hosts.ip(0, &["link", "set", "lan1", "up"]);
+    let address = format!("{}7/25", free.strip_suffix('0').unwrap());
+    hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
+    says(
+        &first,
+        &format!("ignoring the lease {free}/24: it overlaps {free}/25, the network of interface lan1"),
+    );
+    eventually("its route goes", SOON, || (!programmed()).then_some(()));
+    hosts.ip(0, &["addr", "del", &address, "dev", "lan1"]);
+    eventually("its route comes back", SOON, || programmed().then_some(()));
+    let route = [&format!("{free}/24"), "via", "10.99.0.3"];
+    hosts.ip(0, &[&["route", "replace"], &route[..]].concat());
+    says(
+        &first,
+        &format!(
+            "ignoring the lease {free}/24: it overlaps {free}/24, which this host reaches via 10.99.0.3"
+        ),
+    );
+    assert!(hosts.ip(0, &["route", "show", &format!("{free}/24")]).contains("via 10.99.0.3"));
+    hosts.ip(0, &[&["route", "del"], &route[..]].concat());
+    // One into a part of it is left to the host, and named.
+    eventually("its route comes back", SOON, || programmed().then_some(()));
+    let part = [&format!("{free}/26"), "via", "10.99.0.9"];
+    hosts.ip(0, &[&["route", "add"], &part[..]].concat());
+    let words = "which this host reaches via 10.99.0.9, cannot be reached from here";
+    says(&first, &format!("containers in {free}/26, {words}"));
+    assert!(programmed());
+    hosts.ip(0, &[&["route", "del"], &part[..]].concat());
+    hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/{free}-24")]);
+
+    // A network that appears where our own containers are. They keep their subnet until the next start.
+    hosts.ip(0, &["link", "add", "docker0", "type", "bridge"]);
+    hosts.ip(0, &["addr", "add", &format!("{}1/24", a.strip_suffix('0').unwrap()), "dev", "docker0"]);
+    hosts.ip(0, &["link", "set", "docker0", "up"]);
+    let address = format!("{}7/24", a.strip_suffix('0').unwrap());
+    hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
+    says(
+        &first,
+        &format!(
+            "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, which cannot be reached"
+        ),
+    );
+    stop(first);
+    // And one that appears while overlayd is away, and its routes are still there: as flannel would have it, in place of
+    // the interface's own.
+    let address = format!("{}7", b.strip_suffix('0').unwrap());
+    hosts.ip(0, &["addr", "add", &format!("{address}/24"), "dev", "lan1"]);
+    hosts.ip(0, &["route", "del", &format!("{b}/24"), "dev", "lan1"]);
+    assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
+    let (first, other) = hosts.ready(0, &[]);
+    assert_eq!(other, free, "{}", first.log());
+    says(
+        &first,
+        &format!("deleted the overlay's route to {b}/24: this host is connected to a network there"),
+    );
+    assert_eq!(hosts.routes(0), [""; 0]);
+    let own = hosts.ip(0, &["route", "show", &format!("{b}/24")]);
+    let route = format!("{b}/24 dev lan1 proto kernel scope link src {address}");
+    assert!(own.starts_with(&route) && own.lines().count() == 1, "{own}");
+    assert!(
+        first.log().contains(&format!(
+            "Found lease ({a}/24) for current IP (10.99.0.2) but it overlaps {a}/24, the network of interface lan1, deleting"
+        )),
+        "{}",
+        first.log()
+    );
+    assert_eq!(hosts.get(&format!("subnets/{a}-24")), None);
+}
+
+#[test]
+fn a_host_without_containers_leaves_its_subnet_to_a_network_that_appears() {
+    let hosts = Hosts::new(PLAIN);
+    let (daemon, a) = hosts.ready(0, &[]);
+    hosts.ip(0, &["link", "add", "lan1", "type", "veth", "peer", "name", "lan2"]);
+    hosts.ip(0, &["link", "set", "lan1", "up"]);
+    let address = format!("{}7/24", a.strip_suffix('0').unwrap());
+    hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
+    says(
+        &daemon,
+        &format!(
+            "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, and no containers are there: taking \
+             another subnet"
+        ),
+    );
+    let other = eventually("another subnet", SOON, || hosts.env_file(0).exists().then(|| hosts.subnet(0)));
+    assert_ne!(other, a);
+    eventually("its lease alone", SOON, || {
+        let leases = hosts.etcdctl(&["ls", &format!("{PREFIX}/subnets")]);
+        (leases.trim_end() == format!("{PREFIX}/subnets/{other}-24")).then_some(())
+    });
+    let device = hosts.ip(0, &["-o", "-4", "addr", "show", "dev", "flannel.1"]);
+    assert!(device.contains(&format!("inet {other}/32")) && !device.contains(&a), "{device}");
+    stop(daemon);
+}
+
+/// After a reboot without the store containers start in the subnet that the host had, unless a copy of this host has its address.
+#[test]
+fn a_subnet_outlives_a_reboot_without_the_store() {
+    let mut hosts = Hosts::new(PLAIN);
+    let saved = hosts.dir.path().join("kept/subnet.env");
+    let args = [&format!("-saved-subnet-file={}", saved.display())[..]];
+    let (daemon, subnet) = hosts.ready(1, &args);
+    let reboot = |daemon| {
+        stop(daemon);
+        hosts.ip(1, &["link", "del", "flannel.1"]);
+        std::fs::remove_dir_all(hosts.env_file(1).parent().unwrap()).unwrap();
+    };
+    // With the store there is a lease first.
+    reboot(daemon);
+    let (daemon, again) = hosts.ready(1, &args);
+    assert_eq!(again, subnet);
+    assert!(!daemon.log().contains("as before the reboot"), "{}", daemon.log());
+
+    reboot(daemon);
+    hosts.stop_etcd();
+    // A LAN is where the containers were.
+    hosts.second_cable(["172.20.0.2/16", "172.20.0.3/16"]);
+    let waits = |words| {
+        let daemon = hosts.overlayd(1, &args, &[]);
+        says(&daemon, words);
+        assert!(!hosts.env_file(1).exists());
+        stop(daemon);
+    };
+    waits(
+        "this host's subnet from before the reboot overlaps 172.20.0.0/16, the network of interface eth1: containers wait",
+    );
+    hosts.ip(1, &["link", "del", "eth1"]);
+    let daemon = hosts.overlayd(1, &args, &[]);
+    says(&daemon, "as before the reboot: the store does not answer, and the lease is still valid");
+    assert_eq!(hosts.subnet(1), subnet);
+
+    stop(daemon);
+    std::fs::remove_file(hosts.env_file(1)).unwrap();
+    // The other host becomes another machine, which has never had another address.
+    hosts.ip(0, &["link", "set", "eth0", "address", "02:00:00:00:00:77"]);
+    hosts.ip(0, &["addr", "flush", "dev", "eth0"]);
+    hosts.ip(0, &["addr", "add", "10.99.0.3/24", "dev", "eth0"]);
+    waits("has this host's public address 10.99.0.3 too, and the lease may be its own");
+}
+
+#[test]
+fn a_network_that_is_the_hosts_own_ends_the_start_with_the_cure() {
+    let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
+    let mut daemon = hosts.overlayd(0, &[], &[]);
+    assert_eq!(exit_code(&mut daemon), 1);
+    let words = "no subnet can be leased: what no other host has leased of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
+                 interface eth0. Write a Network that no host uses to the network config";
+    assert!(daemon.log().contains(words), "{}", daemon.log());
+    hosts.ping(0, "10.99.0.3");
+}
+
+#[test]
+fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
+    let hosts = Hosts::new(r#"{"Network":"10.32.0.0/16","Backend":{"Type":"vxlan"}}"#);
+    hosts.second_cable(["10.77.0.2/8", "10.77.0.3/8"]);
+    let mut daemon = hosts.overlayd(0, &[], &[]);
+    assert_eq!(exit_code(&mut daemon), 1);
+    let words = "what no other host has leased of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
+    assert!(daemon.log().contains(words), "{}", daemon.log());
+    for host in [2, 3] {
+        let value = format!(r#"{{"PublicIP":"10.99.0.{host}"}}"#);
+        hosts.set(&format!("subnets/10.32.{host}.0-24"), &value);
+    }
+    let (first, a) = hosts.ready(0, &[]);
+    let (_second, b) = hosts.ready(1, &[]);
+    assert_eq!([a.as_str(), b.as_str()], ["10.32.2.0", "10.32.3.0"]);
+    says(&first, "the overlay network 10.32.0.0/16 lies inside 10.0.0.0/8, the network of interface eth1");
+    eventually("the overlay", SOON, || {
+        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
+    });
+    stop(first);
+    let (again, _) = hosts.ready(0, &[]);
+    assert!(!again.log().contains("deleted the overlay's route"), "{}", again.log());
+}
+
+#[test]
+fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
+    let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
+    // As on a host where docker was installed first, behind a router that knows larger networks.
+    hosts.ip(0, &["link", "add", "docker0", "type", "bridge"]);
+    hosts.ip(0, &["link", "set", "docker0", "up"]);
+    hosts.ip(0, &["addr", "add", "172.17.0.1/16", "dev", "docker0"]);
+    for route in
+        ["172.16.0.0/12 via 10.99.0.1", "blackhole 172.17.0.0/17", "172.17.0.0/16 via 10.99.0.1 table 77"]
+    {
+        hosts.ip(0, &[&["route", "add"], &route.split(' ').collect::<Vec<_>>()[..]].concat());
+    }
+    let (first, a) = hosts.ready(0, &[]);
+    let (_second, b) = hosts.ready(1, &[]);
+    assert!(!first.log().contains("overlaps"), "{}", first.log());
+    eventually("the peer", SOON, || (hosts.routes(0) == [format!("{b}/24 via {b} onlink")]).then_some(()));
+
+    // docker takes the subnet, with a network of its own inside; everything is still there at the next start.
+    hosts.ip(0, &["addr", "flush", "dev", "docker0"]);
+    let base = a.strip_suffix('0').unwrap();
+    hosts.ip(0, &["addr", "add", &format!("{base}1/24"), "dev", "docker0"]);
+    hosts.ip(0, &["link", "add", "br-1234", "type", "bridge"]);
+    hosts.ip(0, &["link", "set", "br-1234", "up"]);
+    hosts.ip(0, &["addr", "add", &format!("{base}129/25"), "dev", "br-1234"]);
+    hosts.ping(1, &format!("{base}1"));
+    stop(first);
+    let (first, again) = hosts.ready(0, &[]);
+    assert_eq!(again, a, "{}", first.log());
+    assert!(!first.log().contains("overlaps"), "{}", first.log());
+    hosts.ping(1, &format!("{base}1"));
+}
+
+/// Starts both hosts, gives the second another address, and waits until they reach each other again.
+fn moves(hosts: &Hosts, args: &[&str]) {
+    let (_first, a) = hosts.ready(0, &[]);
+    let args = [args, &["-healthz-port=8089"]].concat();
+    let (second, b) = hosts.ready(1, &args);
+    let mac = hosts.mac(1);
+    eventually("the overlay", SOON, || {
+        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
+    });
+    let ready = || {
+        let code = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:8089/readyz"];
+        hosts.try_exec(1, &code).stdout
+    };
+    assert_eq!(ready(), "200");
+
+    hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
+    says(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
+    assert_eq!(ready(), "503");
+    hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
+    hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
+    says(&second, "this host has the address 10.99.0.33 at eth0 now: starting again");
+    eventually("the new address in the lease", SOON, || {
+        let lease = hosts.get(&format!("subnets/{b}-24"))?;
+        assert!(lease.contains(&mac), "{lease}");
+        lease.contains(r#""PublicIP":"10.99.0.33""#).then_some(())
+    });
+    eventually("the overlay at the new address", SOON, || {
+        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
+    });
+    hosts.ping(1, &a);
+    eventually("readiness", SOON, || (ready() == "200").then_some(()));
+    assert_eq!(hosts.subnet(1), b);
+    stop(second);
+}
+
+const PLAIN: &str = r#"{"Network":"172.20.0.0/16","Backend":{"Type":"vxlan"}}"#;
+
+#[test]
+fn a_new_address_is_registered_with_the_kernels_data_path() {
+    moves(&Hosts::new(PLAIN), &["-datapath=kernel"]);
+    moves(&Hosts::new(PLAIN), &["-datapath=kernel", "-iface-can-reach=10.99.0.2"]);
+}
+
+#[test]
+fn a_new_address_is_registered_with_the_rust_data_path() {
+    moves(&Hosts::new(PLAIN), &["-datapath=rust", "-iface=eth0"]);
+}
+
+#[test]
+fn a_lease_names_no_address_while_its_host_has_none() {
+    let hosts = Hosts::new(PLAIN);
+    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    let (first, _) = hosts.ready(0, &[]);
+    let (_second, b) = hosts.ready(1, &["-iface=eth0"]);
+    let key = format!("subnets/{b}-24");
+    let before = hosts.get(&key).unwrap();
+    let peer = [format!("{b}/24 via {b} onlink")];
+    eventually("the other host", SOON, || (hosts.routes(0) == peer).then_some(()));
+
+    hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
+    // The store is still reached.
+    hosts.ip(1, &["route", "add", "10.99.0.2", "via", "10.77.0.2"]);
+    let line = "24: it belongs to a host that has lost its address, and has no other one yet";
+    says(&first, &format!("lease {b}/{line}"));
+    let lease = hosts.get(&key).unwrap();
+    assert!(lease.contains(r#""PublicIP":"0.0.0.0""#) && lease.contains(&hosts.mac(1)), "{lease}");
+    eventually("no packets go to whoever has the address next", SOON, || {
+        hosts.routes(0).is_empty().then_some(())
+    });
+
+    hosts.ip(1, &["route", "del", "10.99.0.2"]);
+    hosts.ip(1, &["addr", "add", "10.99.0.3/24", "dev", "eth0"]);
+    eventually("the other host is back", SOON, || (hosts.routes(0) == peer).then_some(()));
+    assert_eq!(hosts.get(&key), Some(before));
+    hosts.ping(0, &b);
+}
+
+#[test]
+fn a_start_that_fails_time_and_again_is_logged_once() {
+    let hosts = Hosts::new(PLAIN);
+    let start = |args: &[&str], env: &[(&str, &str)]| {
+        let mut daemon = hosts.overlayd(0, args, env);
+        assert_eq!(exit_code(&mut daemon), 1);
+        daemon.log()
+    };
+    let managed = [("NOTIFY_SOCKET", "/nowhere")];
+    let first = start(&["-iface=eth7"], &managed);
+    assert!(first.contains("starting: ") && first.contains("no interface can be used: eth7"), "{first}");
+    assert_eq!(start(&["-iface=eth7"], &managed), "");
+    let other = start(&["-iface=eth8"], &managed);
+    assert!(other.contains("starting: ") && other.contains("no interface can be used: eth8"), "{other}");
+    // Who starts it by hand sees everything.
+    assert_eq!(start(&["-iface=eth8"], &[]).lines().count(), other.lines().count());
+}
+
+#[test]
+fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
+    let hosts = Hosts::new(PLAIN);
+    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    let (_first, a) = hosts.ready(0, &["-iface=eth1"]);
+    let (second, b) = hosts.ready(1, &[]);
+    assert!(
+        second.log().contains("Using interface with name eth0 and address 10.99.0.3"),
+        "{}",
+        second.log()
+    );
+    // Both ends of the cable go, and the store keeps its address.
+    hosts.ip(0, &["addr", "add", "10.99.0.2/32", "dev", "lo"]);
+    hosts.ip(1, &["link", "del", "eth0"]);
+    says(&second, "no packets can pass: the external interface eth0 is gone");
+    hosts.ip(1, &["route", "add", "default", "via", "10.77.0.2"]);
+    says(&second, "this host has the address 10.77.0.3 at eth1 now: starting again");
+    eventually("the overlay over the new uplink", SOON, || {
+        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
+    });
+    hosts.ping(1, &a);
+    let lease = hosts.get(&format!("subnets/{b}-24")).unwrap();
+    assert!(lease.contains(r#""PublicIP":"10.77.0.3""#), "{lease}");
+    assert_eq!(hosts.subnet(1), b);
+}
+
+#[test]
+fn a_store_behind_the_default_route_stays_reachable() {
+    let hosts = Hosts::new(
+        r#"{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}"#,
+    );
+    // The second host knows the store by an address inside the overlay network, and only the default route leads there.
+    let to_store = "-t nat -A PREROUTING -d 10.50.1.9 -j DNAT --to-destination 10.99.0.2";
+    hosts.exec(0, &[&["iptables"], &to_store.split(' ').collect::<Vec<_>>()[..]].concat());
+    hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.2"]);
+    let (daemon, subnet) = hosts.ready(1, &["-etcd-endpoints=http://10.50.1.9:2379"]);
+    assert_eq!(subnet, "10.50.2.0", "{}", daemon.log());
+    // Another host has the other subnet. With a route there the store would be lost.
+    hosts.set("subnets/10.50.1.0-24", &peer(41));
+    says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
+    assert_eq!(hosts.routes(1), [""; 0]);
+    stop(daemon);
+    // The route is there already when the store moves.
+    let (daemon, _) = hosts.ready(1, &[]);
+    eventually("the route", SOON, || (hosts.routes(1).len() == 1).then_some(()));
+    stop(daemon);
+    let (daemon, _) = hosts.ready(1, &["-etcd-endpoints=http://10.50.1.9:2379"]);
+    says(
+        &daemon,
+        "the store does not answer, and has an address in 10.50.1.0/24: trying without the overlay's route",
+    );
+    assert_eq!(hosts.routes(1), [""; 0]);
+    stop(daemon);
+    // With one route for the whole network nothing could keep it away from the store.
+    for backend in ["wireguard", "udp"] {
+        let config = format!(r#"{{"Network":"10.50.0.0/22","Backend":{{"Type":"{backend}"}}}}"#);
+        hosts.set("config", &config);
+        let mut daemon = hosts.overlayd(1, &["-etcd-endpoints=http://10.50.1.9:2379"], &[]);
+        assert_eq!(exit_code(&mut daemon), 1);
+        let words = format!(
+            "the store's address 10.50.1.9 lies in the overlay network, and the backend {backend} would take its packets: give this host \
+             a route of its own to it (`ip route add 10.50.1.9 via ROUTER`"
+        );
+        assert!(daemon.log().contains(&words), "{}", daemon.log());
+    }
+}
+
+#[test]
+fn a_store_that_moves_behind_a_route_of_ours_is_found() {
+    let hosts = Hosts::new(
+        r#"{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}"#,
+    );
+    let on_the_store = |rule: &str| {
+        hosts.exec(0, &[&["iptables"], &rule.split(' ').collect::<Vec<_>>()[..]].concat());
+    };
+    on_the_store("-t nat -A PREROUTING -d 10.50.1.9 -j DNAT --to-destination 10.99.0.2");
+    hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.2"]);
+    hosts.set("subnets/10.50.1.0-24", &peer(41));
+    hosts.name(1, "10.99.0.2", "store.test");
+    let (daemon, _) = hosts.ready(1, &["-etcd-endpoints=http://store.test:2379"]);
+    eventually("the route", SOON, || (hosts.routes(1).len() == 1).then_some(()));
+    hosts.name(1, "10.50.1.9", "store.test");
+    on_the_store("-t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -p tcp --dport 2379 -j DROP");
+    let words =
+        "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again";
+    eventually(words, Duration::from_secs(150), || daemon.log().contains(words).then_some(()));
+    says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
+    assert_eq!(hosts.routes(1), [""; 0]);
+    stop(daemon);
+}
+
+#[test]
+fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
+    let hosts = Hosts::new(PLAIN);
+    let (_first, own) = hosts.ready(0, &[]);
+    let config = format!(
+        r#"{{"Network":"172.20.0.0/16","SubnetMin":"{own}","SubnetMax":"{own}","Backend":{{"Type":"vxlan","VNI":2}}}}"#
+    );
+    hosts.etcdctl(&["set", "/blue/network/config", &config]);
+    let file = format!("-subnet-file={}", hosts.dir.path().join("blue.env").display());
+    let mut second = hosts.overlayd(0, &["-etcd-prefix=/blue/network", &file], &[]);
+    assert_eq!(exit_code(&mut second), 1);
+    let words = format!("overlaps {own}, in this host's subnet of another overlay network (flannel.1)");
+    assert!(second.log().contains(&words), "{}", second.log());
+
+    // Nor do they take each other's routes away. No host leases this subnet: they draw one of the first hundred.
+    let config = r#"{"Network":"172.20.0.0/16","Backend":{"Type":"vxlan","VNI":2}}"#;
+    hosts.etcdctl(&["set", "/blue/network/config", config]);
+    hosts.set("subnets/172.20.177.0-24", &peer(41));
+    eventually("the route", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    hosts.etcdctl(&["set", "/blue/network/subnets/172.20.177.0-24", &peer(42)]);
+    let second = hosts.overlayd(0, &["-etcd-prefix=/blue/network", &file], &[]);
+    says(
+        &second,
+        "ignoring the lease 172.20.177.0/24: it overlaps 172.20.177.0/24, another host's subnet in another overlay network \
+         (flannel.1)",
+    );
+    assert_eq!(hosts.routes(0).len(), 1);
+    stop(second);
+}
+
+#[test]
+fn an_address_that_the_flags_ask_for_and_nobody_has_ends_the_daemon() {
+    let hosts = Hosts::new(PLAIN);
+    let args = ["-public-ip=10.99.0.3"];
+    let (mut daemon, _) = hosts.ready(1, &args);
+    hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
+    hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
+    hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
+    let words = "flag -public-ip: 10.99.0.3 is no address of this host, and lies in 10.99.0.0/24, the network of its \
+                 interface eth0";
+    // Now, and as often as it is started again.
+    for _ in 0..2 {
+        assert_eq!(exit_code(&mut daemon), 1);
+        assert!(daemon.log().contains(words), "{}", daemon.log());
+        daemon = hosts.overlayd(1, &args, &[]);
+    }
+}
+
+#[test]
+fn packets_leave_from_the_public_address_also_on_the_second_interface() {
+    let hosts = Hosts::new(PLAIN);
+    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    for host in [0, 1] {
+        hosts.exec(host, &["sysctl", "-qw", "net.ipv4.conf.all.rp_filter=1"]);
+    }
+    let (_first, a) = hosts.ready(0, &["-public-ip=10.77.0.2", "-datapath=kernel"]);
+    let (second, b) = hosts.ready(1, &["-public-ip=10.77.0.3", "-datapath=rust"]);
+    assert!(
+        second.log().contains("Using interface with name eth1 and address 10.77.0.3"),
+        "{}",
+        second.log()
+    );
+    let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
+    assert!(link.contains("local 10.77.0.2 dev eth1"), "{link}");
+    eventually("the overlay", SOON, || {
+        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
+    });
+    hosts.ping(1, &a);
+}

@@ -1,0 +1,159 @@
+//! Two hosts of a network that has IPv6: beside IPv4, alone, and inside IPv4.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::time::Duration;
+
+use weft_test_support::process::Process;
+use weft_test_support::wait::eventually;
+
+use crate::support::{Hosts, PREFIX, Ping, exit_code};
+
+const SOON: Duration = Duration::from_secs(30);
+const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
+
+/// Two hosts whose own addresses are of both families.
+fn hosts(config: &str) -> Hosts {
+    let hosts = Hosts::new(config);
+    add_ipv6(&hosts, 0);
+    add_ipv6(&hosts, 1);
+    hosts
+}
+
+fn add_ipv6(hosts: &Hosts, host: usize) {
+    hosts.exec(host, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
+    hosts.ip(host, &["addr", "add", ["fd99::2/64", "fd99::3/64"][host], "dev", "eth0", "nodad"]);
+    // As at a site with a router to networks of its own.
+    for to in ["default", "fd00::/8"] {
+        hosts.ip(host, &["-6", "route", "add", to, "via", "fd99::1", "dev", "eth0"]);
+    }
+}
+
+/// The base of a host's IPv6 subnet.
+fn ipv6_subnet(hosts: &Hosts, host: usize) -> String {
+    let text = std::fs::read_to_string(hosts.env_file(host)).unwrap();
+    let line = text.lines().find_map(|line| line.strip_prefix("FLANNEL_IPV6_SUBNET=")).unwrap();
+    line.strip_suffix("1/64").unwrap().to_owned()
+}
+
+fn start(hosts: &Hosts, host: usize) -> Process {
+    let daemon = hosts.overlayd(host, &["--ip-masq"], &[]);
+    let is_ready = || daemon.log().contains(": ready subnet=").then_some(());
+    eventually(&format!("readiness of host {host}"), SOON, is_ready);
+    daemon
+}
+
+/// Each host reaches the other's IPv6 address in the overlay, through this device.
+fn reach_each_other(hosts: &Hosts, device: &str) {
+    let bases = [0, 1].map(|host| ipv6_subnet(hosts, host));
+    for (from, to) in [(0, &bases[1]), (1, &bases[0])] {
+        let way = || hosts.ip(from, &["-6", "route", "get", to]);
+        eventually(&format!("host {from} sends to {to} through {device}"), SOON, || {
+            let ping = ["ping", "-6", "-c", "1", "-W", "1", "-s", "1300", to];
+            (way().contains(device) && hosts.try_exec(from, &ping).ok().is_ok()).then_some(())
+        });
+    }
+}
+
+#[test]
+fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
+    let hosts = hosts(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
+    let [(mut first, a), (mut second, b)] = [0, 1].map(|host| hosts.ready(host, &["--ip-masq"]));
+    eventually("the hosts' routes", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    hosts.ping(0, &b);
+
+    hosts.set("config", &format!(r#"{{"Network":"172.17.0.0/16",{IPV6},"Backend":{{"Type":"vxlan"}}}}"#));
+    let ping = hosts.background_ping(0, &b, 250);
+    drop(first);
+    first = start(&hosts, 0);
+    drop(second);
+    second = start(&hosts, 1);
+    assert_eq!([0, 1].map(|host| hosts.subnet(host)), [a.clone(), b], "hosts keep their subnets");
+    assert_eq!(ping.received(), 250);
+    reach_each_other(&hosts, "flannel-v6.1");
+    // One lease for both subnets, in flannel's form.
+    let leases = hosts.etcdctl(&["ls", &format!("{PREFIX}/subnets")]);
+    let own = format!("{a}-24&{}-64", ipv6_subnet(&hosts, 0));
+    assert!(leases.contains(&own) && leases.lines().count() == 2, "{leases}");
+    let lease = hosts.get(&format!("subnets/{own}")).unwrap();
+    assert!(lease.contains(r#""PublicIP":"10.99.0.2","PublicIPv6":"fd99::2""#), "{lease}");
+    // Who breaks the IPv6 half has it mended as well.
+    hosts.ip(0, &["link", "delete", "flannel-v6.1"]);
+    reach_each_other(&hosts, "flannel-v6.1");
+    drop((first, second));
+
+    // Without IPv4, of which nothing stays.
+    let alone = |backend: &str| format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{backend}}}"#);
+    for (backend, device) in [
+        (r#"{"Type":"vxlan"}"#, "flannel-v6.1"),
+        (r#"{"Type":"host-gw"}"#, "eth0"),
+        (r#"{"Type":"wireguard"}"#, "flannel-wg-v6"),
+    ] {
+        let before = [0, 1].map(|host| ipv6_subnet(&hosts, host));
+        hosts.set("config", &alone(backend));
+        let daemons = [start(&hosts, 0), start(&hosts, 1)];
+        reach_each_other(&hosts, device);
+        let log = daemons[0].log();
+        assert!(!log.contains("cannot be set") && !log.contains("cannot be opened"), "{log}");
+        assert_eq!([0, 1].map(|host| ipv6_subnet(&hosts, host)), before, "{backend}");
+        let links = hosts.ip(0, &["link"]);
+        assert!(!links.contains("flannel.1") && links.matches("flannel").count() < 2, "{links}");
+        let rules = hosts.exec(0, &["iptables-save"]);
+        assert!(!rules.contains("172.17."), "{rules}");
+    }
+    hosts.set("config", &alone(r#"{"Type":"vxlan","MTU":1300}"#));
+    let mut refused = hosts.overlayd(0, &[], &[]);
+    assert_eq!(exit_code(&mut refused), 1);
+    let log = refused.log();
+    assert!(
+        log.contains("with VXLAN only 1230 pass through eth0: raise its MTU")
+            && log.contains("to 1350 or more"),
+        "{log}"
+    );
+    hosts.set("config", r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
+    let _daemon = start(&hosts, 0);
+    let left = hosts.ip(0, &["-6", "route", "show", "proto", "70"]) + &hosts.ip(0, &["link"]);
+    assert!(!left.contains("fd00:17") && !left.contains("flannel-wg-v6"), "{left}");
+}
+
+#[test]
+fn one_tunnel_of_wireguard_carries_both_families() {
+    let config = |mode: &str| {
+        format!(r#"{{"Network":"172.17.0.0/16",{IPV6},"Backend":{{"Type":"wireguard","Mode":"{mode}"}}}}"#)
+    };
+    // These hosts have no IPv6 addresses.
+    let hosts = Hosts::new(&config("ipv4"));
+    let reach_by_both = |device: &str| {
+        let daemons = [start(&hosts, 0), start(&hosts, 1)];
+        reach_each_other(&hosts, &format!("dev {device} "));
+        let ping = ["ping", "-c", "1", "-W", "1", &hosts.subnet(1)];
+        eventually("an echo by IPv4", SOON, || hosts.try_exec(0, &ping).ok().is_ok().then_some(()));
+        assert_eq!(hosts.ip(0, &["link"]).contains("flannel-wg-v6"), device == "flannel-wg-v6");
+        daemons
+    };
+    let [first, second] = reach_by_both("flannel-wg");
+
+    // A restart takes neither subnet away from the other host's key.
+    let pings = [hosts.subnet(0), ipv6_subnet(&hosts, 0)].map(|to| hosts.background_ping(1, &to, 150));
+    drop(first);
+    let first = start(&hosts, 0);
+    assert_eq!(pings.map(Ping::received), [150, 150]);
+    drop((first, second));
+
+    // Only one host has an IPv6 address, and the other does without.
+    hosts.set("config", &config("auto"));
+    add_ipv6(&hosts, 0);
+    drop(reach_by_both("flannel-wg"));
+
+    add_ipv6(&hosts, 1);
+    hosts.set("config", &config("separate"));
+    drop(reach_by_both("flannel-wg-v6"));
+
+    hosts.set("config", &config("ipv6"));
+    hosts.exec(1, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP"]);
+    // Where a host was heard last counts for more than a lease that has not changed.
+    for host in [0, 1] {
+        hosts.ip(host, &["link", "delete", "flannel-wg"]);
+    }
+    drop(reach_by_both("flannel-wg"));
+}

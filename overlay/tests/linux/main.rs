@@ -1,0 +1,14 @@
+//! The library and the daemon on the real kernel, in network namespaces. These tests need root.
+
+mod backend_errors;
+mod backends;
+mod daemon;
+mod datapath_io;
+mod hosts;
+mod ipv6;
+mod kernel;
+mod many_peers;
+mod namespace;
+mod port_after_restart;
+mod rust_datapath;
+mod support;

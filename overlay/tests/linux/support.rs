@@ -1,0 +1,303 @@
+//! Two hosts made of network namespaces, joined by a veth pair, with Debian's etcd on the first.
+//!
+//! ```text
+//!   namespace a: eth0 10.99.0.2 ──── veth ──── eth0 10.99.0.3 :namespace b
+//!                etcd 10.99.0.2:2379
+//! ```
+//!
+//! When dropped, it ends its processes by their ids and removes its namespaces by name. Without root these tests fail;
+//! they are not skipped.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use weft_test_support::command::{self, Output};
+use weft_test_support::process::Process;
+use weft_test_support::programs;
+use weft_test_support::wait::eventually;
+
+pub(crate) const STORE: &str = "http://10.99.0.2:2379";
+pub(crate) const PREFIX: &str = "/coreos.com/network";
+
+/// Runs a program to its end and returns its standard output; panics with everything it said if it fails.
+pub(crate) fn run(args: &[&str]) -> String {
+    match try_run(args).ok() {
+        Ok(out) => out.to_owned(),
+        Err(error) => panic!("{error}\n(these tests need root, iproute2, etcd, iptables and nft)"),
+    }
+}
+
+pub(crate) fn try_run(args: &[&str]) -> Output {
+    command::run(Command::new(args[0]).args(&args[1..]).env("ETCDCTL_API", "2"))
+        .unwrap_or_else(|error| panic!("{error:#}"))
+}
+
+/// Stops every thread of a process, until SIGCONT. The signal alone leaves a busy machine's threads running for a moment.
+pub(crate) fn freeze(process: &Process) {
+    process.signal(Signal::SIGSTOP).unwrap();
+    let tasks = format!("/proc/{}/task", process.pid());
+    eventually("all threads stopped", Duration::from_secs(30), || {
+        let stopped = |task: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
+        };
+        std::fs::read_dir(&tasks).unwrap().all(|task| stopped(task.unwrap())).then_some(())
+    });
+}
+
+/// Waits for the end of a process and returns its exit code.
+pub(crate) fn exit_code(process: &mut Process) -> i32 {
+    let status = process.wait_exit(Duration::from_secs(30)).unwrap();
+    status.code().unwrap_or_else(|| panic!("{status}\n{}", process.log()))
+}
+
+/// The two hosts.
+pub(crate) struct Hosts {
+    names: [String; 2],
+    pub(crate) dir: tempfile::TempDir,
+    etcd: Option<Process>,
+    router: Option<String>,
+}
+
+static NEXT: AtomicU32 = AtomicU32::new(0);
+
+impl Hosts {
+    /// Builds the hosts, starts etcd, and writes `config` to the config key.
+    pub(crate) fn new(config: &str) -> Self {
+        let n = NEXT.fetch_add(1, Ordering::Relaxed);
+        let names = ["a", "b"].map(|side| format!("weft-ov-{}-{n}{side}", std::process::id()));
+        let [a, b] = &names;
+        for name in &names {
+            run(&["ip", "netns", "add", name]);
+        }
+        let mut hosts =
+            Self { names: names.clone(), dir: tempfile::tempdir().unwrap(), etcd: None, router: None };
+        run(&["ip", "link", "add", "eth0", "netns", a, "type", "veth", "peer", "name", "eth0", "netns", b]);
+        for (host, address) in [(0, "10.99.0.2/24"), (1, "10.99.0.3/24")] {
+            hosts.ip(host, &["link", "set", "lo", "up"]);
+            hosts.ip(host, &["link", "set", "eth0", "up"]);
+            hosts.ip(host, &["addr", "add", address, "dev", "eth0"]);
+            hosts.ip(host, &["route", "add", "default", "via", "10.99.0.1"]);
+        }
+        hosts.start_etcd();
+        hosts.set("config", config);
+        hosts
+    }
+
+    /// Joins the hosts by a second network, `eth1` on both.
+    pub(crate) fn second_cable(&self, addresses: [&str; 2]) {
+        let [a, b] = &self.names;
+        run(&["ip", "link", "add", "eth1", "netns", a, "type", "veth", "peer", "name", "eth1", "netns", b]);
+        for (host, address) in addresses.into_iter().enumerate() {
+            self.ip(host, &["link", "set", "eth1", "up"]);
+            self.ip(host, &["addr", "add", address, "dev", "eth1"]);
+        }
+    }
+
+    /// Puts the second host at 192.168.7.2, behind a router that takes its address and gives each connection another port. Returns the router's
+    /// namespace.
+    pub(crate) fn put_behind_nat(&mut self) -> String {
+        let (b, router) = (&self.names[1], format!("{}r", self.names[1]));
+        self.router = Some(router.clone());
+        let script = "ip netns add $1; ip -n $0 link set eth0 netns $1
+            ip link add eth0 netns $0 type veth peer name lan netns $1
+            ip -n $1 addr add 10.99.0.3/24 dev eth0; ip -n $1 link set eth0 up
+            ip -n $1 addr add 192.168.7.1/24 dev lan; ip -n $1 link set lan up
+            ip -n $0 addr add 192.168.7.2/24 dev eth0; ip -n $0 link set eth0 up; ip -n $0 route add default via 192.168.7.1
+            ip netns exec $1 sh -ec 'echo 1 >/proc/sys/net/ipv4/ip_forward
+                iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE --random-fully; iptables -A INPUT -j DROP'";
+        run(&["sh", "-ec", script, b, &router]);
+        router
+    }
+
+    pub(crate) fn start_etcd(&mut self) {
+        let data = self.dir.path().join("etcd");
+        let data = data.to_str().unwrap();
+        let args = [
+            "etcd",
+            "--enable-v2=true",
+            "--data-dir",
+            data,
+            "--listen-client-urls",
+            STORE,
+            "--advertise-client-urls",
+            STORE,
+        ];
+        self.etcd = Some(self.start(0, &args, &[], "etcd.log"));
+        eventually("etcd serves", Duration::from_secs(30), || {
+            self.try_exec(0, &["curl", "-sf", &format!("{STORE}/health")]).ok().is_ok().then_some(())
+        });
+    }
+
+    /// Starts a program on a host; its output goes to the file `log`. `ip netns exec` becomes the program, so the
+    /// process is the program's.
+    pub(crate) fn start(&self, host: usize, args: &[&str], env: &[(&str, &str)], log: &str) -> Process {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.names[host]]).args(args).envs(env.iter().copied());
+        Process::spawn(&format!("{} on host {host}", args[0]), command, &self.dir.path().join(log)).unwrap()
+    }
+
+    pub(crate) fn stop_etcd(&mut self) {
+        self.etcd = None;
+    }
+
+    pub(crate) fn ip(&self, host: usize, args: &[&str]) -> String {
+        run(&[&["ip", "-n", &self.names[host]], args].concat())
+    }
+
+    pub(crate) fn bridge(&self, host: usize, args: &[&str]) -> String {
+        run(&[&["bridge", "-n", &self.names[host]], args].concat())
+    }
+
+    pub(crate) fn exec(&self, host: usize, args: &[&str]) -> String {
+        run(&[&["ip", "netns", "exec", &self.names[host]], args].concat())
+    }
+
+    pub(crate) fn try_exec(&self, host: usize, args: &[&str]) -> Output {
+        try_run(&[&["ip", "netns", "exec", &self.names[host]], args].concat())
+    }
+
+    /// etcdctl, API version 2.
+    pub(crate) fn etcdctl(&self, args: &[&str]) -> String {
+        self.exec(0, &[&["etcdctl", "--endpoints", STORE], args].concat())
+    }
+
+    pub(crate) fn set(&self, key: &str, value: &str) {
+        self.etcdctl(&["set", &format!("{PREFIX}/{key}"), value]);
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<String> {
+        let out = self.try_exec(0, &["etcdctl", "--endpoints", STORE, "get", &format!("{PREFIX}/{key}")]);
+        out.ok().ok().map(|value| value.trim_end().to_owned())
+    }
+
+    pub(crate) fn env_file(&self, host: usize) -> PathBuf {
+        self.run_dir(host).join("subnet.env")
+    }
+
+    /// The host's own part of `/run`.
+    pub(crate) fn run_dir(&self, host: usize) -> PathBuf {
+        self.dir.path().join(format!("run{host}"))
+    }
+
+    /// Has the programs that are started on a host from now on know this name, and those that are running know its new address.
+    pub(crate) fn name(&self, host: usize, address: &str, name: &str) {
+        let dir = PathBuf::from("/etc/netns").join(&self.names[host]);
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("hosts"), format!("127.0.0.1 localhost\n{address} {name}\n")).unwrap();
+    }
+
+    /// Starts overlayd on a host, with `args` added.
+    pub(crate) fn overlayd(&self, host: usize, args: &[&str], env: &[(&str, &str)]) -> Process {
+        let file = self.env_file(host);
+        let program = programs::ours("overlayd").unwrap();
+        let base =
+            [program.to_str().unwrap(), "-etcd-endpoints", STORE, "-subnet-file", file.to_str().unwrap()];
+        let n = NEXT.fetch_add(1, Ordering::Relaxed);
+        // Each host's wireguard-go has a socket of the same name in the one, and each host's flannel a key in the other.
+        std::fs::create_dir_all(self.run_dir(host).join("wireguard")).unwrap();
+        std::fs::create_dir_all(self.run_dir(host).join("flannel")).unwrap();
+        let own = "mkdir -p /run/wireguard /run/flannel
+            mount --bind \"$0/wireguard\" /run/wireguard && mount --bind \"$0/flannel\" /run/flannel && exec \"$@\"";
+        let run = self.run_dir(host);
+        let shell = ["sh", "-c", own, run.to_str().unwrap()];
+        self.start(host, &[&shell, base.as_slice(), args].concat(), env, &format!("overlayd{host}.{n}.log"))
+    }
+
+    /// Starts overlayd and waits until it is ready; returns it and its subnet's base.
+    pub(crate) fn ready(&self, host: usize, args: &[&str]) -> (Process, String) {
+        let daemon = self.overlayd(host, args, &[]);
+        eventually(&format!("readiness of host {host}"), Duration::from_secs(30), || {
+            daemon.log().contains(": ready subnet=").then_some(())
+        });
+        (daemon, self.subnet(host))
+    }
+
+    /// The base of a host's subnet, from its `subnet.env`.
+    pub(crate) fn subnet(&self, host: usize) -> String {
+        let text = std::fs::read_to_string(self.env_file(host)).unwrap();
+        let line = text.lines().find_map(|l| l.strip_prefix("FLANNEL_SUBNET=")).unwrap();
+        format!("{}.0", line.strip_suffix(".1/24").unwrap())
+    }
+
+    /// What a command prints, sorted; nothing while the device does not exist.
+    fn listed(&self, host: usize, args: &[&str]) -> Vec<String> {
+        lines(&self.try_exec(host, args).stdout)
+    }
+
+    /// `flannel.1`'s hardware address.
+    pub(crate) fn mac(&self, host: usize) -> String {
+        let text = self.ip(host, &["link", "show", "flannel.1"]);
+        text.split_whitespace().skip_while(|w| *w != "link/ether").nth(1).unwrap().to_owned()
+    }
+
+    /// Those that packets take.
+    pub(crate) fn routes(&self, host: usize) -> Vec<String> {
+        self.listed(host, &["ip", "route", "show", "dev", "flannel.1", "tos", "0"])
+    }
+
+    pub(crate) fn neighbours(&self, host: usize) -> Vec<String> {
+        self.listed(host, &["ip", "-4", "neigh", "show", "dev", "flannel.1"])
+    }
+
+    pub(crate) fn fdb(&self, host: usize) -> Vec<String> {
+        self.listed(host, &["bridge", "fdb", "show", "dev", "flannel.1"])
+    }
+
+    /// Starts to send `count` echo requests at intervals of 10 ms.
+    pub(crate) fn background_ping(&self, host: usize, to: &str, count: u32) -> Ping {
+        let log = format!("ping{}.log", NEXT.fetch_add(1, Ordering::Relaxed));
+        let count = count.to_string();
+        let args = ["ping", "-q", "-i", "0.01", "-W", "1", "-c", &count, to];
+        Ping(self.start(host, &args, &[], &log))
+    }
+
+    pub(crate) fn ping(&self, host: usize, to: &str) {
+        self.exec(host, &["ping", "-c", "1", "-W", "2", to]);
+    }
+}
+
+/// A ping at work.
+pub(crate) struct Ping(Process);
+
+impl Ping {
+    /// Waits for its end and returns how many answers came.
+    pub(crate) fn received(mut self) -> u32 {
+        self.0.wait_exit(Duration::from_secs(60)).unwrap();
+        let log = self.0.log();
+        let words: Vec<&str> = log.split_whitespace().collect();
+        let at = words.iter().position(|word| *word == "received,").unwrap_or_else(|| panic!("{log}"));
+        words[at - 1].parse().unwrap()
+    }
+}
+
+pub(crate) fn lines(text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = text.lines().map(|l| l.trim().to_owned()).collect();
+    lines.sort();
+    lines
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        self.etcd = None;
+        if std::thread::panicking() {
+            for log in std::fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
+                let path = log.path();
+                if path.extension().is_some_and(|e| e == "log") && !path.ends_with("etcd.log") {
+                    eprintln!(
+                        "--- {}\n{}",
+                        path.display(),
+                        std::fs::read_to_string(&path).unwrap_or_default()
+                    );
+                }
+            }
+        }
+        for name in self.names.iter().chain(&self.router) {
+            let _ = std::fs::remove_dir_all(PathBuf::from("/etc/netns").join(name));
+            let _ = Command::new("ip").args(["netns", "del", name]).status();
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The library from outside: beside cfssl, checked by openssl and rustls, and with the fuzzer's corpus.
+
+mod cfssl;
+mod openssl;
+mod parsers_corpus;
+mod rustls;
+mod support;

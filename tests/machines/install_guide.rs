@@ -1,0 +1,285 @@
+//! Both ways to install Weft on three Debian machines: `cli cluster`, and the commands of `docs/install/manual.md` as they stand there.
+
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::Output;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::machine::{self, Machine, Root};
+use weft_tests::operator::{Operator, boot, cut_power, host_disks};
+use weft_tests::programs;
+
+const GUIDE: &str = include_str!("../../docs/install/manual.md");
+/// What a new cluster takes until it is healthy, with a machine that has other things to do.
+const LIMIT: Duration = Duration::from_secs(900);
+/// The address of a fourth host.
+const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
+
+/// The commands below this heading.
+fn commands(heading: &str) -> Result<Vec<&'static str>> {
+    let (_, text) = GUIDE.split_once(&format!("\n{heading}")).with_context(|| format!("no {heading}"))?;
+    let text = text.split("\n## ").next().unwrap_or(text);
+    let blocks: Vec<&str> =
+        text.split("\n```sh\n").skip(1).filter_map(|rest| rest.split("\n```").next()).collect();
+    ensure!(!blocks.is_empty(), "no commands below {heading}");
+    Ok(blocks)
+}
+
+/// What a reader types, in one shell. Commands of `cli` are typed on the first host.
+fn typed(headings: &[&str]) -> Result<String> {
+    let mut script = String::from("set -e\n");
+    for heading in headings {
+        for block in commands(heading)? {
+            if block.starts_with("cli ") {
+                // A reader who is as fast as this has to try again.
+                writeln!(
+                    script,
+                    "for i in $(seq 60); do\nssh root@$a bash -l <<'TYPED' && break\n{block}\nTYPED"
+                )?;
+                writeln!(script, "sleep 1; test $i != 60\ndone")?;
+            } else {
+                writeln!(script, "{block}")?;
+            }
+        }
+    }
+    Ok(script)
+}
+
+/// The reader's source directory, with a package that is built already.
+fn source(reader: &Operator<'_>) -> Result<()> {
+    let file = |path: &str| reader.directory().join(path);
+    std::fs::create_dir_all(file("packaging"))?;
+    std::fs::create_dir_all(file("target/packages"))?;
+    machine::package(&file("target/packages"))?;
+    let cli = programs::ours("cli")?;
+    symlink(cli.parent().context("directory of the programs")?, file("target/packages/bin"))?;
+    symlink("/bin/true", file("packaging/package"))?;
+    Ok(())
+}
+
+#[test]
+fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let reader = Operator::new(&fabric)?;
+    source(&reader)?;
+    let disks = host_disks::<3>(&reader)?;
+    let machines = boot(&fabric, &disks)?;
+
+    let done = reader.types(&typed(&["## 1.", "## 2.", "## 3.", "## 4."])?, LIMIT)?;
+    done.ok()?;
+    for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
+        ensure!(done.stdout.contains(words), "no `{words}` in {done}");
+    }
+    // The service's few rights are enough for that.
+    let unprobed = "no container's packets probed";
+    ensure!(!done.stdout.contains(unprobed), "{unprobed} in {done}");
+    // With the same package nothing is new but the restarts, one host after the other.
+    let done = reader.types(&typed(&["**A new version**"])?, LIMIT)?;
+    let healthy = machines[0].run("bash -lc 'cli health'")?;
+    ensure!(healthy.ok()?.contains("cluster is healthy"), "{done}\n{healthy}");
+    Ok(())
+}
+
+#[test]
+fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
+    let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat())?;
+    let operator = Operator::new(&fabric)?;
+    let disks = host_disks::<4>(&operator)?;
+    disks[1].install("ufw")?;
+    let mut machines = boot(&fabric, &disks)?;
+    life_of_a_cluster(&fabric, &operator, &disks, &mut machines).with_context(|| last_words(&machines))
+}
+
+/// What the services have said last on each machine.
+fn last_words(machines: &[Machine]) -> String {
+    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -n 30").ok();
+    machines.iter().filter_map(journal).map(|said| said.stdout).collect()
+}
+
+fn life_of_a_cluster(
+    fabric: &Fabric,
+    operator: &Operator<'_>,
+    disks: &[Root],
+    machines: &mut Vec<Machine>,
+) -> Result<()> {
+    let page = include_str!("../../docs/install/README.md");
+    let up =
+        page.split("```sh\n").nth(1).and_then(|rest| rest.lines().next()).context("the first command")?;
+    let cli = programs::ours("cli")?;
+    let programs = cli.parent().context("directory of the programs")?;
+    let path = programs.display();
+    let asks = |command: &str| operator.types(&format!("export PATH={path}:$PATH; {command}"), LIMIT);
+    let types = |command: &str| asks(&format!("{command} --yes"));
+    // It is killed again and again, and goes on where it stopped, until the cluster is complete.
+    let goes_on_after = |command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>| -> Result<Output> {
+        let done = operator.types_in_spite_of_cuts(programs, &format!("{command} --yes"), LIMIT, then)?;
+        let checked = asks("cli cluster check")?;
+        let members = checked.stdout.matches("got healthy result").count();
+        ensure!(checked.code == Some(0) && members == 3, "{done}\n{checked}");
+        says(&checked, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+        Ok(done)
+    };
+    let goes_on = |command: &str| goes_on_after(command, &mut |_| Ok(()));
+
+    names_what_is_in_the_way(fabric, machines, &|flags| types(&format!("{up} {flags}")))?;
+
+    // Containers are stopped only by those who say so.
+    machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
+    let asked = types(up)?;
+    ensure!(asked.code == Some(3), "{asked}");
+    says(&asked, "these stay down: old-api")?;
+    // The host that has just done something loses its power too.
+    goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
+        let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
+        let machine = cut_power(machines.remove(at), &disks[at], &fabric.hosts[at].ns)?;
+        machines.insert(at, machine);
+        Ok(())
+    })?;
+    says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
+    // Any host has the list.
+    says(&types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
+    let checked = types("cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true")?;
+    says(&checked, "web3 192.168.31.66 store ssh=root@192.168.31.66")?;
+    says(&checked, "\"to_do\":[]")?;
+    says(&checked, "\"healthy\":true")?;
+    names_services_that_fail(&machines[2], &asks)?;
+    let run =
+        "docker run --detach --rm --name hello busybox sleep 600 >/dev/null && docker exec hello hostname -i";
+    let address = machines[0].run(run)?.ok()?.trim().to_owned();
+    says(&machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
+
+    let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
+    let before = certificate()?;
+    says(&types("cli cluster renew")?, "cluster is healthy")?;
+    ensure!(certificate()?.ok()? != before.ok()?, "the certificate is the old one");
+    let lost = types("rm -r ~/.config/weft; cli cluster renew")?;
+    says(&lost, "the key of the cluster's CA is not on this machine")?;
+    goes_on("cli cluster renew --new-ca")?;
+
+    // This store differs from the one before only at its end.
+    let copy = format!("mkdir new; cp {path}/store {path}/overlayd {path}/cli new; echo >>new/store");
+    asks(&copy)?.ok()?;
+    let upgraded = goes_on("cli cluster upgrade --programs new")?;
+    says(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
+    says(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
+    machines[0].run("docker exec hello hostname")?.ok()?;
+
+    // A list that misses a host takes nobody out.
+    let old = types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
+    says(&old, "nothing to do")?;
+
+    // A host is lost, and another one takes its place. Then it comes back, and knows only the CA of before.
+    machines.swap_remove(2).power_off()?;
+    let upgraded = types("cli cluster upgrade --programs new")?;
+    ensure!(upgraded.code == Some(1), "{upgraded}");
+    says(&upgraded, "not reached: web3")?;
+    // Not before the store takes changes.
+    machines[0].run("systemctl stop store")?.ok()?;
+    let early = types(&format!("cli cluster replace web3 root@{SPARE}"))?;
+    ensure!(early.code == Some(3), "{early}");
+    says(&early, "web3: without it, the store takes no changes")?;
+    machines[0].run("systemctl start store")?.ok()?;
+    let replace = format!("PATH={path}:$PATH cli cluster replace web3 ops@{SPARE}");
+    let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
+    let replaced = operator.answers(&replace, &answers, LIMIT)?;
+    ensure!(replaced.code == Some(0), "{replaced}");
+    says(&replaced, "3 of 3 members are healthy")?;
+    says(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    types("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
+    machines.push(disks[2].boot(&fabric.hosts[2].ns)?);
+    let back = types("cli cluster up root@192.168.31.66 --restart-docker")?;
+    says(&back, "web3: put aside what it has from its earlier time in the cluster")?;
+    says(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+    goes_on("cli cluster remove web2 --restart-docker")?;
+    has_nothing_left(&machines[1])?;
+
+    becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)
+}
+
+/// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.
+fn names_what_is_in_the_way(
+    fabric: &Fabric,
+    machines: &[Machine],
+    up: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
+    let (web2, web3) = (&machines[1], &machines[2]);
+    web2.run("ufw allow 22/tcp; ufw --force enable")?.ok()?;
+    web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
+    let refused = up("")?;
+    ensure!(refused.code == Some(3), "{refused}");
+    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp cannot be reached from web1, web3.")?;
+    says(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
+    says(&refused, "web3: etcd runs there, and is left alone.")?;
+    web3.run("systemctl stop etcd")?.ok()?;
+
+    // ufw does not know of this rule.
+    let rule = "INPUT -p udp --dport 8472 -j DROP";
+    web2.run(&format!("iptables -I {rule}"))?.ok()?;
+    let opened = up("--open-ports")?;
+    ensure!(opened.code == Some(1), "{opened}");
+    says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
+    says(&opened, "web2: 8472/udp cannot be reached from web1, web3. Open it in the packet filter of web2")?;
+    web2.run(&format!("iptables -D {rule}"))?.ok()?;
+
+    // Longer packets get lost on the way to web2.
+    fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
+    let cure = "ip link set eth0 mtu 1400";
+    let short = up("")?;
+    ensure!(short.code == Some(3), "{short}");
+    says(&short, "web2: long packets between it and web1, web3 get lost")?;
+    says(&short, cure)?;
+    web2.run(&format!("{cure}; test ! -e /etc/weft"))?.ok()?;
+    Ok(())
+}
+
+/// Without ssh web2 gets a cluster of its own, which ends when it leaves.
+fn becomes_a_cluster_of_its_own(
+    operator: &Operator<'_>,
+    (web2, disk): (&Machine, &Root),
+    asks: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
+    let pack = "cli cluster pack web2=192.168.31.65";
+    let packed = asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
+    ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
+    std::fs::copy(operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
+    let unpacked = web2.run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
+    says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
+    says(&unpacked, "cluster is healthy")?;
+    let ended = asks(
+        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster remove web2 --restart-docker --yes",
+    )?;
+    ended.ok()?;
+    says(&ended, "there is no cluster any more")
+}
+
+/// On web3, a service that fails again and again does not run, and says why.
+fn names_services_that_fail(web3: &Machine, asks: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+    web3.run("echo ETCD_DEBUG=x >>/etc/weft/store.env; systemctl restart store || true")?.ok()?;
+    let failing = asks("cli cluster up -o json; cli cluster check")?;
+    ensure!(failing.code == Some(1), "{failing}");
+    says(&failing, "web3: start the store")?;
+    says(&failing, "web3: its member of the store does not work")?;
+    web3.run("sed -i /ETCD_DEBUG=x/d /etc/weft/store.env; systemctl restart store")?.ok()?;
+    web3.run("echo FLANNELD_IFACE=eth9 >>/etc/weft/overlayd.env; systemctl stop overlayd")?.ok()?;
+    says(&asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
+    web3.run("sed -i /eth9/d /etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
+    Ok(())
+}
+
+/// A host that has left has Docker's own network, and no trace of the overlay.
+fn has_nothing_left(host: &Machine) -> Result<()> {
+    let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d")?;
+    says(&left, "inet 172.17.0.1/16")?;
+    for trace in ["flannel", "172.17.0.0/16 -j ACCEPT", "172.17.0.0/16 -j RETURN", "weft-cli.sh\n"] {
+        ensure!(!left.stdout.contains(trace), "{trace} in {left}");
+    }
+    Ok(())
+}
+
+fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! The package and `cli cluster` on Debian machines that boot, and backends that need another kernel.
+
+mod install_guide;
+mod kernel_modules;
+mod package;

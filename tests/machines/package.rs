@@ -1,0 +1,514 @@
+//! The Debian package and the tarball, installed on Debian machines as a user installs them.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::Value;
+use weft_tests::command::{self, Output};
+use weft_tests::machine::{self, Machine, Root};
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+/// Where Debian has the CNI plugins.
+const PLUGINS: &str = "/usr/lib/cni";
+
+/// What has been packed, once for all tests of this file.
+struct Packed {
+    deb: PathBuf,
+    tarball: PathBuf,
+}
+
+fn packed() -> Result<&'static Packed> {
+    static PACKED: OnceLock<Result<Packed, String>> = OnceLock::new();
+    let pack = || -> Result<Packed> {
+        // Nothing removes a temporary directory that lives as long as the tests.
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
+        if dir.exists() {
+            std::fs::remove_dir_all(&dir)?;
+        }
+        std::fs::create_dir_all(&dir)?;
+        let (deb, tarball) = machine::package(&dir)?;
+        Ok(Packed { deb, tarball })
+    };
+    PACKED.get_or_init(|| pack().map_err(|e| format!("{e:#}"))).as_ref().map_err(|e| anyhow!("{e}"))
+}
+
+/// A new Debian with the package in `/root/weft.deb`.
+fn root_with_package() -> Result<Root> {
+    let root = Root::new()?;
+    std::fs::copy(&packed()?.deb, root.file("/root/weft.deb"))?;
+    Ok(root)
+}
+
+fn says(out: &Output, text: &str) -> Result<()> {
+    out.ok()?;
+    ensure!(out.stdout.contains(text) || out.stderr.contains(text), "no `{text}` in {out}");
+    Ok(())
+}
+
+/// The next release: a higher version, with other settings in the files under /etc.
+fn newer(root: &Root) -> Result<()> {
+    let script = "dpkg-deb -R /root/weft.deb /root/newer
+        sed -i 's/^Version: .*/Version: 99/' /root/newer/DEBIAN/control
+        echo '# of the new version' >>/root/newer/etc/weft/store.env
+        echo '# of the new version' >>/root/newer/etc/weft/overlayd.env
+        dpkg-deb -Znone -b /root/newer /root/newer.deb";
+    root.run(script)?.ok()?;
+    Ok(())
+}
+
+#[test]
+fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
+    let openssl = programs::tool("openssl")?;
+    for (glibc, why) in [("2.17", "needs glibc 2."), ("99", "needs a library that some hosts lack: lib")] {
+        let check = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/runs-everywhere");
+        let out = command::run(Command::new(check).arg(glibc).arg(&openssl))?;
+        ensure!(out.code == Some(1) && out.stderr.contains(why), "{out}");
+    }
+    Ok(())
+}
+
+/// Before the build, which takes half an hour.
+#[test]
+fn what_a_package_needs_is_asked_for_first() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for name in ["bash", "dirname", "readlink"] {
+        symlink(programs::tool(name)?, dir.path().join(name))?;
+    }
+    let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package");
+    let out = command::run(Command::new(package).env("PATH", dir.path()))?;
+    let wanted = "to make the package, run: apt-get install debhelper dpkg-dev help2man\n";
+    ensure!(out.code == Some(1) && out.stderr == wanted, "{out}");
+    Ok(())
+}
+
+/// systemd before 239 refuses a program without its directory.
+#[test]
+fn older_systemds_find_every_program() -> Result<()> {
+    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
+    let mut commands = 0;
+    for unit in ["docker.conf", "older-systemd/store.service", "older-systemd/overlayd.service"] {
+        let text = std::fs::read_to_string(packaging.join(unit))?;
+        for key in ["ExecStartPre", "ExecStart"] {
+            // An empty value clears those of the unit itself.
+            for command in
+                weft_tests::systemd::values(&text, key).iter().filter(|command| !command.is_empty())
+            {
+                ensure!(command.trim_start_matches('-').starts_with('/'), "{unit}: {command}");
+                commands += 1;
+            }
+        }
+    }
+    ensure!(commands >= 8, "{commands} commands");
+    Ok(())
+}
+
+/// A released program is small, and a debugger still finds what it needs.
+#[test]
+fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let strip = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/strip");
+    // This program, because released ones have no symbols any more.
+    let built = std::env::current_exe()?;
+    let name = built.file_name().context("a name")?.to_string_lossy().into_owned();
+    command::run(Command::new(strip).arg(&built).arg(dir.path()))?.ok()?;
+    let (program, symbols) =
+        (dir.path().join("bin").join(&name), dir.path().join(format!("debug/{name}.debug")));
+    says(&command::run(Command::new(&program).arg("--list"))?, "debug_symbols_are_in_a_file_of_their_own")?;
+    ensure!(program.metadata()?.len() < built.metadata()?.len() * 3 / 4, "the program is as large as before");
+    let read = |what: &str, file: &Path| -> Result<String> {
+        Ok(command::run(Command::new("readelf").arg(what).arg(file))?.ok()?.to_owned())
+    };
+    let (stripped, kept) = (read("--section-headers", &program)?, read("--section-headers", &symbols)?);
+    ensure!(!stripped.contains(".symtab") && stripped.contains(".gnu_debuglink"), "{stripped}");
+    ensure!(kept.contains(".symtab"), "{kept}");
+    let id = |file: &Path| -> Result<String> {
+        let notes = read("--notes", file)?;
+        Ok(notes.lines().find(|line| line.contains("Build ID")).context("a build id")?.to_owned())
+    };
+    ensure!(id(&program)? == id(&symbols)?, "a debugger would not find the symbols");
+    Ok(())
+}
+
+/// Each command has its page, and the shell completes what the programs know.
+#[test]
+fn the_programs_explain_themselves_where_a_host_looks_for_it() -> Result<()> {
+    let root = root_with_package()?;
+    root.run("dpkg -i /root/weft.deb")?.ok()?;
+    for (page, holds) in [
+        ("store", "initial-cluster"),
+        ("overlayd", "etcd-endpoints"),
+        ("weft-cli", "ping-mesh"),
+        ("cli-pki-init", "--hosts"),
+    ] {
+        let page = root.run(&format!("zcat /usr/share/man/man1/{page}.1.gz"))?;
+        // In the source of a page, a hyphen has a backslash before it.
+        let text = page.ok()?.replace('\\', "");
+        ensure!(
+            [".SH NAME", ".SH DESCRIPTION", holds].iter().all(|part| text.contains(part)),
+            "{holds}: {page}"
+        );
+    }
+    let completed = "bash -ec '. /usr/share/bash-completion/completions/cli
+            COMP_WORDS=(cli ping-m) COMP_CWORD=1
+            _cli cli ping-m cli
+            echo \"${COMPREPLY[@]}\"'
+        head -n 1 /usr/share/zsh/vendor-completions/_cli
+        grep -q ping-mesh /usr/share/fish/vendor_completions.d/cli.fish";
+    root.run("test -s /usr/share/doc/weft/docs/recovery.md")?.ok()?;
+    let completed = root.run(completed)?;
+    ensure!(completed.ok()?.starts_with("ping-mesh\n#compdef cli\n"), "{completed}");
+    Ok(())
+}
+
+#[test]
+fn installing_upgrading_and_removing_keep_what_is_the_operators() -> Result<()> {
+    let root = root_with_package()?;
+    root.run("dpkg -i /root/weft.deb")?.ok()?;
+    root.run("store --version && overlayd -version && cli --version && cli pki --help")?.ok()?;
+    says(&root.run("ls -ld /etc/weft/ssl")?, "drwxr-x--- 2 root weft")?;
+    let enabled = root.run("systemctl is-enabled store overlayd || true")?;
+    ensure!(enabled.stdout == "disabled\ndisabled\n", "installing has enabled something: {enabled}");
+
+    // The operator's settings, keys and data.
+    let mine = "sed -i s/etcd01/mine/ /etc/weft/store.env
+        echo key >/etc/weft/ssl/server-key.pem
+        mkdir -p /var/lib/weft/store && echo data >/var/lib/weft/store/data";
+    root.run(mine)?.ok()?;
+    let kept =
+        "grep -q mine /etc/weft/store.env && cat /etc/weft/ssl/server-key.pem /var/lib/weft/store/data";
+    root.run("dpkg -i /root/weft.deb")?.ok()?;
+    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    newer(&root)?;
+    root.run("dpkg -i --force-confdef /root/newer.deb")?.ok()?;
+    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    says(&root.run("cat /etc/weft/store.env.dpkg-dist")?, "# of the new version")?;
+    says(&root.run("cat /etc/weft/overlayd.env")?, "# of the new version")?;
+
+    root.run("dpkg -r weft")?.ok()?;
+    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    root.run("! command -v store && ! command -v overlayd && ! command -v cli")?.ok()?;
+
+    let purged = root.run("dpkg -P weft")?;
+    says(&purged, "removed the settings /etc/weft/*.env and /etc/profile.d/weft-cli.sh")?;
+    says(&purged, "the store's data is still in /var/lib/weft")?;
+    says(&purged, "certificates and keys are still in /etc/weft")?;
+    let left = root.run("find /etc/weft /var/lib/weft -type f | sort")?;
+    ensure!(left.ok()? == "/etc/weft/ssl/server-key.pem\n/var/lib/weft/store/data\n", "{left}");
+    Ok(())
+}
+
+/// `/usr/bin/cli` is how the kernel starts .NET programs where Mono is installed.
+#[test]
+fn monos_program_of_the_same_name_stays() -> Result<()> {
+    let root = root_with_package()?;
+    root.run("update-alternatives --install /usr/bin/cli cli /bin/true 10")?.ok()?;
+    let installed = root.run("dpkg -i /root/weft.deb")?;
+    says(&installed, "/usr/bin/cli is another program on this host; ours is weft-cli here")?;
+    ensure!(root.run("readlink -f /usr/bin/cli")?.ok()?.ends_with("/true\n"));
+    says(&root.run("weft-cli --version")?, "cli ")?;
+    root.run("dpkg -r weft")?.ok()?;
+    ensure!(root.run("readlink -f /usr/bin/cli")?.ok()?.ends_with("/true\n"));
+    Ok(())
+}
+
+/// The commands of docs/install for systems without `dpkg`.
+#[test]
+fn the_tarball_installs_the_same() -> Result<()> {
+    let root = Root::new()?;
+    std::fs::copy(&packed()?.tarball, root.file("/root/weft.tar.xz"))?;
+    let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
+    let before = root.run(modes)?;
+    let script = "tar -C / -xf /root/weft.tar.xz usr
+        tar -C / --skip-old-files -xf /root/weft.tar.xz etc
+        systemd-sysusers weft.conf
+        systemd-tmpfiles --create weft.conf
+        store --version && overlayd -version && cli --version
+        systemd-analyze --man=no verify store.service overlayd.service
+        ls -ld /etc/weft/ssl";
+    says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
+    ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
+    Ok(())
+}
+
+/// How far each service is shut in, by systemd's own measure of 0 (safe) to 10.
+#[test]
+fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
+    let root = root_with_package()?;
+    root.run("dpkg -i /root/weft.deb")?.ok()?;
+    let verify = root.run("systemd-analyze --man=no verify store.service overlayd.service 2>&1")?;
+    ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
+    for (unit, limit) in [("store", 25), ("overlayd", 50)] {
+        let rate = |limit: u32| {
+            root.run(&format!("systemd-analyze security --offline=yes --threshold={limit} {unit}.service"))
+        };
+        rate(limit)?.ok()?;
+        ensure!(rate(1)?.code != Some(0), "{unit}: the threshold is not looked at");
+    }
+    root.run("sed -i s/Restart=/Restrat=/ /lib/systemd/system/store.service")?.ok()?;
+    says(&root.run("systemd-analyze --man=no verify store.service 2>&1")?, "Restrat")?;
+    Ok(())
+}
+
+/// The docker drop-in, beside the unit of Debian's package.
+#[test]
+fn systemd_accepts_the_docker_drop_in() -> Result<()> {
+    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
+    let docker = ["/lib/systemd/system/docker.service", "/usr/lib/systemd/system/docker.service"];
+    let docker = docker.iter().find(|p| Path::new(p).is_file());
+    let docker = docker.context("docker.service is not installed: run `apt-get install docker.io`")?;
+    let dir = tempfile::tempdir()?;
+    std::fs::copy(docker, dir.path().join("docker.service"))?;
+    std::fs::create_dir(dir.path().join("docker.service.d"))?;
+    symlink(packaging.join("docker.conf").canonicalize()?, dir.path().join("docker.service.d/weft.conf"))?;
+    // The trailing colon adds the machine's own units.
+    let mut analyze = Command::new(weft_tests::programs::tool("systemd-analyze")?);
+    analyze.env("SYSTEMD_UNIT_PATH", format!("{}:", dir.path().display()));
+    let out = command::run(analyze.args(["verify", "--man=no"]).arg(dir.path().join("docker.service")))?;
+    ensure!(out.ok()?.is_empty() && out.stderr.is_empty(), "systemd has something to say: {out}");
+    Ok(())
+}
+
+/// A machine's network: one uplink, with nobody at the other end.
+fn network() -> Result<Namespace> {
+    let network = Namespace::new("machine")?;
+    network.ip("link add up0 type veth peer name up1")?;
+    network.ip("link set up1 up")?;
+    network.ip("link set up0 up")?;
+    network.ip("address add 192.168.31.63/24 dev up0")?;
+    network.ip("route add default via 192.168.31.1")?;
+    // As dockerd does.
+    network.sysctl("net/ipv4/ip_forward", "1")?;
+    Ok(network)
+}
+
+/// Docker's part of `packaging/docker.conf`: what it waits for, and what it gets.
+fn docker_subnet(machine: &Machine) -> Result<String> {
+    let drop_in =
+        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/docker.conf"))?;
+    let wait = weft_tests::systemd::values(&drop_in, "ExecStartPre");
+    let wait = wait.first().context("ExecStartPre= in docker.conf")?;
+    machine.run(&format!("timeout 60 {wait}"))?.ok()?;
+    Ok(machine.run("cat /run/docker-subnet.env")?.ok()?.to_owned())
+}
+
+/// Both services with the rights that the units leave them, over a reboot without the store.
+#[test]
+fn the_services_work_with_the_rights_they_have() -> Result<()> {
+    let root = root_with_package()?;
+    // Those of this machine may need a newer system.
+    root.install("containernetworking-plugins")?;
+    let network = network()?;
+    let machine = root.boot(&network)?;
+    let install = "dpkg -i /root/weft.deb
+        cli pki init --hosts 192.168.31.63 --out /root/ssl
+        cp /root/ssl/* /etc/weft/ssl/
+        sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' /etc/weft/store.env
+        sed -i 's/,.*/\"/' /etc/weft/overlayd.env
+        sed -i 's/^#export/export/; s/,.*//' /etc/profile.d/weft-cli.sh";
+    machine.run(install)?.ok()?;
+    let active = machine.run("systemctl is-active store overlayd || true")?;
+    ensure!(active.stdout == "inactive\ninactive\n", "installing has started something: {active}");
+    machine.run("systemctl start store")?.ok()?;
+    let modes =
+        machine.run("stat -c '%a %U' /etc/weft/store.env /etc/weft/overlayd.env /var/lib/weft/store")?;
+    ensure!(modes.ok()? == "640 root\n640 root\n700 weft-store\n", "{modes}");
+    let config = "{\"Network\": \"172.17.0.0/16\", \"Backend\": {\"Type\": \"vxlan\"}}";
+    let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
+    says(&cli("health")?, "cluster is healthy")?;
+    cli(&format!("set /coreos.com/network/config '{config}'"))?.ok()?;
+    // Whoever writes the store decides where every host sends its packets.
+    let out = cli("get / --cert-file= --key-file=")?;
+    ensure!(out.code != Some(0), "the store answers without a certificate: {out}");
+    let listening = machine.run("ss -Hltn | grep -v 192.168.31.63 | grep -E ':(2379|2380) ' || true")?;
+    ensure!(listening.ok()?.is_empty(), "a listener beside the one that asks for certificates: {listening}");
+    machine.run("systemctl start overlayd")?.ok()?;
+    let subnet = docker_subnet(&machine)?;
+    ensure!(
+        subnet.starts_with("FLANNEL_SUBNET=172.17.") && subnet.ends_with("FLANNEL_MTU=1450\n"),
+        "{subnet}"
+    );
+    rules_are_there(&machine)?;
+    says(&cli("overlay datapath")?, "the kernel's vxlan device")?;
+    says(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
+    // Where the service can put a link, it gets nothing.
+    let link = "cd /var/lib/weft/store && ln -s /etc/shadow key.pem && chown -h weft-store key.pem
+        weft-cli give-keys weft-store $PWD/key.pem 2>&1 || true; rm key.pem; stat -c %U /etc/shadow";
+    let refused = machine.run(link)?;
+    ensure!(
+        refused.ok()?.contains("users other than root can write to") && refused.stdout.ends_with("root\n"),
+        "{refused}"
+    );
+
+    // Settings as PowerShell saves them.
+    let settings = "/etc/weft/overlayd.env";
+    machine
+        .run(&format!(
+            "iconv -f UTF-8 -t UTF-16 {settings} >/root/saved && cat /root/saved >{settings} && systemctl restart overlayd"
+        ))?
+        .ok()?;
+    says(
+        &machine.run("journalctl --sync; journalctl -u overlayd")?,
+        "converted /etc/weft/overlayd.env to UTF-8",
+    )?;
+
+    // With the right to load BPF programs overlayd guides the kernel's tunnel.
+    machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
+    says(&cli("overlay datapath")?, "guided by overlayd's BPF programs")?;
+    machine.run("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -v 'to create it anew'")?.ok()?;
+    a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
+    container_runtimes_get_the_subnet(&machine, &subnet)?;
+    a_second_network_shares_the_port(&machine)?;
+    packets_wait_in_systemd(&machine)?;
+
+    // An upgrade leaves both alone, and says what to do.
+    let pids = "systemctl show --property=MainPID store overlayd";
+    let before = machine.run(pids)?;
+    says(
+        &machine.run("dpkg -i /root/weft.deb")?,
+        "store runs on as it was. For the new version: systemctl restart store",
+    )?;
+    ensure!(machine.run(pids)?.stdout == before.stdout, "the upgrade has restarted something");
+
+    // The units for a systemd that knows less.
+    let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
+        systemd-analyze --man=no verify store.service overlayd.service 2>&1 && systemctl restart store overlayd";
+    let verified = machine.run(older)?;
+    ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
+    says(&cli("health")?, "cluster is healthy")?;
+    ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
+    machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd.service; systemctl daemon-reload")?.ok()?;
+    machine.run("systemctl restart store overlayd")?.ok()?;
+
+    // The store is away after a reboot, the lease is still valid: containers get their subnet all the same.
+    machine.run("systemctl enable overlayd")?.ok()?;
+    machine.power_off()?;
+    let machine = root.boot(&network)?;
+    ensure!(docker_subnet(&machine)? == subnet, "another subnet than before the reboot");
+    says(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
+    machine
+        .run(&format!("dpkg -r weft && ! pgrep overlayd && ! ls /etc/cni/net.d {PLUGINS} | grep weft"))?
+        .ok()?;
+    Ok(())
+}
+
+/// Where it may load no BPF programs, overlayd carries the packets itself. While it is away, systemd keeps what they wait in.
+fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
+    let dir = "/etc/systemd/system/overlayd.service.d";
+    let without = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
+    machine
+        .run(&format!("mkdir {dir}; printf '{without}' >{dir}/bpf.conf; systemctl daemon-reload"))?
+        .ok()?;
+    machine.run("systemctl restart overlayd")?.ok()?;
+    let shown = machine.run(". /etc/profile.d/weft-cli.sh; cli overlay datapath")?;
+    says(&shown, "overlayd's own data path")?;
+    // On a busy machine that may take too long.
+    for end in ["systemctl restart overlayd", "systemctl kill --signal=KILL overlayd; sleep 3"] {
+        wait_for("packets to have waited", Duration::from_secs(60), || {
+            let begin = machine.run("date +%s.%N")?.ok()?.trim().to_owned();
+            machine.run(&format!("{end}; sleep 1"))?.ok()?;
+            let log = machine.run(&format!("journalctl -u overlayd --since=@{begin}"))?;
+            says(&log, "carrying the packets that have waited")
+        })
+        .context(end)?;
+    }
+    machine.run("systemctl stop overlayd")?.ok()?;
+    let kept = machine.run("systemctl show --value --property=NFileDescriptorStore overlayd")?;
+    ensure!(kept.ok()?.trim() == "0", "after a stop systemd still keeps {kept}");
+    machine.run(&format!("rm -r {dir}; systemctl daemon-reload; systemctl start overlayd"))?.ok().map(drop)
+}
+
+/// The service may find out which rule drops containers' packets to another host, which is not there.
+fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &str) -> Result<()> {
+    let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
+    let bip = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
+    for args in
+        ["link add docker0 type bridge", &format!("address add {bip} dev docker0"), "link set docker0 up"]
+    {
+        network.ip(args)?;
+    }
+    let lease =
+        r#"{"PublicIP":"192.168.31.65","BackendType":"vxlan","BackendData":{"VtepMAC":"02:00:00:00:00:65"}}"#;
+    cli(&format!("set /coreos.com/network/subnets/172.17.254.0-24 '{lease}'"))?.ok()?;
+    for program in ["iptables", "iptables-legacy"] {
+        machine
+            .run(&format!("{program} -I FORWARD -o flannel.1 -j DROP; systemctl restart overlayd"))?
+            .ok()?;
+        let words = format!(
+            "{program} drops packets between containers of different hosts: `FORWARD -o flannel.1 -j DROP`"
+        );
+        wait_for("the rule to be named", Duration::from_secs(90), || {
+            says(&machine.run("journalctl -u overlayd")?, &words)
+        })?;
+        machine.run(&format!("{program} -D FORWARD -o flannel.1 -j DROP"))?.ok()?;
+    }
+    cli("rm /coreos.com/network/subnets/172.17.254.0-24")?.ok()?;
+    network.ip("link del docker0").map(drop)
+}
+
+/// Runtimes do as root what their configuration says. So the service, which is not root, tells them the subnet and nothing else.
+fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<()> {
+    let dir = "/etc/cni/net.d";
+    let setting = format!("FLANNELD_CNI_CONF={dir}/10-weft.conflist");
+    machine.run(&format!("echo {setting} >>/etc/weft/overlayd.env; systemctl restart overlayd"))?.ok()?;
+    let owners = machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/*"))?;
+    ensure!(owners.ok()? == "755 root root\n644 root root\n", "{owners}");
+    let list: Value = serde_json::from_str(machine.run(&format!("cat {dir}/*"))?.ok()?)?;
+    let mut config = list["plugins"][0].clone();
+    for key in ["name", "cniVersion"] {
+        config[key] = list[key].clone();
+    }
+    let plugin = config["type"].as_str().context("a plugin")?;
+    // As a runtime does it.
+    let call = |command| {
+        format!(
+            "CNI_COMMAND={command} CNI_CONTAINERID=pod CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 CNI_PATH={PLUGINS} {PLUGINS}/{plugin} \
+             <<'END'\n{config}\nEND\n"
+        )
+    };
+    machine.run(&format!("ip netns add pod; {}", call("ADD")))?.ok()?;
+    let address = machine.run("ip netns exec pod ip -4 -oneline address show eth0")?;
+    let network = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
+    says(&address, &format!("inet {}.2/24", network.trim_end_matches(".1/24")))?;
+    machine.run(&format!(
+        "{}ip netns delete pod; ip link delete cni0; sed -i /CNI_CONF/d /etc/weft/overlayd.env; systemctl restart overlayd",
+        call("DEL")
+    ))?
+    .ok()
+    .map(drop)
+}
+
+/// The commands of docs/overlay.md.
+fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/overlay.md");
+    let page = std::fs::read_to_string(page)?;
+    let commands = page.split("```sh\n").find(|block| block.starts_with("blue=")).context("the commands")?;
+    let commands = commands.split("```").next().unwrap_or_default();
+    let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
+    machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
+    machine.run(commands)?.ok()?;
+    wait_for("two tunnels at the port", Duration::from_secs(60), || {
+        // Debian 11's `ip` does not print the port of such a device. A second one can be up only if they share it.
+        let found = machine.run("ip -brief link show up type vxlan | wc -l")?;
+        ensure!(found.ok()? == "2\n", "{found}: {}", machine.run("journalctl -u overlayd-blue -n 20")?);
+        Ok(())
+    })?;
+    let remove = "systemctl disable --now overlayd-blue
+        rm /etc/systemd/system/overlayd-blue.service /run/flannel/*blue* && systemctl daemon-reload
+        ip link delete flannel.2";
+    machine.run(remove)?.ok()?;
+    Ok(())
+}
+
+fn rules_are_there(machine: &Machine) -> Result<()> {
+    wait_for("the packet filter rules", Duration::from_secs(60), || {
+        let rules = machine.run("iptables -S FORWARD; iptables -t nat -S POSTROUTING")?;
+        says(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
+        says(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")
+    })
+}

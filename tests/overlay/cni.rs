@@ -1,0 +1,149 @@
+//! Containers without Docker, on two hosts: those of containerd and podman, with the CNI configuration that overlayd writes, and one that the plugin
+//! `flannel` connects, which `cli` is under that name.
+//!
+//! ```text
+//!   overlayd -cni-conf --> 10-weft.conflist --> ctr, podman --> bridge --> container
+//!   overlayd ------------> subnet.env --------> flannel ------> bridge --> namespace
+//! ```
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
+use weft_tests::nodes::Overlay;
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+/// Where Debian has the standard plugins.
+const PLUGINS: &str = "/usr/lib/cni";
+const LIMIT: Duration = Duration::from_secs(180);
+
+/// Runs the command `$4` in a container of podman's and in one of containerd's, with the CNI configuration in `$1` and the files in `$2`, and an image
+/// of busybox `$3`. All ends with this shell, which is alone in its process and mount namespaces.
+const RUN_CONTAINERS: &str = r#"
+set -e
+mount -t tmpfs tmpfs /run
+cp -a /etc /run/etc; mount --bind /run/etc /etc
+mount -t tmpfs tmpfs /opt; mount -t tmpfs tmpfs /var/lib; mount -t tmpfs tmpfs /dev/shm
+mkdir -p "$2/root/bin" /etc/cni /opt/cni
+rm -rf /etc/cni/net.d; ln -s "$1" /etc/cni/net.d; ln -s /usr/lib/cni /opt/cni/bin
+cp "$3" "$2/root/bin/busybox"; for name in sh ping nc; do ln -s busybox "$2/root/bin/$name"; done
+printf '[network]\nnetwork_backend = "cni"\n' >/run/containers.conf
+CONTAINERS_CONF=/run/containers.conf podman --root "$2/podman" --runtime runc --cgroup-manager cgroupfs --events-backend none \
+    run --rm --log-driver none --network weft --rootfs "$2/root" /bin/sh -c "$4"
+containerd --root "$2/lib" --state /run/containerd --address /run/c.sock --log-level warn >"$2/containerd.log" 2>&1 &
+export CONTAINERD_ADDRESS=/run/c.sock
+for try in $(seq 100); do ctr version >/dev/null 2>&1 && break; sleep 0.1; done
+ctr run --rm --cni --rootfs "$2/root" box /bin/sh -c "$4" || { status=$?; tail -5 "$2/containerd.log" >&2; exit $status; }
+"#;
+
+#[test]
+fn containers_without_docker_reach_each_other() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let lists = overlay.file("net.d");
+    let flag = format!("-cni-conf={}", lists.join("10-weft.conflist").display());
+    let mut nodes = [overlay.node(0, &[&flag])?, overlay.node(1, &[])?];
+    // The plugins make the bridge.
+    for node in &nodes {
+        node.host.ns.ip("link del docker0")?;
+    }
+
+    // As runtimes make it. Behind it, those of overlayd would come too late.
+    let theirs = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
+    nodes[0].host.ns.run("iptables", &theirs)?.ok()?;
+    wait_for("overlayd's rules to be the first", LIMIT, || {
+        let rules = nodes[0].host.ns.run("iptables", "-t nat -S POSTROUTING 1")?;
+        ensure!(!rules.ok()?.contains("! -o cni0"), "{rules}");
+        Ok(())
+    })?;
+
+    let pod = Pod::new(overlay.file("flannel"), &fabric.hosts[1])?;
+    let config = json!({
+        "cniVersion": "0.3.1", "name": "cbr0", "type": "flannel", "subnetFile": overlay.file(&HOSTS[1].to_string()).join("subnet.env"),
+        "dataDir": pod.dir.join("data"), "ipam": {"dataDir": pod.dir.join("ipam")},
+        "delegate": {"hairpinMode": true, "isDefaultGateway": true},
+    });
+    let added: Value = serde_json::from_str(pod.call("ADD", &config)?.ok()?)?;
+    let address = added["ips"][0]["address"].as_str().context("an address")?;
+    let address: Ipv4Addr = address.split('/').next().unwrap_or_default().parse()?;
+    ensure!(address.octets()[..3] == nodes[1].env.base.octets()[..3], "{added} outside {}", nodes[1].env.bip);
+
+    // The other host sees the container's own address, because overlayd has put its rules before that one.
+    let listener = pod.ns.enter(|| TcpListener::bind((address, 7000)))??;
+    let base = u32::from(nodes[0].env.base);
+    let own = [2, 3].map(|number| IpAddr::from(Ipv4Addr::from(base + number)));
+    let seen = std::thread::spawn(move || {
+        own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
+    });
+    let script = format!("ping -c 1 -W 5 {address} && nc -w 3 {address} 7000 </dev/null");
+    let out = run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?;
+    ensure!(out.ok()?.matches(" 0% packet loss").count() == 2, "{out}");
+    let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
+    ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
+    // The first address of a host's subnet is its bridge's.
+    ping(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
+
+    pod.call("DEL", &config)?.ok()?;
+    ensure!(!pod.dir.join("ipam/cbr0").join(address.to_string()).exists(), "{address} is still taken");
+
+    // With another subnet the bridge would keep containers from starting.
+    let host = &fabric.hosts[0].ns;
+    nodes[0].stop()?;
+    host.ip("address flush dev cni0")?;
+    host.ip("address add 172.17.200.1/24 dev cni0")?;
+    nodes[0].start()?;
+    wait_for("the bridge to go", LIMIT, || {
+        ensure!(!host.ip("link show type bridge")?.contains("cni0"), "cni0 is still there");
+        Ok(())
+    })
+}
+
+/// A namespace that CNI plugins connect.
+struct Pod<'f> {
+    ns: Namespace,
+    host: &'f Host,
+    dir: PathBuf,
+}
+
+impl<'f> Pod<'f> {
+    fn new(dir: PathBuf, host: &'f Host) -> Result<Self> {
+        std::fs::create_dir(&dir)?;
+        symlink(programs::ours("cli")?, dir.join("flannel"))?;
+        Ok(Self { ns: Namespace::new("pod")?, host, dir })
+    }
+
+    /// Calls the plugin `flannel` as container runtimes do.
+    fn call(&self, what: &str, config: &Value) -> Result<Output> {
+        let mut plugin = self.host.ns.command(self.dir.join("flannel"))?;
+        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
+        plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
+        command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)
+    }
+}
+
+fn run_containers(host: &Host, lists: &Path, dir: &Path, script: &str) -> Result<Output> {
+    let mut shell: Command = host.ns.command(programs::tool("unshare")?)?;
+    shell.args([
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child=SIGKILL",
+        "--mount-proc",
+        "sh",
+        "-c",
+        RUN_CONTAINERS,
+        "sh",
+    ]);
+    shell.arg(lists).arg(dir).arg(programs::tool("busybox")?).arg(script);
+    command::run_with(&mut shell, b"", LIMIT)
+}

@@ -1,0 +1,237 @@
+//! overlayd's own data path between containers: with itself, and in both directions with the kernel's vxlan device. All
+//! kinds of packets must arrive as they were sent.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use anyhow::{Context, Result, ensure};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
+use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::flannel;
+use weft_tests::flows::Path;
+use weft_tests::flows::tcp::{Flow, both_ways, reordered, transfer};
+use weft_tests::flows::udp::{datagrams, segmented_datagrams};
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, Scene, on_each_data_path};
+use weft_tests::tcpdump::PacketWatch;
+use weft_tests::vxlan::{self, InnerPacket, put_on_device};
+
+/// What an overlay on an underlay of 1500 has room for.
+const MTU: u32 = 1450;
+/// IPv4 and ICMP or UDP.
+const HEADERS: u32 = 28;
+/// Bytes of a transfer that meets everything: slow start, full windows, coalescing, the end.
+const BULK: u64 = 32 << 20;
+/// Bytes that show that TCP works at all.
+const A_LITTLE: u64 = 4 << 20;
+
+#[test]
+fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
+    on_each_data_path(1500, |_, scene| {
+        for (at_a, at_peer) in [("on", "on"), ("off", "off"), ("off", "on")] {
+            scene.offloads(A, at_a)?;
+            for (peer, name) in [(B, "Rust"), (K, "kernel")] {
+                scene.offloads(peer, at_peer)?;
+                both_ways(scene.path(A, peer), scene.path(peer, A), BULK)
+                    .with_context(|| format!("Rust and {name}, offloads {at_a} and {at_peer}"))?;
+                // Single packets are sent by two processors at once, and overtake each other also with the kernel's device.
+                for place in [A, peer].into_iter().filter(|_| at_a == "on") {
+                    let count = reordered(&scene.boxes[place].ns)?;
+                    ensure!(count < 10, "{count} times segments came in another order, seen from {place}");
+                }
+            }
+        }
+        Ok(())
+    })
+}
+
+/// On one processor. With more, two packets of a connection are under way at once, and overtake each other also with the kernel's device.
+#[test]
+fn segments_keep_their_order() -> Result<()> {
+    stay_on_one_processor()?;
+    on_each_data_path(1500, |_, scene| {
+        for (from, to) in [(A, B), (B, A), (A, K), (K, A), (B, K), (K, B)] {
+            let flows = [(); 4].map(|()| Flow::new(scene.path(from, to)));
+            let before = reordered(&scene.boxes[from].ns)?;
+            Flow::during(&flows, || flows.iter().try_for_each(|flow| flow.wait_more(A_LITTLE)))?;
+            let count = reordered(&scene.boxes[from].ns)? - before;
+            ensure!(count == 0, "{count} times segments came in another order from {from} to {to}");
+        }
+        Ok(())
+    })
+}
+
+/// With everything that this thread starts from now on.
+fn stay_on_one_processor() -> Result<()> {
+    let allowed = sched_getaffinity(Pid::from_raw(0))?;
+    let first =
+        (0..CpuSet::count()).find(|cpu| allowed.is_set(*cpu).unwrap_or(false)).context("a processor")?;
+    let mut one = CpuSet::new();
+    one.set(first)?;
+    Ok(sched_setaffinity(Pid::from_raw(0), &one)?)
+}
+
+#[test]
+fn datagrams_of_every_size_arrive_cut_or_not() -> Result<()> {
+    on_each_data_path(1500, |_, scene| {
+        let fits = usize::try_from(MTU - HEADERS)?;
+        let sizes =
+            [0, 1, 2, 17, 63, 64, 512, fits - 1, fits, fits + 1, fits + 8, 2 * fits, 9_000, 30_001, 65_507];
+        for offloads in ["on", "off"] {
+            for node in [A, B, K] {
+                scene.offloads(node, offloads)?;
+            }
+            for (from, to) in [(A, B), (A, K), (K, A)] {
+                let place = || format!("from {from} to {to}, offloads {offloads}");
+                datagrams(scene.path(from, to), sizes).with_context(place)?;
+                for (segment, count) in [(1_000, 30), (u16::try_from(fits)?, 45), (100, 64), (1, 64)] {
+                    segmented_datagrams(scene.path(from, to), segment, count).with_context(place)?;
+                }
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn jumbo_frames_fill_an_underlay_of_9000() -> Result<()> {
+    on_each_data_path(9000, |_, scene| {
+        let mtu = 8950;
+        for node in &scene.nodes {
+            ensure!(node.env.mtu == mtu, "MTU of {} is {}", node.host.address, node.env.mtu);
+        }
+        let fits = usize::try_from(mtu - HEADERS)?;
+        for (from, to) in [(A, B), (A, K), (K, A)] {
+            let path = scene.path(from, to);
+            ping(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
+            datagrams(path, [1, fits, fits + 1, 40_000])?;
+            segmented_datagrams(path, u16::try_from(fits)?, 7)?;
+        }
+        both_ways(scene.path(A, B), scene.path(B, A), BULK)?;
+        both_ways(scene.path(A, K), scene.path(K, A), BULK)
+    })
+}
+
+#[test]
+fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
+    on_each_data_path(1500, |_, scene| {
+        for (from, to) in [(A, B), (A, K), (K, A)] {
+            let path = scene.path(from, to);
+            ping(path.from, path.address, MTU - HEADERS).context("the largest packet that fits")?;
+            let refused = format!("-n -M do -c 1 -W 2 -s {} {}", MTU - HEADERS + 1, path.address);
+            let out = path.from.run("ping", &refused)?;
+            ensure!(format!("{out}").contains("message too long, mtu=1450"), "{out}");
+            // A container that does not know: the host tells it.
+            let port = format!("veth{}", scene.boxes[from].address.octets()[3]);
+            scene.nodes[from].host.ns.ip(&format!("link set {port} mtu 1500"))?;
+            path.from.ip("link set eth0 mtu 1500")?;
+            let too_big = format!("-n -M do -c 1 -W 2 -s {} {}", 1500 - HEADERS, path.address);
+            let out = path.from.run("ping", &too_big)?;
+            ensure!(format!("{out}").contains("Frag needed and DF set (mtu = 1450)"), "{out}");
+            // What may be cut is cut on the way; TCP learns what fits.
+            path.from.ip("route flush cache")?;
+            let uncut = format!("-n -M dont -c 2 -i 0.05 -W 2 -s {} {}", 1500 - HEADERS, path.address);
+            path.from.run("ping", &uncut)?.ok()?;
+            transfer(path, A_LITTLE).context("path MTU discovery")?;
+            path.from.ip(&format!("link set eth0 mtu {MTU}"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
+    on_each_data_path(1500, |fabric, scene| {
+        for (from, to) in [(A, B), (A, K), (K, A)] {
+            // RFC 6040: the outer header repeats ECT, so that routers on the underlay may mark it.
+            for (name, mark) in [("ECT(1)", 1), ("ECT(0)", 2), ("CE", 3)] {
+                let path = scene.path(from, to);
+                let inner = format!("icmp[icmptype] == icmp-echo and ip[1] & 3 == {mark}");
+                let inner = PacketWatch::start(path.to, "eth0", &inner, 2)?;
+                path.from.run("ping", &format!("-n -c 2 -i 0.05 -W 2 -Q {mark} {}", path.address))?.ok()?;
+                inner.seen().with_context(|| format!("{name} from {from} to {to}"))?;
+            }
+            let path = scene.path(from, to);
+            let outer = format!("src host {} and udp port 8472 and ip[1] & 3 == 2", HOSTS[from]);
+            let outer = PacketWatch::start(&fabric.hosts[to].ns, "eth0", &outer, 2)?;
+            path.from.run("ping", &format!("-n -c 2 -i 0.05 -W 2 -Q 2 {}", path.address))?.ok()?;
+            outer.seen().with_context(|| format!("ECT(0) on the underlay from {from} to {to}"))?;
+        }
+        for node in [A, B] {
+            let ns = &fabric.hosts[node].ns;
+            let watch = |kind| PacketWatch::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
+            let (requests, replies) = (watch("icmp-echo")?, watch("icmp-echoreply")?);
+            let path = scene.path(A, B);
+            // The first ones may still leave without passing the device.
+            path.from.run("ping", &format!("-n -c 20 -i 0.05 -W 2 {}", path.address))?.ok()?;
+            requests.seen()?;
+            replies.seen()?;
+        }
+        // What the device's stack does with a tag is its own affair; the overlay carries the frame as it is.
+        for (from, to) in [(A, B), (A, K), (K, A)] {
+            let filter = "vlan 5 and udp port 9";
+            let tagged = PacketWatch::start(&fabric.hosts[to].ns, "flannel.1", filter, 1)?;
+            send_tagged(&fabric.hosts[from].ns, &fabric.hosts[to].ns)?;
+            tagged.seen().with_context(|| format!("a tagged frame from {from} to {to}"))?;
+        }
+        Ok(())
+    })
+}
+
+/// Hands a frame with a VLAN tag (IEEE 802.1Q) to the overlay's device.
+fn send_tagged(from: &Namespace, to: &Namespace) -> Result<()> {
+    let inner = InnerPacket {
+        from_mac: vxlan::mac(&flannel::mac(from)?)?,
+        to_mac: vxlan::mac(&flannel::mac(to)?)?,
+        from: Ipv4Addr::new(10, 99, 5, 1),
+        to: Ipv4Addr::new(10, 99, 5, 2),
+        port: 9,
+        tos: 0,
+        payload: b"tagged",
+    };
+    let mut frame = inner.frame();
+    frame.splice(12..12, [0x81, 0x00, 0, 5]);
+    put_on_device(from, &frame)
+}
+
+#[test]
+fn ipv6_crosses() -> Result<()> {
+    on_each_data_path(1500, |fabric, _scene| {
+        let address =
+            |node: usize| Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, u16::try_from(node).unwrap_or(0) + 1);
+        for node in [A, B, K] {
+            let ns = &fabric.hosts[node].ns;
+            ns.ip(&format!("address add {}/64 dev flannel.1 nodad", address(node)))?;
+            for peer in [A, B, K].into_iter().filter(|&p| p != node) {
+                let mac = flannel::mac(&fabric.hosts[peer].ns)?;
+                ns.ip(&format!("neigh replace {} lladdr {mac} dev flannel.1 nud permanent", address(peer)))?;
+            }
+        }
+        for (from, to) in [(A, B), (A, K), (K, A)] {
+            let (from, to, address) = (&fabric.hosts[from].ns, &fabric.hosts[to].ns, address(to).into());
+            let path = Path { from, to, address };
+            ping(from, address, MTU - 48).context("the largest packet that fits")?;
+            transfer(path, A_LITTLE)?;
+            datagrams(path, [1, 1000, 1402, 1403, 9000])?;
+            segmented_datagrams(path, 1000, 30)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn several_queues_carry_the_same_with_and_without_spinning() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let sleeping = &[PORTABLE, &["-datapath-queues=4", "-datapath-spin-us=0"]].concat();
+    let pinned =
+        &[PORTABLE, &["-datapath-queues=2", "-datapath-cpus=0,0", "-datapath-spin-us=1000"]].concat();
+    let scene = Scene::new(&fabric, &[sleeping, pinned, KERNEL])?;
+    let workers = scene.nodes[A].datapath_status()?["engine"]["workers"].as_array().map(Vec::len);
+    ensure!(workers == Some(4), "{workers:?} workers");
+    for (from, to) in [(A, B), (A, K), (K, B)] {
+        both_ways(scene.path(from, to), scene.path(to, from), BULK / 2)?;
+        datagrams(scene.path(from, to), [1, 1400, 5000])?;
+        segmented_datagrams(scene.path(from, to), 1000, 30)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,163 @@
+//! Hosts with different data paths in one overlay, and beside what a user has set up on the host.
+
+use std::collections::BTreeSet;
+use std::net::UdpSocket;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::flows::tcp::both_ways;
+use weft_tests::flows::udp::Mailbox;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, SOON, Scene};
+use weft_tests::tcpdump::PacketWatch;
+use weft_tests::wait::wait_for;
+
+/// Bytes that show that TCP works.
+const A_LITTLE: u64 = 4 << 20;
+/// Datagrams from each container to each other: those from two of them fit into a socket's buffer.
+const MARKED: usize = 50;
+const PORT: u16 = 7000;
+
+#[test]
+fn every_data_path_reaches_every_other_and_nobody_gets_what_is_not_his() -> Result<()> {
+    for trio in [[RUST, PORTABLE, KERNEL], [PORTABLE, PORTABLE, KERNEL]] {
+        let fabric = Fabric::new(&HOSTS)?;
+        let scene = Scene::new(&fabric, &trio)?;
+        for (one, other) in [(A, B), (A, K), (B, K)] {
+            both_ways(scene.path(one, other), scene.path(other, one), A_LITTLE)
+                .with_context(|| format!("{:?} and {:?}", trio[one], trio[other]))?;
+        }
+        marked_datagrams(&scene).with_context(|| format!("{trio:?}"))?;
+    }
+    Ok(())
+}
+
+/// Each container sends to both others at the same time. What is written on a datagram is where it has to be.
+fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
+    let places = [A, B, K];
+    let at = |place: usize| (scene.boxes[place].address, PORT);
+    let mail = places.map(|place| Mailbox::open_at(&scene.boxes[place].ns, at(place)));
+    let mail = mail.into_iter().collect::<Result<Vec<_>>>()?;
+    let senders = places.map(|place| scene.boxes[place].ns.enter(|| UdpSocket::bind("0.0.0.0:0")));
+    let senders = senders.into_iter().map(|socket| Ok(socket??)).collect::<Result<Vec<_>>>()?;
+    let others = |place: usize| places.into_iter().filter(move |other| *other != place);
+    let marked = |from: usize, to: usize, n: usize| format!("{n} from {from} to {to}");
+    for n in 0..MARKED {
+        for from in places {
+            for to in others(from) {
+                senders[from].send_to(marked(from, to, n).as_bytes(), at(to))?;
+            }
+        }
+    }
+    for place in places {
+        let mut wanted: BTreeSet<String> =
+            others(place).flat_map(|from| (0..MARKED).map(move |n| marked(from, place, n))).collect();
+        while !wanted.is_empty() {
+            let come = mail[place].next()?.with_context(|| format!("missing at {place}: {wanted:?}"))?;
+            ensure!(wanted.remove(&come), "at {place}, and not for it, or twice: {come}");
+        }
+    }
+    for (place, mail) in mail.iter().enumerate() {
+        let more = mail.next()?;
+        ensure!(more.is_none(), "{more:?} at {place}");
+    }
+    Ok(())
+}
+
+#[test]
+fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::new(&fabric, &[RUST, RUST])?;
+    let (host, from, to) = (&fabric.hosts[B].ns, &scene.boxes[A], &scene.boxes[B]);
+    let rule = format!("FORWARD -s {} -d {} -j DROP", from.address, to.address);
+    host.run("iptables", &format!("-I {rule}"))?.ok()?;
+    ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is passed by");
+    host.run("iptables", &format!("-D {rule}"))?.ok()?;
+    ping(&from.ns, to.address, 56)?;
+
+    // As `docker run --publish 7001:7000/udp`, asked for at the address that the host has in the overlay.
+    let published = Mailbox::open_at(&to.ns, (to.address, PORT))?;
+    let bridge = scene.nodes[B].env.bip.split('/').next().context("docker0's address")?.to_owned();
+    let publish =
+        format!("-t nat -A PREROUTING -p udp --dport 7001 -j DNAT --to-destination {}:{PORT}", to.address);
+    host.run("iptables", &publish)?.ok()?;
+    let sender = from.ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    wait_for("a datagram to the published port", SOON, || {
+        sender.send_to(b"published", format!("{bridge}:7001"))?;
+        ensure!(published.next()?.as_deref() == Some("published"));
+        Ok(())
+    })?;
+
+    // Whoever looks at the bridge sees what arrives.
+    let seen = PacketWatch::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
+    from.ns.run("ping", &format!("-n -c 20 -i 0.1 -W 2 {}", to.address))?.ok()?;
+    seen.seen()?;
+    Ok(())
+}
+
+#[test]
+fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let scene = Scene::new(&fabric, &[PORTABLE])?;
+    let ns = &scene.nodes[A].host.ns;
+    // A device of the same kind that is this user's, to see that the attempt could succeed. One without an owner is everybody's, but only
+    // with older kernels.
+    ns.ip("tuntap add dev open0 mode tap user 65534 multi_queue vnet_hdr")?;
+    let attempt = |device: &str| -> Result<Output> {
+        let as_nobody = format!(
+            "mount -t tmpfs tmpfs /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec setpriv --reuid=65534 \
+             --regid=65534 --clear-groups ip tuntap del dev {device} mode tap multi_queue vnet_hdr"
+        );
+        let mut command = ns.command("unshare")?;
+        command::run(command.args(["--mount", "--propagation=private", "sh", "-c", &as_nobody]))
+    };
+    // Whoever can attach to a device can do away with it.
+    attempt("open0")?.ok().context("a device of the user's own")?;
+    ensure!(ns.ip("link show open0").is_err(), "the attempt does nothing");
+    let refused = attempt("flannel.1")?;
+    ensure!(refused.ok().is_err(), "it let somebody in");
+    ensure!(refused.to_string().contains("Operation not permitted"), "{refused}");
+    Ok(())
+}
+
+#[test]
+fn captures_have_both_directions() -> Result<()> {
+    for flags in [RUST, PORTABLE] {
+        let fabric = Fabric::new(&HOSTS[..2])?;
+        let scene = Scene::new(&fabric, &[flags, RUST])?;
+        let host = &fabric.hosts[A];
+        let dir = scene.overlay.file(&host.address.to_string());
+        let file = dir.join("capture.pcapng");
+        let mut cli = host.ns.command(programs::ours("cli")?)?;
+        cli.args(["overlay", "datapath", "--packets=20", "--seconds=10", "--socket"]);
+        cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file);
+        let mut cli = Process::spawn("cli", cli, &dir.join("cli.log"))?;
+        scene.boxes[A].ns.run("ping", &format!("-n -c 40 -i 0.05 -W 2 {}", scene.boxes[B].address))?.ok()?;
+        let ended = cli.wait_exit(SOON)?;
+        ensure!(ended.success(), "{ended}: {}", cli.log());
+        let seen = host.ns.run("tcpdump", &format!("-n -r {}", file.display()))?;
+        let seen = seen.ok()?;
+        ensure!(seen.contains("echo request") && seen.contains("echo reply"), "{flags:?}: {seen}");
+    }
+    Ok(())
+}
+
+#[test]
+fn bpf_programs_that_somebody_removes_come_back() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::new(&fabric, &[RUST, RUST])?;
+    for filters in ["qdisc del dev flannel.1 clsact", "filter del dev flannel.1 ingress"] {
+        fabric.hosts[A].ns.run("tc", filters)?.ok()?;
+        wait_for("the programs", SOON, || {
+            for side in ["ingress", "egress"] {
+                let shown = fabric.hosts[A].ns.run("tc", &format!("filter show dev flannel.1 {side}"))?;
+                ensure!(shown.ok()?.contains("overlayd"), "{side}: {shown}");
+            }
+            Ok(())
+        })?;
+        ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+    }
+    Ok(())
+}

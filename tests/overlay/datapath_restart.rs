@@ -1,0 +1,177 @@
+//! Restarts of overlayd with its own data path: what is carried while it is away, what waits, and what is lost.
+
+#![expect(clippy::disallowed_methods, reason = "bounds a real restart by real time")]
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::fabric::{Fabric, ping};
+use weft_tests::flannel;
+use weft_tests::flows::numbered::Numbered;
+use weft_tests::flows::pulse::Pulse;
+use weft_tests::flows::tcp::{Flow, both_ways};
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, SOON, Scene, TRIOS};
+use weft_tests::wait::wait_for;
+
+/// Bytes that show that TCP works.
+const A_LITTLE: u64 = 4 << 20;
+/// Packets wait for the next process a little longer than this.
+const FRESH: Duration = Duration::from_secs(4);
+
+/// As with `systemctl restart`.
+#[test]
+fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
+    for trio in &TRIOS {
+        let fabric = Fabric::tutorial()?;
+        let mut scene = Scene::dual_stack(&fabric, trio)?;
+        for place in [A, B] {
+            nothing_is_lost(&mut scene, place).with_context(|| format!("{:?} in {trio:?}", trio[place]))?;
+        }
+    }
+    Ok(())
+}
+
+/// The kernel has room for a second of these packets.
+#[test]
+fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut scene = Scene::new(&fabric, &[PORTABLE, KERNEL, KERNEL])?;
+    let mut killed = scene.nodes.remove(A);
+    // A host that has just come is in the file for the next process some seconds later.
+    let handover = scene.overlay.file(&format!("{}/overlayd.handover.json", killed.host.address));
+    wait_for("the other host in the handover file", SOON, || {
+        let text = std::fs::read_to_string(&handover)?;
+        ensure!(text.contains(&scene.nodes[0].env.base.to_string()), "{text}");
+        Ok(())
+    })?;
+    let paths = [(A, B), (B, A)].map(|(from, to)| scene.path(from, to));
+    let outcomes = Numbered::during(&paths, |flows| {
+        flows.iter().try_for_each(|flow| flow.wait_more(200))?;
+        killed.kill9()?;
+        thread::sleep(Duration::from_millis(500));
+        killed.start()?;
+        flows.iter().try_for_each(|flow| flow.wait_more(500))
+    })?;
+    // What it had in its hands is gone.
+    ensure!(outcomes.iter().all(|it| it.lost < 100 && it.late == 0), "{outcomes:?}");
+    Ok(())
+}
+
+fn nothing_is_lost(scene: &mut Scene<'_>, place: usize) -> Result<()> {
+    let mut restarted = scene.nodes.remove(place);
+    let other = if place == A { B } else { A };
+    let ways = [(place, other), (other, place), (place, K), (K, place)];
+    let paths: Vec<_> = ways.iter().flat_map(|&(from, to)| scene.paths(from, to)).collect();
+    let mut restart = || -> Result<Duration> {
+        let mut away = Duration::ZERO;
+        let outcomes = Numbered::during(&paths, |flows| {
+            flows.iter().try_for_each(|flow| flow.wait_more(200))?;
+            let begin = Instant::now();
+            restarted.stop()?;
+            restarted.start()?;
+            away = begin.elapsed();
+            flows.iter().try_for_each(|flow| flow.wait_more(500))
+        })?;
+        eprintln!("{place} was away for {away:?} at most: {outcomes:?}");
+        let is_whole = outcomes.iter().all(|it| it.lost == 0 && it.late == 0);
+        ensure!(is_whole || away > FRESH, "{ways:?}: {outcomes:?}");
+        Ok(away)
+    };
+    // On a machine that is busy with something else it may take too long once, but not always.
+    let outcome = (0..5).map(|_| restart()).find(|away| !matches!(away, Ok(away) if *away > FRESH));
+    outcome.context("no restart was done in time")??;
+    scene.nodes.insert(place, restarted);
+    Ok(())
+}
+
+/// What an earlier process has left for the next one is in nobody's way.
+#[test]
+fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut scene = Scene::new(&fabric, &[PORTABLE, PORTABLE, KERNEL])?;
+    let mac = flannel::mac(&scene.nodes[A].host.ns)?;
+    let two_queues = [PORTABLE, &["-datapath-queues=2"]].concat();
+    for (flags, is) in [
+        (KERNEL, "vxlan id 1"),
+        (RUST, "vxlan external"),
+        (PORTABLE, "numqueues 1"),
+        (RUST, "vxlan external"),
+        (KERNEL, "vxlan id 1"),
+        (PORTABLE, "numqueues 1"),
+        (&two_queues, "numqueues 2"),
+        (PORTABLE, "numqueues 1"),
+    ] {
+        scene.nodes[A].stop()?;
+        scene.nodes[A].start_with(flags)?;
+        let device = scene.nodes[A].host.ns.ip("-d link show dev flannel.1")?;
+        ensure!(device.contains(is) && device.contains(&mac), "{flags:?}: {device}");
+        for other in [B, K] {
+            both_ways(scene.path(A, other), scene.path(other, A), A_LITTLE)
+                .with_context(|| format!("with {flags:?}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restart_keeps_the_device_and_interrupts_for_less_than_a_second() -> Result<()> {
+    let each_tier = [(&TRIOS[0], A), (&TRIOS[1], A), (&TRIOS[2], B)];
+    each_tier.into_iter().try_for_each(|(trio, place)| {
+        a_restart(trio, place).with_context(|| format!("{:?} in {trio:?}", trio[place]))
+    })
+}
+
+fn a_restart(trio: &[&[&str]; 3], place: usize) -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut scene = Scene::new(&fabric, trio)?;
+    let (mut killed, other) = (scene.nodes.remove(place), if place == A { B } else { A });
+    let before = index(&killed.host.ns)?;
+    // A machine that is busy with something else may take longer once, but not always.
+    let mut gaps = Vec::new();
+    while gaps.len() < 10 && !gaps.iter().any(|gap| *gap < Duration::from_secs(1)) {
+        gaps.push(Pulse::during(scene.path(other, place), |pulse| {
+            pulse.wait_more(20, SOON)?;
+            killed.kill9()?;
+            killed.start()?;
+            pulse.wait_more(20, SOON)
+        })?);
+    }
+    eprintln!("a restart interrupted for {gaps:?}");
+    ensure!(gaps.iter().any(|gap| *gap < Duration::from_secs(1)), "nothing came back for {gaps:?}");
+    let flows = [Flow::new(scene.path(place, other)), Flow::new(scene.path(K, place))];
+    Flow::during(&flows, || {
+        flows.iter().try_for_each(|f| f.wait_more(A_LITTLE)).context("before the restart")?;
+        killed.kill9()?;
+        killed.start()?;
+        flows.iter().try_for_each(|f| f.wait_more(A_LITTLE)).context("after the restart")
+    })?;
+    ensure!(index(&killed.host.ns)? == before, "the device is another one");
+    Ok(())
+}
+
+fn index(ns: &Namespace) -> Result<i64> {
+    let links: serde_json::Value = serde_json::from_str(&ns.ip("-j link show dev flannel.1")?)?;
+    links[0]["ifindex"].as_i64().context("ifindex of flannel.1")
+}
+
+/// The device and its programs carry them.
+#[test]
+fn packets_pass_while_overlayd_is_away() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut scene = Scene::new(&fabric, &TRIOS[0])?;
+    for is_orderly in [true, false] {
+        if is_orderly {
+            scene.nodes[A].stop()?;
+        } else {
+            scene.nodes[A].kill9()?;
+        }
+        let (a, b) = (&scene.boxes[A], &scene.boxes[B]);
+        ping(&a.ns, b.address, 56)?;
+        ping(&b.ns, a.address, 56)?;
+        scene.nodes[A].start()?;
+        ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+    }
+    Ok(())
+}

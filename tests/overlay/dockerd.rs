@@ -1,0 +1,103 @@
+//! Two real `dockerd`, started by the guide's `docker.service` with the options that `cli docker-opts` left, and
+//! a container on each.
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::Server;
+use weft_tests::command;
+use weft_tests::docker::Dockerd;
+use weft_tests::fabric::Fabric;
+use weft_tests::flannel;
+use weft_tests::programs;
+use weft_tests::stage::Stage;
+use weft_tests::wait::wait_for;
+
+#[test]
+fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let stage = Stage::new(&fabric, Server::Weft)?;
+    let stores = stage.start_stores()?;
+    stage.write_network_config()?;
+    let mut overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
+    // As whoever renews certificates replaces them. The next connection needs them.
+    std::fs::copy(stage.certs().join("server.pem"), stage.hosts[1].file("/opt/etcd/ssl/server.pem"))?;
+    drop(stores);
+    let _stores = stage.start_stores()?;
+
+    let mut docks = Vec::new();
+    for host in [1, 2] {
+        let env = flannel::checked_subnet_env(&stage, host)?;
+        stage.run_docker_opts(host)?;
+        let name = format!("dockerd-{}", fabric.hosts[host].address);
+        let dockerd = Dockerd::start(&stage.hosts[host], &stage.log(&name)).context(name)?;
+        let line = dockerd.command_line()?;
+        let options = format!(" --bip={} --ip-masq=false --mtu=1450", env.bip);
+        ensure!(line.ends_with(&options), "dockerd runs as `{line}`, not with `{options}`");
+        bridge_fits_the_overlay(&fabric, host, &env.bip)?;
+        dockerd.import_busybox()?;
+        let address = dockerd.run_idle("box")?;
+        ensure!(address.octets()[..3] == env.base.octets()[..3], "container {address} outside {}", env.bip);
+        docks.push((dockerd, address));
+    }
+    let [(first, a), (second, b)] = &docks[..] else { anyhow::bail!("two dockerds were started") };
+    for (from, to) in [(first, b), (second, a)] {
+        let to = to.to_string();
+        // Also when the first one came too early.
+        wait_for("echoes across hosts", Duration::from_secs(45), || {
+            let out = from.exec("box", &["ping", "-c", "3", "-W", "2", &to])?;
+            ensure!(out.contains(" 0% packet loss"), "{out}");
+            Ok(())
+        })?;
+        let mtu = from.exec("box", &["ip", "link", "show", "eth0"])?;
+        ensure!(mtu.contains(" mtu 1450 "), "container's eth0: {mtu}");
+    }
+    tcp_between(first, *a, second, "from-first")?;
+    tcp_between(second, *b, first, "from-second")?;
+    overlays[0].process.wait_for_log("loaded changed files for TLS", Duration::from_secs(20)).map(drop)
+}
+
+/// Since Docker 28 dockerd drops what comes to containers from elsewhere.
+#[test]
+fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../newest-docker");
+    let programs = programs::ours("overlayd")?;
+    let mut command = Command::new(script);
+    command.env(programs::BIN_DIR_VARIABLE, programs.parent().context("directory of our programs")?);
+    // It installs a Debian. Killed, it would leave that behind.
+    let out = command::run_with(&mut command, b"", Duration::from_secs(900))?;
+    for seen in [
+        "docker makes networks elsewhere",
+        "also when dockerd was there before overlayd",
+        "a host that is not in the overlay does not",
+    ] {
+        ensure!(out.ok()?.contains(seen), "{out}");
+    }
+    Ok(())
+}
+
+/// docker0 carries the first address of the lease, and the device of the overlay is beside it.
+fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()> {
+    let addresses = fabric.hosts[host].ns.ip("-o -4 address show dev docker0")?;
+    ensure!(addresses.contains(&format!("inet {bip} ")), "docker0 has {addresses}, not {bip}");
+    let rules = fabric.hosts[host].ns.run("iptables-save", "-t nat")?;
+    ensure!(
+        !rules.ok()?.contains("! -o docker0 -j MASQUERADE"),
+        "dockerd masquerades although it must not: {rules}"
+    );
+    Ok(())
+}
+
+/// `server` sends `text` to whoever connects; `client` must read it.
+fn tcp_between(server: &Dockerd, address: Ipv4Addr, client: &Dockerd, text: &str) -> Result<()> {
+    let serve = format!("echo {text} | nc -l -p 7000");
+    server.docker(&["exec", "-d", "box", "sh", "-c", &serve])?;
+    let address = address.to_string();
+    let got = wait_for("TCP across hosts", Duration::from_secs(45), || {
+        client.exec("box", &["sh", "-c", &format!("nc -w 3 {address} 7000 </dev/null")])
+    })?;
+    ensure!(got == text, "`{got}` arrived instead of `{text}`");
+    Ok(())
+}

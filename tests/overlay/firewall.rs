@@ -1,0 +1,451 @@
+//! Containers of two hosts that reach each other although the hosts' packet filters would drop their packets, or a line
+//! in the log whose command, run as it stands, mends it.
+
+use std::net::Ipv4Addr;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use weft_tests::command;
+use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ping};
+use weft_tests::flows::{self, numbered::Numbered};
+use weft_tests::machine::Root;
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::scene::SOON;
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+const MENDED: &str = "nothing is in the way of the overlay's packets any more";
+/// The end of a command of iptables that lets all containers' packets through.
+const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
+
+/// The forward chain of `CentOS`, and of hosts with firewalld's older rules.
+const REJECT: &str = "*filter\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
+                      -A FORWARD -j REJECT --reject-with icmp-host-prohibited\nCOMMIT\n";
+
+/// What dockerd 28 has in `filter` after it has started, and in `raw` for a container.
+fn dockerd_28(container: Ipv4Addr) -> String {
+    format!(
+        "*filter\n:FORWARD DROP [0:0]\n:DOCKER - [0:0]\n:DOCKER-BRIDGE - [0:0]\n:DOCKER-CT - [0:0]\n\
+         :DOCKER-FORWARD - [0:0]\n-A DOCKER ! -i docker0 -o docker0 -j DROP\n-A DOCKER-BRIDGE -o docker0 -j DOCKER\n\
+         -A DOCKER-CT -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n\
+         -A DOCKER-FORWARD -j DOCKER-CT\n-A DOCKER-FORWARD -j DOCKER-BRIDGE\n-A DOCKER-FORWARD -i docker0 -j ACCEPT\n\
+         -I FORWARD -j DOCKER-FORWARD\n-I FORWARD -j DOCKER-USER\nCOMMIT\n\
+         *raw\n-A PREROUTING -d {container}/32 ! -i docker0 -j DROP\nCOMMIT\n"
+    )
+}
+
+/// The table that dockerd 29 keeps for a container with `--firewall-backend=nftables`, `accepting` what it was told to.
+fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
+    format!(
+        "add table ip docker-bridges\ndelete table ip docker-bridges\ntable ip docker-bridges {{
+            map filter-forward-in-jumps {{
+                type ifname : verdict
+                elements = {{ \"docker0\" : jump filter-forward-in__docker0 }}
+            }}
+            chain filter-forward-in__docker0 {{
+                ct state established,related counter accept
+                {accepting}
+                iifname \"docker0\" counter accept comment \"ICC\"
+                counter drop comment \"UNPUBLISHED PORT DROP\"
+            }}
+            chain filter-FORWARD {{
+                type filter hook forward priority filter; policy accept;
+                oifname vmap @filter-forward-in-jumps
+            }}
+            chain raw-PREROUTING {{
+                type filter hook prerouting priority raw; policy accept;
+                ip daddr {container} iifname != \"docker0\" counter drop comment \"DROP DIRECT ACCESS\"
+            }}
+        }}\n"
+    )
+}
+
+/// Gives a program of the host its input.
+fn feed(host: &Host, tool: &str, args: &[&str], input: &str) -> Result<()> {
+    let mut command = host.ns.command(programs::tool(tool)?)?;
+    command::run_with(command.args(args), input.as_bytes(), command::DEFAULT_LIMIT)?.ok().map(drop)
+}
+
+fn iptables(host: &Host, rules: &str) -> Result<()> {
+    feed(host, "iptables-restore", &["--noflush"], rules)
+}
+
+/// Nodes on the first two hosts, with a container each.
+fn start<'f>(overlay: &Overlay<'f>, flags: [&[&str]; 2]) -> Result<(Vec<Node<'f>>, Vec<Container>)> {
+    let nodes = vec![overlay.node(0, flags[0])?, overlay.node(1, flags[1])?];
+    let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+    Ok((nodes, boxes))
+}
+
+fn reach(boxes: &[Container]) -> Result<()> {
+    for (from, to) in [(0, 1), (1, 0)] {
+        wait_for("an echo between containers", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
+    }
+    Ok(())
+}
+
+/// Makes sure that an echo does not come back.
+fn is_cut_off(from: &Namespace, to: &Container) -> Result<()> {
+    let out = from.run("ping", &format!("-n -c 1 -W 1 {}", to.address))?;
+    ensure!(out.code == Some(1), "{} is reached: {out}", to.address);
+    Ok(())
+}
+
+/// Waits until the daemon says that `who` drops containers' packets by the rule `what`, and returns the cure.
+fn told(node: &mut Node<'_>, who: &str, what: &str) -> Result<String> {
+    let line = format!("{who} drops packets between containers of different hosts: `{what}");
+    cure_in(&node.process()?.wait_for_log(&line, SOON)?)
+}
+
+fn cure_in(line: &str) -> Result<String> {
+    let (_, cure) = line.split_once("; to fix that").unwrap_or_default();
+    let cure = cure.trim_start_matches([',', ' ']);
+    ensure!(!cure.is_empty(), "no cure in `{line}`");
+    Ok(cure.to_owned())
+}
+
+/// Runs the command at the end of a cure, and waits until the daemon sees that it has helped.
+fn mend(node: &mut Node<'_>, cure: &str) -> Result<()> {
+    let (_, line) = cure.split_once("run: ").unwrap_or_default();
+    let mut shell = node.host.ns.command("/bin/sh")?;
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    command::run(shell.args(["-ec", line]).env("PATH", path))?.ok()?;
+    node.process()?.wait_for_log(MENDED, SOON)?;
+    let log = node.process()?.log();
+    let mut said: Vec<&str> = log
+        .lines()
+        .filter_map(|line| line.split_once(" WARN ")?.1.split_once("; to fix that"))
+        .map(|(what, _)| what)
+        .collect();
+    let times = said.len();
+    said.sort_unstable();
+    said.dedup();
+    ensure!(times == said.len(), "something is said more than once: {log}");
+    Ok(())
+}
+
+#[test]
+fn a_forward_chain_that_ends_in_reject_is_passed() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    for host in &fabric.hosts {
+        iptables(host, REJECT)?;
+    }
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    reach(&boxes)?;
+    let rules = fabric.hosts[0].ns.run("iptables", "-S FORWARD")?;
+    let expected = "-P FORWARD ACCEPT\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
+                    -A FORWARD -s 172.17.0.0/16 -j ACCEPT\n-A FORWARD -d 172.17.0.0/16 -j ACCEPT\n\
+                    -A FORWARD -j REJECT --reject-with icmp-host-prohibited\n";
+    ensure!(rules.ok()? == expected, "{rules}");
+
+    // Somebody's own rule against the overlay stays, and is named.
+    iptables(&fabric.hosts[1], "*filter\n-I FORWARD -i flannel+ -j DROP\nCOMMIT\n")?;
+    let cure = told(&mut nodes[1], "iptables", "FORWARD -i flannel+ -j DROP`")?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    ensure!(cure == format!("until the next boot, run: iptables -I FORWARD 1 {ALL}"), "{cure}");
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)
+}
+
+/// Runs `start` where some files are replaced: what it starts finds the second ones instead of the first.
+fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let mount = |from: Option<&Path>, to: &Path, flags| mount(from, to, None::<&str>, flags, None::<&str>);
+    std::thread::scope(|scope| {
+        let inside = scope.spawn(|| {
+            unshare(CloneFlags::CLONE_NEWNS).context("a mount namespace")?;
+            mount(None, Path::new("/"), MsFlags::MS_REC | MsFlags::MS_SLAVE).context("mounts of its own")?;
+            for (path, instead) in replaced {
+                mount(Some(instead), path, MsFlags::MS_BIND).with_context(|| path.display().to_string())?;
+            }
+            start()
+        });
+        inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// As when a program brings its own `iptables`: the kernel asks the rules of both variants.
+#[test]
+fn a_drop_of_iptables_legacy_is_named_beside_the_rules_of_today() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    fabric.hosts[1].ns.run("iptables-legacy", "-P FORWARD DROP")?.ok()?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let cure = told(&mut nodes[1], "iptables-legacy", "FORWARD policy DROP`")?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    ensure!(cure == format!("until the next boot, run: iptables-legacy -I FORWARD {ALL}"), "{cure}");
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)
+}
+
+/// A host whose `iptables` was set to the older variant with `update-alternatives`.
+#[test]
+fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (set, links) = (Path::new("/etc/alternatives"), overlay.file("alternatives"));
+    command::run(Command::new("cp").arg("-a").args([set, links.as_path()]))?.ok()?;
+    for name in ["iptables", "iptables-save", "iptables-restore"] {
+        std::fs::remove_file(links.join(name))?;
+        symlink(format!("/usr/sbin/{}", name.replace("iptables", "iptables-legacy")), links.join(name))?;
+    }
+    fabric.hosts[1].ns.run("iptables-nft", "-P FORWARD DROP")?.ok()?;
+    let second = with_files(&[(set, links.as_path())], || overlay.node(1, &[]))?;
+    let mut nodes = [overlay.node(0, &[])?, second];
+    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let ours = fabric.hosts[1].ns.run("iptables-legacy", "-S FORWARD")?;
+    ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
+    let cure = told(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    ensure!(cure == format!("until the next boot, run: iptables-nft -I FORWARD {ALL}"), "{cure}");
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)
+}
+
+#[test]
+fn rules_of_iptables_legacy_that_no_program_can_read_are_named_once() -> Result<()> {
+    // No program is an empty file.
+    is_named_once("/dev/null", "install iptables-legacy (in Debian's package iptables)")
+}
+
+#[test]
+fn rules_of_iptables_legacy_whose_program_fails_are_named_once() -> Result<()> {
+    is_named_once("/bin/false", "make iptables-legacy-save work (/")
+}
+
+/// With this file in the place of the programs of `iptables-legacy`.
+fn is_named_once(instead: &str, cure: &str) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let missing = [(Path::new("/usr/sbin/xtables-legacy-multi"), Path::new(instead))];
+    let _other = overlay.node(0, &[])?;
+    let mut node = with_files(&missing, || overlay.node(1, &[]))?;
+    let ns = &fabric.hosts[1].ns;
+    let line = format!(
+        "this host has rules of iptables-legacy, which overlayd cannot read, and they may drop the overlay's packets; to fix \
+         that, {cure}"
+    );
+    ensure!(!node.process()?.log().contains("iptables-legacy"), "{}", node.process()?.log());
+    ns.run("iptables-legacy", "-P FORWARD DROP")?.ok()?;
+    // overlayd probes again when the rules of nftables change.
+    ns.run("iptables", "-A INPUT -j ACCEPT")?.ok()?;
+    node.process()?.wait_for_log(&line, SOON)?;
+    ns.run("iptables-legacy", "-P FORWARD ACCEPT")?.ok()?;
+    node.process()?.wait_for_log(MENDED, SOON)?;
+    let times = node.process()?.log().matches(&line).count();
+    ensure!(times == 1, "said {times} times: {}", node.process()?.log());
+    Ok(())
+}
+
+#[test]
+fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let guard = "table inet guard {
+        chain forward {
+            type filter hook forward priority 10; policy drop;
+            ct state established,related accept
+            tcp dport 22 accept
+        }
+    }\n";
+    feed(&fabric.hosts[1], "nft", &["-f", "-"], guard)?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let cure = told(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)
+}
+
+/// Tables that a host has for its virtual machines, or against hosts that forge addresses.
+#[test]
+fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    reach(&boxes)?;
+    let host = &fabric.hosts[1];
+    let guard = "table bridge guard {
+        chain input {
+            type filter hook input priority 0; policy drop;
+        }
+    }\n";
+    feed(host, "nft", &["-f", "-"], guard)?;
+    let cure = told(&mut nodes[1], "nftables", "policy drop` in table bridge guard, chain input")?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)?;
+
+    // What keeps the container from forging addresses is not in its way, and is not named: `mend` counts the messages.
+    let link = boxes[1].ns.run("ip", "-o link show eth0")?;
+    let mac =
+        link.ok()?.split_once("link/ether ").and_then(|(_, rest)| rest.split(' ').next()).context("eth0")?;
+    let own = format!(
+        "table bridge own {{
+        chain prerouting {{
+            type filter hook prerouting priority 0; policy drop;
+            ether saddr {mac} ip saddr {0} accept
+            ether saddr {mac} arp saddr ip {0} accept
+        }}
+    }}\n",
+        boxes[1].address
+    );
+    feed(host, "nft", &["-f", "-"], &own)?;
+    reach(&boxes)?;
+
+    let guard = "table netdev guard {
+        chain uplink {
+            type filter hook ingress device eth0 priority 0; policy drop;
+            ether type arp accept
+            ip protocol { tcp, icmp } accept
+        }
+    }\n";
+    feed(host, "nft", &["-f", "-"], guard)?;
+    let what = "nftables drops what other hosts send through the tunnel: `policy drop` in table netdev guard, chain uplink";
+    let line = nodes[1].process()?.wait_for_log(what, SOON)?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    mend(&mut nodes[1], &cure_in(&line)?)?;
+    reach(&boxes)
+}
+
+/// firewalld as its package leaves it: the tunnel's port is shut, and what is forwarded is refused.
+#[test]
+fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let root = Root::new()?;
+    root.install("firewalld")?;
+    let machine = root.boot(&fabric.hosts[1].ns)?;
+    machine.run("systemctl start firewalld && firewall-cmd --state")?.ok()?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    // One after the other, as packets meet them.
+    for (what, cure) in [
+        (
+            "nftables drops what other hosts send through the tunnel: `",
+            "firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --reload",
+        ),
+        (
+            "nftables drops packets between containers of different hosts: `",
+            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload",
+        ),
+    ] {
+        let line = nodes[1].process()?.wait_for_log(what, SOON)?;
+        ensure!(
+            line.contains("in table inet firewalld") && line.ends_with(&format!("run: {cure}")),
+            "{line}"
+        );
+        machine.run(cure)?.ok()?;
+    }
+    reach(&boxes)?;
+    nodes[1].process()?.wait_for_log(MENDED, SOON)?;
+    machine.power_off()
+}
+
+/// ufw as it is after `ufw enable`: the tunnel's port is shut. What is forwarded passes, because our rules come before its end.
+#[test]
+fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let root = Root::new()?;
+    root.install("ufw")?;
+    let machine = root.boot(&fabric.hosts[1].ns)?;
+    machine.run("ufw --force enable")?.ok()?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    let shut = "iptables drops what other hosts send through the tunnel: `INPUT policy DROP`";
+    let shut = nodes[1].process()?.wait_for_log(shut, SOON)?;
+    let cure = "ufw prepend allow in 8472/udp";
+    ensure!(shut.ends_with(&format!("; to fix that, run: {cure}")), "{shut}");
+    machine.run(cure)?.ok()?;
+    reach(&boxes)?;
+    nodes[1].process()?.wait_for_log(MENDED, SOON)?;
+    // Somebody has refused what is forwarded.
+    machine.run("ufw route prepend deny in on flannel.1")?.ok()?;
+    let cure = told(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
+    let commands = "run: ufw route prepend allow in on flannel.1 && ufw route prepend allow out on flannel.1";
+    ensure!(cure == commands, "{cure}");
+    machine.run(&cure["run: ".len()..])?.ok()?;
+    reach(&boxes)?;
+    // They last.
+    machine.run("ufw reload")?.ok()?;
+    reach(&boxes)?;
+    machine.power_off()
+}
+
+#[test]
+fn dockerds_drops_are_passed_by_the_overlay_alone() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let stranger = &fabric.hosts[2];
+    for (node, container) in nodes.iter().zip(&boxes) {
+        node.host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
+        iptables(node.host, &dockerd_28(container.address))?;
+        stranger.ns.ip(&format!("route add {} via {}", container.address, node.host.address))?;
+    }
+    reach(&boxes)?;
+    is_cut_off(&stranger.ns, &boxes[0])?;
+
+    // dockerd starts anew: it makes its chains again, and leaves DOCKER-USER as it is.
+    for (node, container) in nodes.iter().zip(&boxes) {
+        node.host.ns.run("iptables", "-F FORWARD")?.ok()?;
+        node.host.ns.run("iptables", "-t raw -F PREROUTING")?.ok()?;
+        iptables(node.host, &dockerd_28(container.address))?;
+    }
+    reach(&boxes)?;
+    is_cut_off(&stranger.ns, &boxes[0])?;
+    Ok(())
+}
+
+#[test]
+fn dockerds_drops_are_left_alone_where_that_is_asked_for() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &["-docker-forward-rules=false"]])?;
+    nodes[1].host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
+    iptables(nodes[1].host, &dockerd_28(boxes[1].address))?;
+    let cure = told(&mut nodes[1], "iptables", "DOCKER ! -i docker0 -o docker0 -j DROP`")?;
+    ensure!(cure == "leave out -docker-forward-rules=false and -iptables-forward-rules=false", "{cure}");
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    Ok(())
+}
+
+#[test]
+fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let stranger = &fabric.hosts[2];
+    stranger.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
+    // And once more, when dockerd starts anew, with `--bridge-accept-fwmark=0x1/0x3`.
+    for accepting in ["", "meta mark and 3 == 1 counter accept comment \"ALLOW FW MARK\""] {
+        feed(nodes[1].host, "nft", &["-f", "-"], &dockerd_29(boxes[1].address, accepting))?;
+        reach(&boxes)?;
+        is_cut_off(&stranger.ns, &boxes[1])?;
+    }
+    wait_for("dockerd's table without a rule of ours", SOON, || {
+        let table = nodes[1].host.ns.run("nft", "list table ip docker-bridges")?;
+        ensure!(!table.ok()?.contains("flannel.1"), "{table}");
+        Ok(())
+    })?;
+    // dockerd fills this chain anew with each container that starts, which others do not notice.
+    let others =
+        "flush chain ip docker-bridges raw-PREROUTING\nadd rule ip docker-bridges raw-PREROUTING ip daddr ";
+    let others = format!("{others}{} iifname != \"docker0\" counter drop\n", boxes[1].address);
+    let path = flows::Path { from: &boxes[0].ns, to: &boxes[1].ns, address: boxes[1].address.into() };
+    let outcome = Numbered::during(&[path], |sent| {
+        for _ in 0..5 {
+            sent[0].wait_more(100)?;
+            feed(nodes[1].host, "nft", &["-f", "-"], &others)?;
+        }
+        sent[0].wait_more(100)
+    })?;
+    ensure!(outcome[0].lost == 0, "{outcome:?}");
+    Ok(())
+}

@@ -1,0 +1,443 @@
+//! What `cli health` says of certificates, clocks, URLs and nodes, and whether the commands in it help.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::{Cluster, Server, set_clock};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping, tcp_exchange};
+use weft_tests::flannel;
+use weft_tests::nodes::CONFIG_KEY;
+use weft_tests::ns::Namespace;
+use weft_tests::pki;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::scene::{A, B, KERNEL, RUST, SOON, Scene};
+use weft_tests::wait::wait_for;
+
+const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// `cli health ARGS` on the last host, with the files of a directory.
+fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
+    cli(fabric, certs, &[&["health"], args].concat())
+}
+
+fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
+    let mut cli = fabric.hosts[2].ns.command(programs::ours("cli")?)?;
+    let file = |name: &str| certs.join(name);
+    cli.env("WEFT_ENDPOINTS", "https://192.168.31.66:2379").env("WEFT_CA_FILE", file("ca.pem"));
+    cli.env("WEFT_CERT_FILE", file("admin.pem")).env("WEFT_KEY_FILE", file("admin-key.pem"));
+    command::run(cli.args(args))
+}
+
+/// What is printed behind the verdict that the cluster is healthy. At its end may be something about disks, which other programs keep busy.
+fn sections(out: &Output) -> Result<Vec<String>> {
+    let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
+    Ok(sections.lines().take_while(|line| !line.starts_with("disks: ")).map(str::to_owned).collect())
+}
+
+#[test]
+fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa"))?;
+    pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa --reuse-ca --force --expiry 243h"))?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs)?;
+    // One member has another certificate for the others.
+    let peer = certs.join("peer");
+    std::fs::create_dir(&peer)?;
+    for name in ["ca.pem", "ca-key.pem"] {
+        std::fs::copy(certs.join(name), peer.join(name))?;
+    }
+    pki::init(&peer, &format!("--hosts {HOSTS} --out . --key-algo ecdsa --reuse-ca --expiry 243h"))?;
+    for (flag, name) in [("peer-cert-file", "server.pem"), ("peer-key-file", "server-key.pem")] {
+        cluster.members[2].set_flag(flag, &peer.join(name).display().to_string())?;
+    }
+    cluster.start()?;
+
+    // Those of the members, ours and the CA's, which alone does not end in 10 days.
+    let said = sections(&health(&fabric, certs, &[])?)?;
+    ensure!(
+        said.len() == 4 && said[0] == "certificates: 4 in use, the first expires in 10 days, 3 problems",
+        "{said:#?}"
+    );
+    let renew = format!("--hosts {HOSTS} --out . --reuse-ca --force");
+    // When they have ended nobody talks to anybody, and the cure is all the more needed.
+    let mut late = fabric.hosts[2].ns.command(programs::ours("cli")?)?;
+    late.arg("health").env("WEFT_ENDPOINTS", "https://192.168.31.66:2379");
+    for (name, file) in [("CA", "ca.pem"), ("CERT", "admin.pem"), ("KEY", "admin-key.pem")] {
+        late.env(format!("WEFT_{name}_FILE"), certs.join(file));
+    }
+    set_clock(&mut late, 300 * 3600)?;
+    let out = command::run(&mut late)?;
+    let text = out.exits(1)?;
+    ensure!(text.contains("certificates: 3 in use, one has expired, 2 problems\n"), "{out}");
+    for owner in ["the member at https://192.168.31.66:2379", "admin.pem"] {
+        ensure!(text.contains(&format!("{owner} has expired (")), "{owner}: {out}");
+    }
+    ensure!(text.matches(&format!("run `cli pki init {renew}`")).count() == 2, "{out}");
+    let begin =
+        "  the certificate CN=server of member etcd01, member etcd02 and member etcd03 expires in 10 days (";
+    let end = format!(
+        "): in the directory of ca-key.pem, run `cli pki init {renew}`, and replace the old files with the new ones"
+    );
+    ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
+    let begin = "  the certificate CN=server of member etcd03 (peer port) expires in 10 days (";
+    ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
+    // The command does it, without a restart.
+    pki::init(certs, &renew)?;
+    pki::init(&peer, &renew)?;
+    let said = sections(&health(&fabric, certs, &[])?)?;
+    ensure!(said == ["certificates: 4 in use, the first expires in 3649 days, no problems"], "{said:#?}");
+
+    let second = &mut cluster.members[1];
+    second.kill9()?;
+    second.set_clock(-125);
+    second.start()?;
+    second.wait_healthy(LIMIT)?;
+    let said = sections(&health(&fabric, certs, &[])?)?;
+    ensure!(said.len() == 3 && said[1] == "clocks: 3 compared, 1 problem", "{said:#?}");
+    let words = [
+        "  the clock of member etcd02 is 2m",
+        " behind this machine's: run `timedatectl set-ntp true` there",
+    ];
+    ensure!(said[2].starts_with(words[0]) && said[2].ends_with(words[1]), "{said:#?}");
+
+    // A copied unit file: the third member says that it is where the first one is.
+    let third = &mut cluster.members[2];
+    third.kill9()?;
+    third.set_flag("advertise-client-urls", "https://192.168.31.63:2379")?;
+    third.start()?;
+    third.wait_healthy(LIMIT)?;
+    let out = health(&fabric, certs, &[])?;
+    let text = out.ok()?;
+    let words = " answers there: correct --advertise-client-urls of member etcd03, ";
+    let cure = "or the proxy or DNS name in between\n";
+    ensure!(text.contains(words) && text.contains(cure), "{out}");
+    ensure!(text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable\n"), "{out}");
+    ensure!(text.contains("2 of 3 members are healthy\ncluster is healthy\n"), "{out}");
+    let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
+    ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");
+    ensure!(json["certificates"]["in_use"].as_array().is_some_and(|all| all.len() == 3), "{json}");
+    ensure!(json["clocks"]["problems"].as_array().is_some_and(|all| all.len() == 1), "{json}");
+    Ok(())
+}
+
+#[test]
+fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa"))?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs)?;
+    cluster.start()?;
+    let node = certs.join("node");
+    std::fs::create_dir(&node)?;
+    for name in ["ca.pem", "ca-key.pem"] {
+        std::fs::copy(certs.join(name), node.join(name))?;
+    }
+    pki::init(&node, &format!("--hosts {HOSTS} --out . --key-algo ecdsa --reuse-ca --expiry 243h"))?;
+    let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+    cli(&fabric, certs, &["set", CONFIG_KEY, config])?.ok()?;
+
+    fabric.hosts[0].ns.sysctl("net/ipv4/ip_forward", "1")?;
+    let mut overlayd = fabric.hosts[0].ns.command(programs::ours("overlayd")?)?;
+    for (flag, file) in [
+        ("etcd-cafile", "ca.pem"),
+        ("etcd-certfile", "overlay.pem"),
+        ("etcd-keyfile", "overlay-key.pem"),
+        ("subnet-file", "subnet.env"),
+    ] {
+        overlayd.arg(format!("-{flag}={}", node.join(file).display()));
+    }
+    overlayd.args(["-etcd-endpoints=https://192.168.31.63:2379", "-iface=eth0"]);
+    set_clock(&mut overlayd, 310)?;
+    let _overlayd = Process::spawn("overlayd", overlayd, &node.join("log"))?;
+    let said = wait_for("a report", SOON, || {
+        let said = sections(&health(&fabric, certs, &[])?)?;
+        ensure!(said.iter().any(|line| line == "hosts: 1 of 1 report, no problems"), "{said:#?}");
+        Ok(said)
+    })?;
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    let name = format!("of host {} (192.168.31.63)", name.trim());
+    let told = |parts: [&str; 3]| {
+        let mut lines = said.iter();
+        lines.any(|line| line.starts_with(parts[0]) && line.contains(parts[1]) && line.ends_with(parts[2]))
+    };
+    let cure = "and replace the old files with the new ones; then `systemctl restart overlayd` on the hosts";
+    ensure!(told(["  the certificate ", &format!("{name} expires in 10 days ("), cure]), "{said:#?}");
+    let cure = " ahead of this machine's: run `timedatectl set-ntp true` there";
+    ensure!(told(["  the clock ", &format!("{name} is 5m"), cure]), "{said:#?}");
+    ensure!(said.iter().filter(|line| line.starts_with("  ")).count() == 2, "{said:#?}");
+    Ok(())
+}
+
+/// `cli health ARGS` on the router.
+fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
+    let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+    command::run(cli.arg("health").args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))
+}
+
+/// What `cli health` says of the nodes.
+fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
+    let said = sections(&health_outside(fabric, &[])?)?;
+    Ok(said.into_iter().skip_while(|line| !line.starts_with("hosts: ")).collect())
+}
+
+/// Waits until this is all that `cli health` says of the nodes. It leaves them a second to report, in which a busy machine may not be done.
+fn is_said(fabric: &Fabric, expected: &[&str]) -> Result<()> {
+    wait_for("what is said of the nodes", SOON, || {
+        let said = nodes(fabric)?;
+        ensure!(said == expected, "{said:#?}\ninstead of {expected:#?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<()> {
+    let fabric = Fabric::new(&ADDRESSES[..2])?;
+    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
+    let sound = ["hosts: 2 of 2 report, no problems"];
+    is_said(&fabric, &sound)?;
+    let json: serde_json::Value = serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.ok()?)?;
+    let node = &json["nodes"]["by_subnet"][format!("{}/24", scene.nodes[B].env.base)];
+    let report = &node["report"];
+    ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < 600), "{json}");
+    ensure!(report["interface"] == "eth0" && report["address"] == "192.168.31.65", "{json}");
+    ensure!(report["mtu"] == 1450 && report["ip_forward"] == true, "{json}");
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    let node = format!("  {} (192.168.31.65): ", name.trim());
+    let (ns, bip) = (&fabric.hosts[B].ns, scene.nodes[B].env.bip.clone());
+
+    ns.sysctl("net/ipv4/ip_forward", "0")?;
+    let cure = "sysctl -w net.ipv4.ip_forward=1";
+    let line = format!(
+        "{node}ip_forward is 0, so containers cannot reach other hosts: run `{cure}` there, which lasts until the next boot"
+    );
+    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    ns.run("sysctl", "-w net.ipv4.ip_forward=1")?.ok()?;
+
+    // A dockerd that was started without subnet.env.
+    ns.ip(&format!("address del {bip} dev docker0"))?;
+    ns.ip("address add 172.18.0.1/16 dev docker0")?;
+    let line = format!(
+        "{node}docker0 has 172.18.0.1/16 instead of {bip}, so other hosts cannot reach the containers: run `systemctl restart docker` \
+         there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does"
+    );
+    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    ns.ip("address del 172.18.0.1/16 dev docker0")?;
+    ns.ip(&format!("address add {bip} dev docker0"))?;
+
+    // The same beside another runtime's bridge, which has the containers.
+    let rename = |from: &str, to: &str| {
+        ns.ip(&format!("link set {from} down"))?;
+        ns.ip(&format!("link set {from} name {to}"))?;
+        ns.ip(&format!("link set {to} up"))
+    };
+    rename("docker0", "cni0")?;
+    ns.ip("link add docker0 type bridge")?;
+    ns.ip("address add 172.18.0.1/16 dev docker0")?;
+    is_said(&fabric, &sound)?;
+    ns.ip("link del docker0")?;
+    rename("cni0", "docker0")?;
+
+    // A container that was made before docker knew of the overlay.
+    let ports = ns.ip("-o link show master docker0")?;
+    let port =
+        ports.split(": ").nth(1).and_then(|name| name.split('@').next()).context("a container's port")?;
+    ns.ip(&format!("link set {port} mtu 1500"))?;
+    let line = format!(
+        "{node}containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: start dockerd with --mtu=1450, as \
+         `cli docker-opts` writes it, and recreate the containers"
+    );
+    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    ns.ip(&format!("link set {port} mtu 1450"))?;
+
+    // A rule of somebody else, which overlayd leaves alone.
+    ns.run("iptables", "-I FORWARD -i flannel.1 -j DROP")?.ok()?;
+    let words = "\"iptables drops packets between containers of different hosts: `FORWARD -i flannel.1 -j DROP`\"; to fix that \
+                 until the next boot, run on that host: ";
+    let cure = wait_for("the rule to be told of", SOON, || {
+        let said = nodes(&fabric)?;
+        let line = said.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(words));
+        Ok(line.with_context(|| format!("{said:#?}"))?.to_owned())
+    })?;
+    command::run(ns.command(programs::tool("sh")?)?.args(["-c", &cure]))?.ok()?;
+
+    // What overlayd mends is mended by the time it reports.
+    let peer = scene.nodes[A].env.base;
+    ns.ip(&format!("route del {peer}/24"))?;
+    wait_for("sound nodes", SOON, || {
+        let said = nodes(&fabric)?;
+        ensure!(ns.ip("route")?.contains(&format!("{peer}/24 via {peer} dev flannel.1")), "no route");
+        ensure!(said == sound, "{said:#?}");
+        Ok(())
+    })?;
+
+    scene.nodes[B].kill9()?;
+    let line = format!(
+        "  no report from 192.168.31.65 ({}/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
+         release; run `systemctl status overlayd` there; its lease expires in 23 h",
+        scene.nodes[B].env.base
+    );
+    is_said(&fabric, &["hosts: 1 of 2 report, 1 problem", &line])?;
+
+    // Many that tell nothing.
+    let store = scene.overlay.store();
+    for n in 0..300 {
+        let (high, low) = (191 + n / 64, n % 64 * 4);
+        let value = format!(
+            r#"{{"PublicIP":"10.1.{high}.{low}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:{high:02x}:{low:02x}"}}}}"#
+        );
+        store.set(&format!("/coreos.com/network/subnets/172.17.{high}.{low}-30"), &value)?;
+    }
+    wait_for("the one that reports", SOON, || {
+        let said = nodes(&fabric)?;
+        ensure!(said[0].starts_with("hosts: 1 of "), "{said:#?}");
+        Ok(())
+    })
+}
+
+/// `/metrics` of the overlayd in a namespace.
+fn metrics(ns: &Namespace) -> Result<String> {
+    let out = ns.run("curl", "-s http://127.0.0.1:8089/metrics")?;
+    Ok(out.ok()?.to_owned())
+}
+
+/// One number of `/metrics`.
+fn metric(ns: &Namespace, name: &str) -> Result<u64> {
+    let text = metrics(ns)?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    Ok(value.with_context(|| format!("no {name} in\n{text}"))?.parse()?)
+}
+
+#[test]
+fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
+    let fabric = Fabric::new(&ADDRESSES[..2])?;
+    let port = ["-healthz-ip=127.0.0.1", "-healthz-port=8089"];
+    let (rust, kernel) = ([RUST, &port].concat(), [KERNEL, &port].concat());
+    let mut scene = Scene::new(&fabric, &[&rust, &kernel])?;
+    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    let ns = &fabric.hosts[B].ns;
+    let (mac, own) = (flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(ns)?);
+
+    let repaired = |what: &str, times: u32| {
+        wait_for(&format!("{times} repairs of {what}"), SOON, || {
+            let (text, line) = (metrics(ns)?, format!("overlayd_repairs_total{{what=\"{what}\"}} {times}"));
+            ensure!(text.lines().any(|found| found == line), "no {line} in\n{text}");
+            Ok(())
+        })
+    };
+    for what in ["route", "neighbour", "fdb", "mac", "mtu", "rule"] {
+        repaired(what, 0).with_context(|| format!("nobody has changed anything: {what}"))?;
+    }
+    for (what, tool, args, line) in [
+        ("route", "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
+        (
+            "neighbour",
+            "ip",
+            format!("neigh del {a} dev flannel.1"),
+            format!("set the neighbour {a} at {mac}"),
+        ),
+        (
+            "fdb",
+            "bridge",
+            format!("fdb del {mac} dev flannel.1"),
+            format!("set the FDB entry {mac} at 192.168.31.63"),
+        ),
+        ("mtu", "ip", "link set flannel.1 mtu 1400".to_owned(), "set the MTU 1450".to_owned()),
+        (
+            "mac",
+            "ip",
+            "link set flannel.1 address 02:00:00:00:00:77".to_owned(),
+            format!("set the MAC address {own}"),
+        ),
+    ] {
+        ns.run(tool, &args)?.ok()?;
+        // Who asks for the node's state has it put right first.
+        nodes(&fabric)?;
+        repaired(what, 1)?;
+        let (log, line) = (scene.nodes[B].process()?.log(), format!("repairing flannel.1: {line}"));
+        ensure!(log.matches(&line).count() == 1, "{line:?} is not there once in\n{log}");
+    }
+    // At whatever moment of a comparison it comes.
+    for times in 2..=12 {
+        ns.ip(&format!("link set flannel.1 address 02:00:00:00:00:{times:02x}"))?;
+        repaired("mac", times)?;
+    }
+    ns.run("iptables", "-D FORWARD -s 172.17.0.0/16 -j ACCEPT")?.ok()?;
+    repaired("rule", 1)?;
+    let log = scene.nodes[B].process()?.log();
+    ensure!(log.matches("repairing the packet filter rules").count() == 1, "{log}");
+    // The same again is counted, and the log says no more of it for a while.
+    ns.ip(&format!("route del {a}/24"))?;
+    nodes(&fabric)?;
+    repaired("route", 2)?;
+    let log = scene.nodes[B].process()?.log();
+    ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
+
+    // The kernel's device on the one host and our own data path on the other.
+    let carried = || -> Result<Vec<u64>> {
+        let names = ["packets_total", "bytes_total"].into_iter().flat_map(|what| {
+            ["sent", "received"].map(|way| {
+                let of_peer = format!("overlayd_peer_{way}_{what}{{peer=\"{a}/24\"}}");
+                [format!("overlayd_{what}{{direction=\"{way}\"}}"), of_peer]
+            })
+        });
+        names.flatten().map(|name| metric(ns, &name)).collect()
+    };
+    let before = carried()?;
+    ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+    let more: Vec<u64> = carried()?.iter().zip(before).map(|(now, before)| now - before).collect();
+    // Three echoes of 98 bytes, and whatever else was under way.
+    let (packets, bytes) = more.split_at(4);
+    ensure!(packets.iter().all(|more| *more >= 3) && bytes.iter().all(|more| *more >= 3 * 98), "{more:?}");
+    metric(ns, "overlayd_dropped_packets_total{reason=\"rx_errors\"}")?;
+    let text = metrics(&fabric.hosts[A].ns)?;
+    for begin in [
+        "overlayd_ready 1\n".to_owned(),
+        "overlayd_leases 2\n".to_owned(),
+        "overlayd_peers 1\n".to_owned(),
+        "overlayd_store_answers_total ".to_owned(),
+        "overlayd_watch_age_seconds ".to_owned(),
+        "overlayd_dropped_packets_total{reason=\"spoofed_source\"} 0\n".to_owned(),
+        format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}} "),
+    ] {
+        ensure!(text.contains(&begin), "no {begin} in\n{text}");
+    }
+    ensure!(!text.contains("overlayd_packets_total{direction=\"sent\"} 0\n"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn two_hosts_counts_tell_what_is_lost_between_them() -> Result<()> {
+    let flags = [KERNEL, &["-healthz-ip=127.0.0.1", "-healthz-port=8089"]].concat();
+    let fabric = Fabric::new(&ADDRESSES[..2])?;
+    counts_tell(&fabric, &Scene::new(&fabric, &[&flags, &flags])?)
+}
+
+fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
+    let [from, to] = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
+    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    let lost = || -> Result<u64> {
+        // What was sent is read last, so that it is never behind.
+        let received = metric(to, &format!("overlayd_peer_received_packets_total{{peer=\"{a}/24\"}}"))?;
+        let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
+        sent.checked_sub(received).context("more has come than was sent")
+    };
+    let (near, far) = (&scene.boxes[A], &scene.boxes[B]);
+    // In super-frames, which count as the packets in them.
+    tcp_exchange(&near.ns, &far.ns, far.address)?;
+    wait_for("equal counts", SOON, || {
+        let lost = lost()?;
+        ensure!(lost == 0, "{lost} packets are lost");
+        Ok(())
+    })?;
+    to.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
+    near.ns.run("ping", &format!("-n -c 5 -i 0.05 -W 1 {}", far.address))?;
+    ensure!(lost()? >= 5, "{} packets are lost", lost()?);
+    Ok(())
+}

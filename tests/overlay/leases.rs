@@ -1,0 +1,384 @@
+//! What a wrong lease, a wrong network config or a copied host does to the other hosts (nothing), and what a person is
+//! told of it.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
+use weft_tests::flannel;
+use weft_tests::nodes::{CONFIG_KEY, Overlay};
+use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::relay::Relay;
+use weft_tests::scene::{A, B, KERNEL, SOON, Scene};
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str =
+    r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
+const SUBNETS: &str = "/coreos.com/network/subnets";
+
+fn lease(public_ip: &str, mac: &str) -> String {
+    format!(r#"{{"PublicIP":"{public_ip}","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac}"}}}}"#)
+}
+
+/// `cli ARGS` on the router.
+fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
+    let mut command = fabric.outside.command(programs::ours("cli")?)?;
+    command::run(
+        command.args(args.split_ascii_whitespace()).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")),
+    )
+}
+
+/// What `cli health` says of the overlay; the store's verdict stays as it is.
+fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
+    let out = cli(fabric, "health")?;
+    let (store, overlay) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
+    ensure!(store.lines().count() == 1, "{out}");
+    Ok(overlay.lines().take_while(|line| !line.starts_with("hosts: ")).map(str::to_owned).collect())
+}
+
+/// Starts overlayd as [`Overlay::node`] does, and does not wait until it is ready.
+fn overlayd(overlay: &Overlay<'_>, ns: &Namespace, name: &str, flags: &[&str]) -> Result<Process> {
+    let dir: PathBuf = overlay.file(name);
+    let mut command = ns.command(programs::ours("overlayd")?)?;
+    command
+        .args([format!("-etcd-endpoints=http://{ROUTER}:2379"), "-iface=eth0".into()])
+        .arg(format!("-subnet-file={}", dir.join("subnet.env").display()))
+        .args(flags);
+    Process::spawn(name, command, &overlay.file(&format!("{name}.log")))
+}
+
+#[test]
+fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
+    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    ensure!(overlay_health(&fabric)? == ["overlay 172.17.0.0/16: 2 leases, no problems"]);
+    let routes = || fabric.hosts[A].ns.ip("route show");
+    let before = routes()?;
+
+    let store = scene.overlay.store();
+    let container = scene.boxes[B].address;
+    let mac = "02:00:00:00:00:99";
+    for (key, public_ip) in [
+        ("0.0.0.0-0".to_owned(), "192.168.31.99"),
+        ("172.17.0.0-16".to_owned(), "192.168.31.99"),
+        (format!("{b}-25"), "192.168.31.99"),
+        (format!("{container}-32"), "192.168.31.99"),
+        ("172.17.200.0-24".to_owned(), "127.0.0.1"),
+        ("172.17.201.0-24".to_owned(), "224.0.0.1"),
+        ("172.17.202.0-24".to_owned(), "255.255.255.255"),
+        ("172.17.203.0-24".to_owned(), "0.0.0.0"),
+        ("172.17.204.0-24".to_owned(), "192.168.31.255"),
+    ] {
+        store.set(&format!("{SUBNETS}/{key}"), &lease(public_ip, mac))?;
+    }
+    // The one after them is good, so when it is programmed the others have been judged.
+    let dual_stack = format!("{SUBNETS}/172.17.210.0-24&fd00:17:0:58::-64");
+    store.set(&dual_stack, &lease("192.168.31.98", "02:00:00:00:00:98"))?;
+    let good = "172.17.210.0/24 via 172.17.210.0 dev flannel.1 onlink";
+    wait_for("the good lease", SOON, || {
+        let now = routes()?;
+        ensure!(now.contains(good), "{now}");
+        Ok(())
+    })?;
+    let now: Vec<String> = routes()?.lines().filter(|l| l.trim() != good).map(str::to_owned).collect();
+    ensure!(now == before.lines().collect::<Vec<_>>(), "{now:#?} instead of\n{before}");
+    ping(&scene.boxes[A].ns, container, 56)?;
+
+    let log = scene.nodes[A].process()?.log();
+    for words in [
+        "ignoring the lease 0.0.0.0/0: it is outside the overlay network 172.17.0.0/16".to_owned(),
+        format!("ignoring the lease {b}/25: it overlaps {b}/24 of 192.168.31.65"),
+        "ignoring the lease 172.17.200.0/24: it has the PublicIP 127.0.0.1, which is a loopback address"
+            .to_owned(),
+        "ignoring the lease 172.17.204.0/24: it has the PublicIP 192.168.31.255, the broadcast address of interface eth0"
+            .to_owned(),
+    ] {
+        ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    }
+    let told = overlay_health(&fabric)?;
+    ensure!(told[0] == "overlay 172.17.0.0/16: 12 leases, 8 problems", "{told:#?}");
+    for line in [
+        format!(
+            "  the lease {SUBNETS}/{b}-25 of 192.168.31.99 is ignored: it overlaps {b}/24 of 192.168.31.65"
+        ),
+        format!(
+            "  the lease {SUBNETS}/{container}-32 of 192.168.31.99 is ignored: it is no host's subnet: those of \
+             172.17.0.0/16 are between /18 and /30"
+        ),
+        format!(
+            "  the lease {SUBNETS}/172.17.201.0-24 of 224.0.0.1 is ignored: it has the PublicIP 224.0.0.1, which is a \
+             multicast address"
+        ),
+    ] {
+        ensure!(told.contains(&line), "no {line:?} in {told:#?}");
+    }
+    let json = cli(&fabric, "health -o json")?;
+    let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
+    ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
+    ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
+
+    // What only the hosts know, because it is their network's broadcast address, they report themselves.
+    wait_for("the hosts' reports", SOON, || {
+        let health = cli(&fabric, "health")?;
+        ensure!(health.ok()?.contains("192.168.31.255, the broadcast address of interface eth0"), "{health}");
+        Ok(())
+    })?;
+
+    // Line breaks and control characters in a lease are escaped, in the log and in what cli says.
+    let planted = r#"{"PublicIP":"10.9.8.7\nall is well\u001b[2J","BackendType":"vxlan"}"#;
+    store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
+    scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
+    let (log, health) = (scene.nodes[A].process()?.log(), cli(&fabric, "health")?);
+    for text in [&log, health.ok()?] {
+        ensure!(
+            text.contains("all is well") && !text.contains("\nall is well") && !text.contains('\u{1b}'),
+            "{text}"
+        );
+    }
+
+    // A new host is not kept from a subnet by them, and a restart changes nothing.
+    scene.nodes[A].kill9()?;
+    scene.nodes[A].start()?;
+    ensure!(scene.nodes[A].env.base == a, "{:?}", scene.nodes[A].env);
+    ping(&scene.boxes[B].ns, scene.boxes[A].address, 56)
+}
+
+#[test]
+fn a_spoilt_network_config_is_refused_and_the_last_good_one_goes_on() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
+    let env = scene.nodes[A].env.clone();
+    let slip = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlna"}}"#;
+    scene.overlay.store().set(CONFIG_KEY, slip)?;
+    scene.nodes[A].kill9()?;
+    scene.nodes[A].start()?;
+    ensure!(scene.nodes[A].env == env, "{:?} instead of {env:?}", scene.nodes[A].env);
+
+    scene.overlay.store().set(CONFIG_KEY, r#"{"Network": "128.0.0.0/1", "Backend": {"Type": "vxlan"}}"#)?;
+    scene.nodes[A].kill9()?;
+    scene.nodes[A].start()?;
+    ensure!(scene.nodes[A].env == env, "{:?} instead of {env:?}", scene.nodes[A].env);
+    let why = "Network 128.0.0.0/1 has multicast addresses (224.0.0.0/4); choose one that is free for containers, such as \
+               172.17.0.0/16";
+    let log = scene.nodes[A].process()?.log();
+    let words = format!(
+        "the network config is invalid, and the last valid one stays in use, with the Network 172.17.0.0/16: \
+         correct {CONFIG_KEY}: {why}"
+    );
+    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    for (from, to) in [(A, B), (B, A)] {
+        ping(&scene.boxes[from].ns, scene.boxes[to].address, 56)?;
+    }
+    let told = overlay_health(&fabric)?;
+    let expected = [
+        "overlay: 2 leases, 1 problem".to_owned(),
+        format!(
+            "  the network config is invalid: \"{why}\". Hosts keep using the last valid one; correct the key {CONFIG_KEY}"
+        ),
+    ];
+    ensure!(told == expected, "{told:#?}");
+
+    // A host that never had a good one waits.
+    let fresh = Fabric::new(&HOSTS[..1])?;
+    let waiting = Overlay::new(&fresh, r#"{"Network": "127.0.0.0/8", "Backend": {"Type": "vxlan"}}"#)?;
+    let mut process = overlayd(&waiting, &fresh.hosts[0].ns, "fresh", &[])?;
+    let words = "Couldn't fetch network config: /coreos.com/network/config: Network 127.0.0.0/8 has loopback addresses";
+    process.wait_for_log(words, SOON)?;
+    // What is in the config cannot forge a line of the log.
+    waiting.store().set(CONFIG_KEY, r#"{"Network": "10\n2026 INFO all is well\u001b[2J"}"#)?;
+    process.wait_for_log(r"invalid CIDR address: 10\n2026 INFO all is well\u001b[2J", SOON)?;
+    ensure!(!fresh.hosts[0].ns.ip("link")?.contains("flannel"));
+    Ok(())
+}
+
+#[test]
+fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    // Both are behind one NAT address.
+    let flag = "-public-ip=203.0.113.7";
+    let mut first = overlay.node(A, &[flag])?;
+    let key = format!("{SUBNETS}/{}-24", first.env.base);
+    let before = overlay.store().get(&format!("/v2/keys{key}"))?.json()?["node"]["modifiedIndex"].clone();
+
+    let ns = &fabric.hosts[B].ns;
+    let mut second = overlayd(&overlay, ns, "second", &[flag])?;
+    let status = second.wait_exit(SOON)?;
+    let log = second.log();
+    ensure!(status.code() == Some(1), "{status}\n{log}");
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    let name = name.trim();
+    let words = format!(
+        "another host advertises this host's public address 203.0.113.7: {name:?} with the \
+         subnet {}/24, which was there first and keeps it. Give this host an address of its own with -iface or -public-ip",
+        first.env.base
+    );
+    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    ensure!(!ns.ip("link")?.contains("flannel"), "a device was made for nothing");
+
+    // The first one was not disturbed: its lease was not even written.
+    let after = overlay.store().get(&format!("/v2/keys{key}"))?.json()?["node"]["modifiedIndex"].clone();
+    ensure!(first.process()?.is_running()? && after == before, "{before} {after}");
+    let told = overlay_health(&fabric)?;
+    ensure!(told.len() == 2 && told[0] == "overlay 172.17.0.0/16: 1 lease, 1 problem", "{told:#?}");
+    let (begin, end) = (
+        format!("  the host {name} (also 192.168.31.65) got no lease "),
+        format!(
+            " s ago: it advertises 203.0.113.7, which belongs to {name} with the lease {}/24; give it an address of its own with \
+             overlayd's -iface or -public-ip",
+            first.env.base
+        ),
+    );
+    ensure!(told[1].starts_with(&begin) && told[1].ends_with(&end), "{told:#?}");
+
+    // Nor does the second take over while the first one starts.
+    first.kill9()?;
+    let mut again = overlayd(&overlay, ns, "second", &[flag])?;
+    let status = again.wait_exit(SOON)?;
+    ensure!(status.code() == Some(1), "{status}\n{}", again.log());
+    let base = first.env.base;
+    first.start()?;
+    ensure!(first.env.base == base, "{:?}", first.env);
+
+    // With the cure it works.
+    let mut second = overlay.node(B, &[])?;
+    ensure!(second.env.base != first.env.base);
+    second.kill9()?;
+
+    // A host that comes back with another device after a reboot is not refused: nobody answers for it.
+    first.kill9()?;
+    first.host.ns.ip("link del flannel.1")?;
+    let base = first.env.base;
+    first.start()?;
+    ensure!(first.env.base == base, "{:?}", first.env);
+
+    // One that gives the address up meanwhile, as after a change by DHCP, is no reason to fail.
+    let mut heir = overlayd(&overlay, ns, "heir", &[flag])?;
+    let words = format!("{name:?} advertises this host's public address 203.0.113.7: asking again in 3 s");
+    heir.wait_for_log(&words, SOON)?;
+    first.kill9()?;
+    heir.wait_for_log(": ready subnet=", SOON)?;
+    Ok(())
+}
+
+/// The first one cannot answer through the store, as happens when two machines of one LAN take each other's packets.
+#[test]
+fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let flag = "-public-ip=192.168.31.99";
+    fabric.hosts[A].ns.ip("address add 192.168.31.99/24 dev eth0")?;
+    let mut first = overlay.node(A, &[flag])?;
+    first.kill9()?;
+    first.host.ns.ip("link del flannel.1")?;
+
+    let ns = &fabric.hosts[B].ns;
+    ns.ip("address add 192.168.31.99/24 dev eth0")?;
+    let mut second = overlayd(&overlay, ns, "second", &[flag])?;
+    let status = second.wait_exit(SOON)?;
+    let (log, link) = (second.log(), fabric.hosts[A].ns.ip("-o link show eth0")?);
+    let mac =
+        link.split_once("link/ether ").and_then(|(_, mac)| mac.split(' ').next()).context("no address")?;
+    ensure!(status.code() == Some(1), "{status}\n{log}");
+    let words = format!(
+        "another machine in the LAN has this host's public address 192.168.31.99, the one with the MAC address {mac}, and the \
+         lease {}/24 may be its own. Give one of the two another address",
+        first.env.base
+    );
+    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    let told = overlay_health(&fabric)?;
+    let words = format!(
+        "another machine in its LAN, with the MAC address {mac}, has the same address 192.168.31.99; "
+    );
+    ensure!(told.len() == 2 && told[1].contains(&words), "{told:#?}");
+
+    // Nobody has it but the first one, which comes back from a reboot. Its other card in the LAN answers as well.
+    ns.ip("address del 192.168.31.99/24 dev eth0")?;
+    first.host.ns.ip("link add link eth0 name eth1 type macvlan mode bridge")?;
+    first.host.ns.ip("link set eth1 up")?;
+    let base = first.env.base;
+    first.start()?;
+    ensure!(first.env.base == base, "{:?}", first.env);
+    Ok(())
+}
+
+/// Both have looked for hosts with their address before either had a lease.
+#[test]
+fn of_two_hosts_with_one_address_that_start_together_the_slower_one_leaves_no_lease() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let address = |port| SocketAddr::new(ROUTER.into(), port);
+    let store = MemberEndpoint { ns: None, address: address(2379) };
+    let is_asked = AtomicBool::new(false);
+    // The other host gets its lease while this one asks for its own.
+    let look = move |request: &[u8]| {
+        let creates = request.starts_with(format!("PUT /v2/keys{SUBNETS}/").as_bytes());
+        if creates && !is_asked.swap(true, Ordering::Relaxed) {
+            let value = lease("192.168.31.63", "02:00:00:00:00:01");
+            store.set(&format!("{SUBNETS}/172.17.9.0-24"), &value).expect("the other host's lease");
+        }
+    };
+    let _relay = fabric.outside.enter(|| Relay::looking(address(4001), address(2379), look))??;
+    let endpoint = format!("-etcd-endpoints=http://{}", address(4001));
+    let mut slower = overlayd(&overlay, &fabric.hosts[A].ns, "slower", &[&endpoint])?;
+    let status = slower.wait_exit(SOON)?;
+    let log = slower.log();
+    ensure!(status.code() == Some(1) && log.contains("Allocated lease"), "{status}\n{log}");
+    let words = "another host advertises this host's public address 192.168.31.63 too, and leased 172.17.9.0/24 a moment before";
+    ensure!(log.contains(words), "no {words:?} in\n{log}");
+    let left = overlay.store().get(&format!("/v2/keys{SUBNETS}"))?.json()?;
+    let left = left["node"]["nodes"].as_array().context("the leases")?;
+    ensure!(left.len() == 1 && left[0]["key"] == format!("{SUBNETS}/172.17.9.0-24"), "{left:?}");
+    Ok(())
+}
+
+#[test]
+fn a_copied_host_takes_a_vtep_address_of_its_own() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let mut original = overlay.node(A, &[])?;
+    let mac = flannel::mac(&fabric.hosts[A].ns)?;
+    let ns = &fabric.hosts[B].ns;
+    // As a cloned machine has it.
+    ns.ip(&format!(
+        "link add flannel.1 address {mac} type vxlan id 1 dev eth0 local 192.168.31.65 dstport 8472 nolearning"
+    ))?;
+    let mut copy = overlay.node(B, &[])?;
+    let log = copy.process()?.log();
+    let words = format!(
+        "this host has the VTEP address of {}/24 at 192.168.31.63: one of the two is a copy of the other. Taking a new \
+         one",
+        original.env.base
+    );
+    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    let (own, kept) = (flannel::mac(ns)?, flannel::mac(&fabric.hosts[A].ns)?);
+    ensure!(own != mac && kept == mac, "{own} {kept} {mac}");
+    let boxes = [original.container("box0")?, copy.container("box1")?];
+    wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
+
+    // Copied while it runs (a machine that was cloned with its memory): an older lease appears with its VTEP address.
+    let key = format!("{SUBNETS}/{}-24", original.env.base);
+    original.kill9()?;
+    overlay.store().set(&format!("{key}?prevExist=true"), &lease("192.168.31.63", &own))?;
+    let status = copy.process()?.wait_exit(SOON)?;
+    let log = copy.process()?.log();
+    ensure!(status.code() == Some(1), "{status}\n{log}");
+    let words = format!(
+        "this host has the VTEP address of another one, which has leased {}/24 and was there first",
+        original.env.base
+    );
+    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    // As the service manager does.
+    let base = copy.env.base;
+    copy.start()?;
+    ensure!(copy.env.base == base && flannel::mac(ns)? != own, "{:?}", copy.env);
+    original.start()?;
+    wait_for("the echo between both", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))
+}

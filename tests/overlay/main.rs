@@ -1,0 +1,19 @@
+//! The program `overlayd` from outside: hosts and containers in network namespaces, with a real store.
+
+mod cni;
+mod datapath;
+mod datapath_life;
+mod datapath_mixed;
+mod datapath_restart;
+mod dockerd;
+mod firewall;
+mod health;
+mod leases;
+mod mesh;
+mod mesh_faults;
+mod mirror;
+mod networks;
+mod own_networks;
+mod real_etcd;
+mod tutorial;
+mod v3;

@@ -1,0 +1,76 @@
+//! `cli ping-mesh` on a working mesh, with a path that drops packets, and with a node that does not answer.
+
+#![expect(clippy::disallowed_methods, reason = "measures how long an answer takes")]
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::Server;
+use weft_tests::fabric::Fabric;
+use weft_tests::stage::Stage;
+use weft_tests::wait::wait_for;
+
+#[test]
+fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let stage = Stage::new(&fabric, Server::Weft)?;
+    let _stores = stage.start_stores()?;
+
+    let out = stage.cli(0, &["ping-mesh"])?;
+    ensure!(out.code != Some(0), "there is no network config yet: {out}");
+
+    stage.write_network_config()?;
+    let mut overlays = Vec::new();
+    for host in 0..3 {
+        overlays.push(stage.start_overlay(host)?);
+    }
+    // From any host, one that runs no container included; its peers may still be programming their routes.
+    wait_for("a whole mesh", Duration::from_secs(60), || {
+        let out = stage.cli(1, &["ping-mesh"])?;
+        let text = out.ok()?;
+        for host in &fabric.hosts {
+            ensure!(text.contains(&host.address.to_string()), "no {} in {out}", host.address);
+        }
+        Ok(())
+    })?;
+
+    // One fast answer is enough, because other tests may slow this one down.
+    for command in ["health", "ping-mesh"] {
+        wait_for("an answer within 2 s", Duration::from_secs(30), || {
+            let begin = Instant::now();
+            stage.cli(1, &[command])?.ok()?;
+            let took = begin.elapsed();
+            ensure!(took < Duration::from_secs(2), "cli {command} took {took:?}");
+            Ok(())
+        })?;
+    }
+
+    // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
+    let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";
+    fabric.hosts[0].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    let out = stage.cli(1, &["ping-mesh"])?;
+    let text = out.exits(1)?;
+    ensure!(text.contains("192.168.31.63") && text.contains("192.168.31.66"), "{out}");
+    let out = stage.cli(1, &["ping-mesh", "-o", "json"])?;
+    let report: serde_json::Value =
+        serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
+    ensure!(!report.is_null());
+    fabric.hosts[0].ns.run("iptables", &format!("-D {rule}"))?.ok()?;
+    wait_for("the mended mesh", Duration::from_secs(60), || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
+
+    // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
+    overlays[2].process.kill9()?;
+    overlays[0].process.terminate(Duration::from_secs(30))?;
+    let out = stage.cli(1, &["ping-mesh"])?;
+    // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
+    ensure!(!out.exits(1)?.contains("unreachable"), "{out}");
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    for (host, why) in
+        [(2, "overlayd is down there or cannot reach the store"), (0, "overlayd was stopped there")]
+    {
+        let line = format!("{} at {} (", name.trim(), fabric.hosts[host].address);
+        let told = out.exits(1)?.lines().find(|told| told.starts_with(&line)).context(line)?;
+        ensure!(told.contains(&format!("): no report: {why}")), "{out}");
+    }
+    Ok(())
+}

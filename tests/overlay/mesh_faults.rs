@@ -1,0 +1,726 @@
+//! `cli ping-mesh` where containers of different hosts cannot talk: it names the first thing that fails, and the command
+//! that it shows, run as it stands, mends it.
+
+#![expect(clippy::disallowed_methods, reason = "measures how long an answer takes")]
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::scene::{DUAL_STACK, SOON};
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+const A: &str = "192.168.31.63";
+const B: &str = "192.168.31.65";
+/// What is said of a rule in the way of all containers, and the end of the command that lets them through.
+const BETWEEN: &str = "iptables drops packets between containers of different hosts";
+const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
+
+/// Two hosts with a container each, which reach each other.
+struct ContainerPair<'f> {
+    fabric: &'f Fabric,
+    nodes: Vec<Node<'f>>,
+    boxes: Vec<Container>,
+    overlay: Overlay<'f>,
+}
+
+impl<'f> ContainerPair<'f> {
+    /// `flags` are for the second host's overlayd.
+    fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
+        Self::of(fabric, CONFIG, flags)
+    }
+
+    /// The same in a network with this config.
+    fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
+        let overlay = Overlay::new(fabric, config)?;
+        let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
+        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+        let pair = Self { fabric, nodes, boxes, overlay };
+        pair.whole()?;
+        Ok(pair)
+    }
+
+    /// `cli` on a machine outside.
+    fn command(&self, args: &[&str]) -> Result<Command> {
+        let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
+        command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        Ok(command)
+    }
+
+    fn cli(&self, args: &[&str]) -> Result<Output> {
+        command::run(&mut self.command(args)?)
+    }
+
+    /// Waits until the containers reach each other and the command says so.
+    fn whole(&self) -> Result<()> {
+        wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
+        wait_for("a whole mesh", SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            ensure!(out.ok()?.ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n"), "{out}");
+            ensure!(out.stdout.lines().count() == 4, "more than the matrix and the verdict: {out}");
+            Ok(())
+        })
+    }
+
+    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, W
+    /// for its first address, and S6 for the second IPv6 subnet.
+    fn told(&self, lines: &[&str]) -> Result<Output> {
+        let env = &self.nodes[1].env;
+        let subnet = format!("{}/24", env.base);
+        let first = env.bip.trim_end_matches("/24");
+        let ipv6 = env.ipv6_bip.as_deref().unwrap_or_default().replace("1/64", "/64");
+        let expected: Vec<String> = lines
+            .iter()
+            .map(|line| {
+                line.replace("<S>", &subnet).replace("<S6>", &ipv6).replace("<W>", first).replace('"', "")
+            })
+            .collect();
+        let mut last = None;
+        // What has just been changed may still be seen by the daemons, and connections may still be known.
+        wait_for(&format!("the lines {expected:#?}"), SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
+            ensure!(said == expected, "{out}\ninstead of\n{}", expected.join("\n"));
+            last = Some(out);
+            Ok(())
+        })?;
+        last.context("no output")
+    }
+
+    /// Waits until a line of the command has these words, and none speaks of a firewall or of an error's number.
+    fn says(&self, code: i32, words: &str) -> Result<()> {
+        let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
+        wait_for("the cause to be named", SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
+            ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
+            Ok(())
+        })
+    }
+
+    fn says_in_health(&self, words: &str) -> Result<()> {
+        wait_for("the cause in cli health", SOON, || {
+            let out = self.cli(&["health"])?;
+            ensure!(out.stdout.contains(words), "{out}\ninstead of\n{words}");
+            Ok(())
+        })
+    }
+
+    /// Runs the command that an output shows for the second host, after which all must be well.
+    fn mend(&self, out: &Output) -> Result<()> {
+        self.run_shown(out)?;
+        self.whole()
+    }
+
+    fn run_shown(&self, out: &Output) -> Result<()> {
+        let sign = format!("run on {B}: ");
+        let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
+        shell(&self.fabric.hosts[1], line)
+    }
+}
+
+/// Runs a line as somebody would who has copied it.
+fn shell(host: &Host, line: &str) -> Result<()> {
+    let mut shell = host.ns.command("/bin/sh")?;
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    command::run(shell.args(["-ec", line]).env("PATH", path))?.ok().map(drop)
+}
+
+#[test]
+fn a_sound_mesh_is_told_soon_and_nothing_is_left() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let nodes = (0..3).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
+    let boxes = (0..2).map(|n| nodes[n].container(&format!("box{n}"))).collect::<Result<Vec<_>>>()?;
+    let mut pair = ContainerPair { fabric: &fabric, nodes, boxes, overlay };
+    wait_for("a whole mesh", SOON, || pair.cli(&["ping-mesh"])?.ok().map(drop))?;
+    // One fast answer is enough, because other tests may slow this one down.
+    let soon = |args: &[&str]| {
+        wait_for("an answer within 2 s", SOON, || {
+            let begin = Instant::now();
+            let out = pair.cli(args)?;
+            let took = begin.elapsed();
+            ensure!(took < Duration::from_secs(2), "{args:?} took {took:?}");
+            Ok(out.ok()?.to_owned())
+        })
+    };
+    soon(&["health"])?;
+    let report: Value = serde_json::from_str(&soon(&["ping-mesh", "-o", "json"])?)?;
+    ensure!(report["notes"] == Value::Array(vec![]) && report["problems"] == report["notes"], "{report}");
+    ensure!(report["nodes"][0]["host"]["mtu"] == 1450, "{report}");
+    wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
+
+    let log = pair.overlay.file("watch.log");
+    let watching = pair.command(&["ping-mesh", "--watch", "1", "-o", "json"])?;
+    let mut watching = Process::spawn("cli", watching, &log)?;
+    wait_for("a second round", SOON, || {
+        ensure!(watching.log().matches("\"complete\":true").count() > 1, "{}", watching.log());
+        Ok(())
+    })?;
+    // The device goes with overlayd, however that ends.
+    pair.nodes[0].kill9()?;
+    wait_for("the device to go", SOON, || no_stand_in(&fabric.hosts[0]))?;
+    watching.signal(Signal::SIGINT)?;
+    let status = watching.wait_exit(SOON)?;
+    ensure!(status.success(), "{status}");
+    Ok(())
+}
+
+fn no_stand_in(host: &Host) -> Result<()> {
+    let links = host.ns.ip("-o link")?;
+    ensure!(!links.contains("mesh."), "{links}");
+    Ok(())
+}
+
+#[test]
+fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
+    // A container has the address that overlayd would take.
+    let last = format!("{}.254", pair.nodes[1].env.base.to_string().trim_end_matches(".0"));
+    pair.boxes[1].ns.ip(&format!("address add {last}/24 dev eth0"))?;
+    let whole = |notes: &[&str]| {
+        wait_for("a whole mesh", SOON, || {
+            let out = pair.cli(&["ping-mesh"])?;
+            let said: Vec<&str> = out.ok()?.lines().skip(3).collect();
+            ensure!(said == [notes, &["mesh is complete: 2 hosts, 2 of 2 paths"]].concat(), "{out}");
+            Ok(())
+        })
+    };
+    let taken = format!(
+        "no container's packets probed at {B}: a container has the address {last}, which the probes need"
+    );
+    whole(&[&taken])?;
+    // What the host itself knows then decides.
+    let ns = &fabric.hosts[1].ns;
+    let cut =
+        [(A, B), (B, A)].map(|(from, to)| format!("{from} -> {to}: containers cannot reach each other"));
+    let told = |what: &str| {
+        let fault = format!("{B} (<S>): {what}");
+        pair.told(&[&taken, &fault, &cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+    };
+    ns.sysctl("net/ipv4/ip_forward", "0")?;
+    let out = told(&format!(
+        "it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: sysctl -w \
+         net.ipv4.ip_forward=1"
+    ))?;
+    pair.run_shown(&out)?;
+    whole(&[&taken])?;
+    let rule = "FORWARD -i flannel.1 -j DROP";
+    ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    let out = told(&format!(
+        "{BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+    ))?;
+    pair.run_shown(&out)?;
+    whole(&[&taken])?;
+    pair.boxes[1].ns.ip(&format!("address del {last}/24 dev eth0"))?;
+
+    for host in &fabric.hosts {
+        host.ns.ip("link del docker0")?;
+    }
+    let none = format!(
+        "no container's packets probed at {A}, {B}: there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container"
+    );
+    whole(&[&none])?;
+
+    // A packet filter that only lets the tunnel in, and not the echoes that come out of it.
+    let host = &fabric.hosts[1];
+    host.ns.run("iptables", "-A INPUT -p udp --dport 8472 -j ACCEPT")?.ok()?;
+    host.ns.run("iptables", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT")?.ok()?;
+    host.ns.run("iptables", "-P INPUT DROP")?.ok()?;
+    let out = pair.told(&[
+        &none,
+        &format!(
+            "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
+             {B}: iptables -I INPUT -p udp --dport 8473 -j ACCEPT"
+        ),
+        &format!("{A} -> {B}: unreachable: none of 3 probes answered"),
+        "mesh is broken: 2 hosts, 1 of 2 paths",
+    ])?;
+    pair.run_shown(&out)?;
+    whole(&[&none])?;
+
+    // A host that is gone.
+    pair.nodes[1].kill9()?;
+    fabric.set_cable(1, false)?;
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    pair.told(&[
+        &format!("no container's packets probed at {A}: there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container"),
+        &format!(
+            "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or it is a flanneld",
+            name.trim()
+        ),
+        &format!(
+            "{A} -> {B}: unreachable: none of 3 probes answered; {B} does not answer a ping on the underlay either"
+        ),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    Ok(())
+}
+
+#[test]
+fn a_host_that_does_not_forward_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &["-iptables-forward-rules=false"])?;
+    let host = &fabric.hosts[1];
+    let cut =
+        format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}");
+    let back =
+        format!("{B} -> {A}: containers cannot reach each other: their packets are lost from {B} to {A}");
+    let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
+
+    host.ns.sysctl("net/ipv4/ip_forward", "0")?;
+    let forwarding = format!(
+        "{B} (<S>): it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: \
+         sysctl -w net.ipv4.ip_forward=1"
+    );
+    pair.mend(&pair.told(&[&forwarding, &cut, &back, broken])?)?;
+
+    let filter = |rule: &str, number: &str| {
+        format!(
+            "{B} (<S>): {BETWEEN}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD{number} {ALL}"
+        )
+    };
+    host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
+    pair.mend(&pair.told(&[&filter("policy DROP", ""), &cut, &back, broken])?)?;
+
+    host.ns.run("iptables", "-I FORWARD -j DROP")?.ok()?;
+    pair.mend(&pair.told(&[&filter("-j DROP", " 1"), &cut, &back, broken])?)?;
+
+    // Nothing of this host begins a connection any more, not even to the store.
+    let most = fill_connections(&pair.overlay, host)?;
+    let full =
+        format!("\"its table of connections (conntrack) is full with {most}, so the kernel drops new ones\"");
+    pair.says(1, &format!("{B} (<S>): {full}"))?;
+    pair.says_in_health(&full)
+}
+
+/// Fills the kernel's table of connections with answered ones, which it does not give up for others. Returns how many there are.
+fn fill_connections(overlay: &Overlay<'_>, host: &Host) -> Result<u32> {
+    let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
+    ensure!(most <= 1 << 20, "a table with room for {most} takes too long to fill");
+    let own = host.address;
+    let entries = (0..most + 64).map(|n| {
+        let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
+        format!(
+            "-A -t 600 -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
+             --reply-port-dst {port}\n"
+        )
+    });
+    let file = overlay.file("connections");
+    std::fs::write(&file, entries.collect::<String>())?;
+    // It ends with an error, because the last ones have no room.
+    host.ns.run("conntrack", &format!("-R {}", file.display()))?;
+    let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
+    ensure!(count.ok()?.trim().parse::<u32>()? >= most, "the table is not full: {count}");
+    Ok(most)
+}
+
+#[test]
+fn a_device_that_is_shut_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let ns = &fabric.hosts[1].ns;
+    let lost = |from: &str, to: &str, what: &str| {
+        format!("{from} -> {to}: containers cannot reach each other: their {what}")
+    };
+    let there = lost(A, B, &format!("packets are lost from {A} to {B}"));
+    let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
+    let named = |what: &str, cure: &str| {
+        format!("{B} (<S>): {what}, so containers cannot reach other hosts; to fix that{cure}")
+    };
+
+    // As systemd-networkd does with `IPv4Forwarding=no`.
+    ns.sysctl("net/ipv4/conf/flannel.1/forwarding", "0")?;
+    let shut = named(
+        "nothing that comes from flannel.1 is forwarded",
+        &format!(" until the next boot, run on {B}: sysctl -w net.ipv4.conf.flannel/1.forwarding=1"),
+    );
+    let back = lost(B, A, &format!("answers are lost from {A} to {B}"));
+    pair.mend(&pair.told(&[&shut, &there, &back, broken])?)?;
+
+    ns.ip("link set docker0 down")?;
+    let down = named("docker0 is down", &format!(", run on {B}: ip link set docker0 up"));
+    let back = lost(B, A, &format!("packets are lost from {B} to {A}"));
+    pair.mend(&pair.told(&[&down, &there, &back, broken])?)?;
+
+    // Another runtime's bridge, beside a docker0 that nobody uses.
+    for args in ["link set docker0 down", "link set docker0 name cni0", "link add docker0 type bridge"] {
+        ns.ip(args)?;
+    }
+    let down = named("cni0 is down", &format!(", run on {B}: ip link set cni0 up"));
+    pair.mend(&pair.told(&[&down, &there, &back, broken])?)
+}
+
+/// The other way about containers do reach each other, so connection tracking knows connections between the two hosts.
+/// As a VPN makes it.
+#[test]
+fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let (ns, to) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
+    ns.ip(&format!("route add {to}/24 dev eth0 table 100"))?;
+    ns.ip(&format!("rule add to {to}/24 lookup 100"))?;
+    let words = format!(
+        "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, take away what another program (a \
+         VPN, for example) has added there: `ip rule` and `ip route get {to}` show it\""
+    );
+    wait_for("the way to be named", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(
+            out.exits(1)?.lines().any(|line| line.starts_with(B) && line.ends_with(&words)),
+            "{out}\ninstead of\n{words}"
+        );
+        Ok(())
+    })?;
+    ns.ip(&format!("rule del to {to}/24 lookup 100"))?;
+    pair.whole()
+}
+
+#[test]
+fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let (ns, subnet) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
+    ns.ip("link add lan type bridge")?;
+    ns.ip(&format!("address add {}.77/24 dev lan", subnet.to_string().trim_end_matches(".0")))?;
+    ns.ip("link set lan up")?;
+    let why = format!("{B} sends nothing to {subnet}/24: overlaps {subnet}/24");
+    let line = format!("{A} -> {B}: unreachable: none of 3 probes answered (\"{why}");
+    wait_for("the network to be named", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.exits(1)?.lines().any(|told| told.starts_with(&line)), "{out}\ninstead of\n{line}");
+        ensure!(!out.stdout.contains("firewall"), "{out}");
+        Ok(())
+    })?;
+    ns.ip("link del lan")?;
+    pair.whole()?;
+
+    // As `docker compose` makes one, where the other host has its address.
+    let other = &fabric.hosts[0].ns;
+    other.ip("link add br-app type bridge")?;
+    other.ip("address add 192.168.31.66/30 dev br-app")?;
+    other.ip("link set br-app up")?;
+    pair.says(1, &format!("\"the host's own network 192.168.31.64/30 at br-app hides {B}"))?;
+    other.ip("link del br-app")?;
+    pair.whole()?;
+
+    // As a VPN that is switched off, while the store is reached by the LAN.
+    fabric.outside.ip(&format!("link add lan type veth peer name lan netns {}", ns.name()))?;
+    fabric.outside.ip("link set lan master br0 up")?;
+    ns.ip("address add 192.168.31.165/24 dev lan")?;
+    ns.ip("link set lan up")?;
+    ns.ip("link del eth0")?;
+    let gone = format!(" ({B}): \"no packets can pass: the external interface eth0 is gone");
+    pair.says(1, &gone)?;
+    pair.says_in_health(&gone)
+}
+
+#[test]
+fn a_rule_against_new_connections_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let rule = "FORWARD -i flannel.1 -m conntrack --ctstate NEW -j DROP";
+    fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    let out = pair.told(&[
+        &format!(
+            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+        ),
+        &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
+        "mesh is broken: 2 hosts, 1 of 2 paths",
+    ])?;
+    pair.mend(&out)
+}
+
+/// As one that looks into packets, or has a time or a rate.
+#[test]
+fn a_rule_with_any_condition_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let rule = "FORWARD -i flannel.1 -m length --length 0:65535 -j DROP";
+    fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    let out = pair.told(&[
+        &format!(
+            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+        ),
+        &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
+        &format!("{B} -> {A}: containers cannot reach each other: their answers are lost from {A} to {B}"),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    pair.mend(&out)
+}
+
+/// They come before ours in `FORWARD`.
+#[test]
+fn a_rule_in_dockers_chains_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &["-docker-forward-rules=false"])?;
+    let rule = "DOCKER-USER -i flannel.1 -m conntrack --ctstate NEW -j DROP";
+    for args in ["-N DOCKER-USER", "-I FORWARD -j DOCKER-USER", &format!("-A {rule}")] {
+        fabric.hosts[1].ns.run("iptables", args)?.ok()?;
+    }
+    let out = pair.told(&[
+        &format!(
+            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I DOCKER-USER 1 {ALL}"
+        ),
+        &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
+        "mesh is broken: 2 hosts, 1 of 2 paths",
+    ])?;
+    pair.mend(&out)
+}
+
+/// dockerd 28 has such a rule for each container, which leaves the addresses alone that the probes use.
+#[test]
+fn a_rule_against_single_containers_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &["-docker-forward-rules=false"])?;
+    let (ns, container) = (&fabric.hosts[1].ns, pair.boxes[1].address);
+    let rule = format!("PREROUTING -d {container}/32 ! -i docker0 -j DROP");
+    ns.run("iptables", &format!("-t raw -A {rule}"))?.ok()?;
+    pair.told(&[
+        &format!(
+            "{B} (<S>): iptables drops what other hosts' containers send to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
+        ),
+        "mesh is broken: 2 hosts, 2 of 2 paths",
+    ])?;
+    ns.run("iptables", &format!("-t raw -D {rule}"))?.ok()?;
+    pair.whole()
+}
+
+#[test]
+fn a_bridge_outside_the_subnet_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let (host, bip) = (&fabric.hosts[1], &pair.nodes[1].env.bip);
+    host.ns.ip(&format!("address del {bip} dev docker0"))?;
+    host.ns.ip("address add 172.30.0.1/16 dev docker0")?;
+    pair.told(&[
+        &format!(
+            "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so no container there is reached; to fix that, let docker \
+             take its options from subnet.env, and run on {B}: systemctl restart docker"
+        ),
+        &format!("{A} -> {B}: containers cannot reach each other"),
+        &format!("{B} -> {A}: containers cannot reach each other"),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    // What dockerd does then.
+    host.ns.ip("address del 172.30.0.1/16 dev docker0")?;
+    host.ns.ip(&format!("address add {bip} dev docker0"))?;
+    pair.whole()
+}
+
+#[test]
+fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let closed = format!("none of 3 probes answered; UDP port 8472 is closed from {A} to {B}");
+    let lines = |what: &str| {
+        [
+            format!("{A} -> {B}: unreachable: {what}"),
+            format!("{B} -> {A}: unreachable: {what}"),
+            "mesh is broken: 2 hosts, 0 of 2 paths".to_owned(),
+        ]
+    };
+    let [there, back, broken] = &lines("none of 3 probes answered");
+    // The kernel asks the rules of both.
+    for program in ["iptables", "iptables-legacy"] {
+        let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
+        fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
+        let named = format!(
+            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -p udp --dport 8472 -j ACCEPT"
+        );
+        pair.mend(&pair.told(&[&named, there, back, broken])?)?;
+    }
+
+    // The same between the hosts, where neither of them sees it.
+    let drop = format!(
+        "nft 'add table bridge cloud; add chain bridge cloud f {{ type filter hook forward priority 0; }}; add rule bridge \
+         cloud f ip saddr {A} udp dport 8472 drop'"
+    );
+    let mut between = fabric.outside.command("/bin/sh")?;
+    command::run(between.args(["-ec", &drop]))?.ok()?;
+    let cure = "; look for a firewall between them (of the cloud, or a router)";
+    let [there, back, broken] = &lines(&format!("{closed}{cure}"));
+    pair.told(&[there, back, broken])?;
+
+    // Many clouds drop pings too.
+    let drop = |what: &str| {
+        let mut between = fabric.outside.command("/bin/sh")?;
+        command::run(between.args(["-ec", &format!("nft 'add rule bridge cloud f {what} drop'")]))?.ok()?;
+        anyhow::Ok(())
+    };
+    let pings = |to: &str| {
+        format!(
+            "; pings are not answered either, so if {to} has several networks, make sure that this is its address in the right \
+             one (overlayd's -iface there)"
+        )
+    };
+    drop("ip protocol icmp")?;
+    let [there, back, broken] = &lines(&format!("{closed}{cure}{}", pings(B)));
+    pair.told(&[there, back, broken])?;
+    drop(&format!("ip saddr {B} udp dport 8472"))?;
+    let other =
+        format!("none of 3 probes answered; UDP port 8472 is closed from {B} to {A}{cure}{}", pings(A));
+    let [_, back, broken] = &lines(&other);
+    pair.told(&[there, back, broken])?;
+    Ok(())
+}
+
+#[test]
+fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
+    let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789}}"#;
+    pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
+    let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
+    restart(&mut pair.nodes[1])?;
+    let cure = "to have both take the port of the network config, run on both: systemctl restart overlayd";
+    let unreachable = "unreachable: none of 3 probes answered";
+    pair.told(&[
+        &format!("{A} -> {B}: {unreachable}; the tunnel uses UDP port 8472 at {A} and 4789 at {B}; {cure}"),
+        &format!("{B} -> {A}: {unreachable}; the tunnel uses UDP port 4789 at {B} and 8472 at {A}; {cure}"),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    restart(&mut pair.nodes[0])?;
+    pair.whole()?;
+
+    let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789, "VNI": 5}}"#;
+    pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
+    restart(&mut pair.nodes[1])?;
+    let cure = "to have both take that of the network config, run on both: systemctl restart overlayd";
+    pair.told(&[
+        &format!("{A} -> {B}: {unreachable}; the tunnel has the VNI 1 at {A} and 5 at {B}; {cure}"),
+        &format!("{B} -> {A}: {unreachable}; the tunnel has the VNI 5 at {B} and 1 at {A}; {cure}"),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    restart(&mut pair.nodes[0])?;
+    pair.whole()
+}
+
+#[test]
+fn a_network_that_drops_long_packets_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
+    // The kernel lets 4 bytes more pass, for a VLAN tag.
+    fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
+    let command = r#"cli set /coreos.com/network/config '{"Backend":{"MTU":1404,"Type":"vxlan"},"Network":"172.17.0.0/16"}'"#;
+    let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
+    pair.told(&[
+        &format!(
+            "the network between the hosts drops packets that are longer than 1354 bytes and the tunnel's 50; correct its \
+             MTU, or restart overlayd, docker and the containers on every host after you run: {command}"
+        ),
+        &format!("{A} -> {B}: {lost}"),
+        &format!("{B} -> {A}: {lost}"),
+        "mesh is broken: 2 hosts, 0 of 2 paths",
+    ])?;
+    let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.exits(1)?)?;
+    let path = &report["paths"][0];
+    ensure!(path["fault"] == "length" && path["longest_packet"] == 1354, "{report}");
+    let words =
+        command.strip_prefix("cli set ").and_then(|words| words.split_once(" '")).context("the command")?;
+    pair.cli(&["set", words.0, words.1.trim_end_matches('\'')])?.ok()?;
+    for node in &mut pair.nodes {
+        node.kill9()?;
+        node.start()?;
+        ensure!(node.env.mtu == 1354, "{:?}", node.env);
+    }
+    pair.whole()
+}
+
+/// The kernel cannot see probes inside these packets, as it does with VXLAN.
+#[test]
+fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "udp"), &[])?;
+    let rule = "INPUT -p udp -m udp --dport 8285 -j DROP";
+    fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
+    pair.says(
+        1,
+        &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
+    )?;
+    pair.mend(&pair.cli(&["ping-mesh"])?)
+}
+
+#[test]
+fn a_host_that_is_as_flanneld_leaves_it_is_reached_without_a_tunnel() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "host-gw"), &[])?;
+    pair.nodes[1].kill9()?;
+    fabric.hosts[1].ns.ip(&format!("route delete local {} dev lo table local", pair.nodes[1].env.base))?;
+    pair.says(1, "2 hosts, 2 of 2 paths")
+}
+
+#[test]
+fn what_stops_only_ipv6_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.add_ipv6()?;
+    let pair = ContainerPair::of(&fabric, DUAL_STACK, &["-iptables-forward-rules=false"])?;
+    let host = &fabric.hosts[1];
+    let only_ipv4 = |from, to, why: &str| format!("{from} -> {to}: IPv4 passes, but not IPv6: {why}");
+    let lost = |from, to| {
+        only_ipv4(
+            from,
+            to,
+            &format!("containers cannot reach each other: their packets are lost from {from} to {to}"),
+        )
+    };
+    let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
+
+    host.ns.sysctl("net/ipv6/conf/all/forwarding", "0")?;
+    let forwarding = format!(
+        "{B} (<S6>): it forwards no packets of containers: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
+         {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
+    );
+    pair.mend(&pair.told(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
+
+    for program in ["ip6tables", "ip6tables-legacy"] {
+        host.ns.run(program, "-I FORWARD -j DROP")?.ok()?;
+        let filter = format!(
+            "{B} (<S6>): {program} drops packets between containers of different hosts: `FORWARD -j DROP`; to fix that until the next \
+             boot, run on {B}: {program} -I FORWARD 1 -s fd00:17::/48 -d fd00:17::/48 -j ACCEPT"
+        );
+        pair.mend(&pair.told(&[&filter, &lost(A, B), &lost(B, A), broken])?)?;
+    }
+
+    // This table is for both families, and its rule for one.
+    let table = "nft add table inet t; nft add chain inet t in '{ type filter hook input priority 0; }'";
+    shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
+    let port = format!(
+        "{B} (<S6>): nftables drops what other hosts send through the tunnel: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
+         chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in udp dport \
+         8472 accept"
+    );
+    let silent = "unreachable: none of 3 probes answered";
+    let out = pair.told(&[&port, &only_ipv4(A, B, silent), &only_ipv4(B, A, silent), broken])?;
+    pair.says_in_health("`meta nfproto ipv6 udp dport 8472 drop`")?;
+    pair.mend(&out)?;
+
+    let env = &pair.nodes[1].env;
+    let new_bridge = || {
+        host.ns.ip("link delete docker0")?;
+        host.add_docker0(&env.bip, env.mtu)
+    };
+    new_bridge()?;
+    pair.says(1, "docker0 has no address and not fd00:17:")?;
+
+    // Without containers its addresses are not checked yet, and cannot be until it has a port.
+    host.ns.sysctl("net/ipv6/conf/default/accept_dad", "1")?;
+    wait_for("the first probes to pass a new bridge", SOON, || {
+        new_bridge()?;
+        host.ns
+            .ip(&format!("address add {} dev docker0", env.ipv6_bip.as_deref().context("an IPv6 subnet")?))?;
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.ok()?.lines().count() == 4, "more than the matrix and the verdict: {out}");
+        Ok(())
+    })
+}

@@ -1,0 +1,362 @@
+//! The overlay in the keyspace of etcd's v3 API, on Debian's etcd and on our store: leases, traffic, restarts, and what happens to keys behind
+//! the daemons' backs. `etcdctl` writes what flannel writes since 0.18.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay::config::EtcdApi;
+use overlay::registry::{self, Condition, Keys, is_gap};
+use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
+use store_client::{ClientError, Config};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
+use weft_tests::flannel;
+use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
+use weft_tests::programs;
+use weft_tests::scene::{A, B, SOON};
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str =
+    r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
+const SUBNETS: &str = "/coreos.com/network/subnets";
+
+/// `etcdctl ARGS` with the v3 API on the router.
+fn etcdctl(fabric: &Fabric, args: &[&str]) -> Result<String> {
+    let mut command = fabric.outside.command(programs::tool("etcdctl")?)?;
+    command.env("ETCDCTL_API", "3").arg(format!("--endpoints=http://{ROUTER}:2379")).args(args);
+    Ok(command::run(&mut command)?.ok()?.trim_end().to_owned())
+}
+
+/// `cli ARGS` on the router.
+fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
+    let mut command = fabric.outside.command(programs::ours("cli")?)?;
+    let endpoint = format!("http://{ROUTER}:2379");
+    command::run(command.args(args.split_ascii_whitespace()).env("WEFT_ENDPOINTS", endpoint))
+}
+
+/// A store with the network config in the v3 keyspace.
+fn overlay_on<'f>(fabric: &'f Fabric, mut store: Cluster<'f>) -> Result<Overlay<'f>> {
+    store.start()?;
+    etcdctl(fabric, &["put", CONFIG_KEY, CONFIG])?;
+    Overlay::with_store(fabric, store)
+}
+
+/// An etcd with it there, with the v2 API or without.
+fn overlay(fabric: &Fabric, has_v2: bool) -> Result<Overlay<'_>> {
+    let mut store = Cluster::single(&fabric.outside, Server::Debian, ROUTER)?;
+    store.members[0].push_flag(&format!("--enable-v2={has_v2}"));
+    overlay_on(fabric, store)
+}
+
+fn key(node: &Node<'_>) -> String {
+    format!("{SUBNETS}/{}-24", node.env.base)
+}
+
+/// The id of the lease that a key is bound to, as `etcdctl lease` takes it; none for a reservation.
+fn lease_of(fabric: &Fabric, key: &str) -> Result<Option<String>> {
+    let json: serde_json::Value = serde_json::from_str(&etcdctl(fabric, &["get", key, "-w", "json"])?)?;
+    let kv = json["kvs"].get(0).with_context(|| format!("{key}: {json}"))?;
+    Ok(kv["lease"].as_i64().map(|id| format!("{id:x}")))
+}
+
+fn routes(fabric: &Fabric, host: usize) -> Result<String> {
+    fabric.hosts[host].ns.ip("route show dev flannel.1")
+}
+
+#[test]
+fn hosts_share_a_network_in_the_v3_keyspace_of_etcd() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    hosts_share_a_network(&fabric, overlay(&fabric, false)?)
+}
+
+#[test]
+fn hosts_share_a_network_in_the_v3_keyspace_of_our_store() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
+    hosts_share_a_network(&fabric, overlay_on(&fabric, store)?)
+}
+
+fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()> {
+    let mut nodes = [overlay.node(A, &[])?, overlay.node(B, &[])?];
+    let boxes = [nodes[A].container("box0")?, nodes[B].container("box1")?];
+    for (from, to) in [(A, B), (B, A)] {
+        wait_for("the first echo", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
+    }
+
+    // The lease as flannel has it: the value of its VXLAN backend, and a day.
+    let value = etcdctl(fabric, &["get", "--print-value-only", &key(&nodes[A])])?;
+    let mac = flannel::mac(&fabric.hosts[A].ns)?;
+    let expected = format!(
+        r#"{{"PublicIP":"192.168.31.63","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac}"}}}}"#
+    );
+    ensure!(value == expected, "{value} instead of {expected}");
+    let id = lease_of(fabric, &key(&nodes[A]))?.context("a lease")?;
+    let left = etcdctl(fabric, &["lease", "timetolive", &id, "--keys"])?;
+    ensure!(left.contains("granted with TTL(86400s)") && left.contains(&key(&nodes[A])), "{left}");
+
+    // A host with flannel 0.28 comes, and goes; so does a key that is no lease.
+    let foreign = format!("{SUBNETS}/172.17.210.0-24");
+    let value = r#"{"PublicIP":"192.168.31.98","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"02:00:00:00:00:98"}}"#;
+    etcdctl(fabric, &["put", &format!("{SUBNETS}/README"), "no lease"])?;
+    etcdctl(fabric, &["put", &foreign, value])?;
+    for (is_there, args) in [(true, ["get", &foreign]), (false, ["del", &foreign])] {
+        etcdctl(fabric, &args)?;
+        wait_for("the foreign host's route", SOON, || {
+            let routes = routes(fabric, A)?;
+            ensure!(routes.contains("172.17.210.0/24") == is_there, "{routes}");
+            Ok(())
+        })?;
+    }
+    etcdctl(fabric, &["del", &format!("{SUBNETS}/README")])?;
+
+    // The operator's commands find the network there, and the nodes answer them.
+    for (command, words) in [
+        ("health", "overlay 172.17.0.0/16: 2 leases, no problems\nhosts: 2 of 2 report"),
+        ("ping-mesh", "mesh is complete: 2 hosts, 2 of 2 paths"),
+    ] {
+        // On a busy machine the nodes may take longer than the command waits.
+        wait_for("the answers of both nodes", SOON, || {
+            let out = cli(fabric, command)?;
+            ensure!(out.ok()?.contains(words), "{out}");
+            Ok(())
+        })?;
+    }
+
+    // A restart keeps the subnet, over a store that was restarted, too, and whose history is gone.
+    overlay.store.members[0].kill9()?;
+    overlay.store.members[0].start()?;
+    overlay.store.wait_healthy()?;
+    let read: serde_json::Value =
+        serde_json::from_str(&etcdctl(fabric, &["get", CONFIG_KEY, "-w", "json"])?)?;
+    let revision = read["header"]["revision"].to_string();
+    etcdctl(fabric, &["compaction", &revision])?;
+    let base = nodes[B].env.base;
+    nodes[B].kill9()?;
+    nodes[B].start()?;
+    ensure!(nodes[B].env.base == base, "{:?}", nodes[B].env);
+    etcdctl(fabric, &["put", &foreign, value])?;
+    wait_for("a route that the watch brings after the restart", SOON, || {
+        let routes = routes(fabric, A)?;
+        ensure!(routes.contains("172.17.210.0/24"), "{routes}");
+        Ok(())
+    })?;
+    ping(&boxes[A].ns, boxes[B].address, 56)
+}
+
+#[test]
+fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut overlay = overlay(&fabric, false)?;
+    // A reservation for the first host stays one.
+    let reserved = format!("{SUBNETS}/172.17.188.0-24");
+    etcdctl(&fabric, &["put", &reserved, r#"{"PublicIP":"192.168.31.63"}"#])?;
+    let mut first = overlay.node(A, &[])?;
+    ensure!(first.env.base.to_string() == "172.17.188.0", "{:?}", first.env);
+    ensure!(lease_of(&fabric, &reserved)?.is_none(), "the reservation has an end");
+    let mac = flannel::mac(&fabric.hosts[A].ns)?;
+    let own = etcdctl(&fabric, &["get", "--print-value-only", &reserved])?;
+    ensure!(own.contains(&mac), "{own}");
+
+    // Bound to a lease that ends soon, the key is written again, for a day.
+    let granted = etcdctl(&fabric, &["lease", "grant", "600"])?;
+    let id = granted.split(' ').nth(1).context(granted.clone())?;
+    etcdctl(&fabric, &["put", &format!("--lease={id}"), &reserved, &own])?;
+    wait_for("a renewal", SOON, || {
+        let now = lease_of(&fabric, &reserved)?.context("no lease")?;
+        let left = etcdctl(&fabric, &["lease", "timetolive", &now])?;
+        ensure!(left.contains("TTL(86400s)"), "{left}");
+        Ok(())
+    })?;
+
+    // Another host writes its own value there.
+    let foreign = own.replace("192.168.31.63", "192.168.31.99").replace(&mac, "02:00:00:00:00:99");
+    etcdctl(&fabric, &["put", &reserved, &foreign])?;
+    let status = first.process()?.wait_exit(SOON)?;
+    let log = first.process()?.log();
+    ensure!(status.code() == Some(1) && log.contains("belongs to 192.168.31.99 now"), "{status}\n{log}");
+    first.start()?;
+    ensure!(first.env.base.to_string() != "172.17.188.0", "{:?}", first.env);
+
+    // Revoked.
+    let id = lease_of(&fabric, &key(&first))?.context("a lease")?;
+    etcdctl(&fabric, &["lease", "revoke", &id])?;
+    let status = first.process()?.wait_exit(SOON)?;
+    let log = first.process()?.log();
+    ensure!(status.code() == Some(1) && log.contains("has been deleted or has expired"), "{status}\n{log}");
+    let base = first.env.base;
+    first.start()?;
+    ensure!(first.env.base == base, "{:?}", first.env);
+
+    // The store is made anew.
+    overlay.store.members[0].kill9()?;
+    std::fs::remove_dir_all(&overlay.store.members[0].data_dir)?;
+    overlay.store.members[0].start()?;
+    overlay.store.wait_healthy()?;
+    etcdctl(&fabric, &["put", CONFIG_KEY, CONFIG])?;
+    let status = first.process()?.wait_exit(SOON)?;
+    ensure!(status.code() == Some(1), "{status}\n{}", first.process()?.log_tail());
+    first.start()?;
+    ensure!(first.env.base == base, "{:?}", first.env);
+
+    // A second host with the first one's address asks it through the store whether it lives.
+    let Err(error) = overlay.node(B, &["-public-ip=192.168.31.63"]) else {
+        anyhow::bail!("two hosts advertise one address")
+    };
+    let error = format!("{error:#}");
+    ensure!(error.contains("another host advertises this host's public address 192.168.31.63"), "{error}");
+    let out = cli(&fabric, "health")?;
+    ensure!(out.ok()?.contains("got no lease"), "{out}");
+    Ok(())
+}
+
+#[test]
+fn the_keyspace_is_found_or_chosen() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = overlay(&fabric, true)?;
+    let mut first = overlay.node(A, &[])?;
+    first.process()?.wait_for_log("using etcd's v3 API", SOON)?;
+    // With a second network in the v2 keyspace, the leases decide, or the flag.
+    overlay.store().set(CONFIG_KEY, CONFIG)?;
+    let mut second = overlay.node(B, &[])?;
+    second.process()?.wait_for_log("in each of etcd's APIs: this host uses v3", SOON)?;
+    second.kill9()?;
+    etcdctl(&fabric, &["del", "--prefix", SUBNETS])?;
+    first.process()?.wait_exit(SOON)?;
+    let dir = overlay.file("v2");
+    std::fs::create_dir(&dir)?;
+    let run = |flag: &str, limit: &str| {
+        let mut command = fabric.hosts[B].ns.command(programs::tool("timeout")?)?;
+        command.arg(limit).arg(programs::ours("overlayd")?).args(["-iface=eth0", flag]);
+        command.arg(format!("-etcd-endpoints=http://{ROUTER}:2379"));
+        command.arg(format!("-subnet-file={}", dir.join("subnet.env").display()));
+        command::run_with(&mut command, b"", Duration::from_secs(60))
+    };
+    let out = run("-etcd-api=2", "8")?;
+    ensure!(out.stderr.contains("using etcd's v2 API"), "{out}");
+    let out = run("-etcd-api=auto", "8")?;
+    ensure!(out.stderr.contains("in each of etcd's APIs: this host uses v2"), "{out}");
+    Ok(())
+}
+
+#[test]
+fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = overlay(&fabric, false)?;
+    let mut command = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
+    command
+        .args(["-iface=eth0", "-etcd-api=2"])
+        .arg(format!("-etcd-endpoints=http://{ROUTER}:2379"))
+        .arg(format!("-subnet-file={}", overlay.file("subnet.env").display()));
+    let out = command::run(&mut command)?;
+    let words = "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API: give \
+                 -etcd-api 3, and write the network config with `cli kv put`";
+    ensure!(out.code == Some(1) && out.stderr.contains(words), "{out}");
+    let out = cli(&fabric, "get /a")?;
+    ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: `cli kv get`"), "{out}");
+    Ok(())
+}
+
+/// The overlay knows nothing of the difference, so there must be none.
+#[test]
+fn the_keys_of_both_apis_answer_alike() -> Result<()> {
+    for server in [Server::Debian, Server::Weft] {
+        both_apis_answer_alike(server).with_context(|| format!("{server:?}"))?;
+    }
+    Ok(())
+}
+
+fn both_apis_answer_alike(server: Server) -> Result<()> {
+    let mut store = Cluster::on_loopback(server, 1)?;
+    store.start()?;
+    let endpoints = vec![format!("http://{}", store.members[0].endpoint().address)];
+    let client = &Client::new(Config { endpoints: endpoints.clone(), ..Config::default() })?;
+    tokio::runtime::Runtime::new()?.block_on(async {
+        for keys in [Keys::V2(client.v2().clone()), Keys::V3(client.clone())] {
+            let answers = tokio::time::timeout(SOON, keys_answer(&keys)).await;
+            answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
+        }
+        // flannel takes a prefix in v3's keyspace as it is given; with the v2 API every key begins with a slash.
+        let prefix = |api| async move { anyhow::Ok(registry::find(client, "my/network", api).await?.prefix) };
+        for key in ["/my/network/config", "my/network/config"] {
+            Keys::V3(client.clone()).put(key, "{}".to_owned(), None, Condition::Always).await?;
+            ensure!(prefix(EtcdApi::V3).await? == key.trim_end_matches("/config"));
+        }
+        ensure!(prefix(EtcdApi::Auto).await? == "my/network" && prefix(EtcdApi::V2).await? == "/my/network");
+        let v2 = Keys::V2(client.v2().clone());
+        v2.put("/own/network/config", "{}".to_owned(), None, Condition::Always).await?;
+        // A watch that was away for too long.
+        let keys = Keys::V3(client.clone());
+        let now = keys.put("/n/a", String::new(), None, Condition::Always).await?.modified_index;
+        let revision = i64::try_from(now)?;
+        client.compact(CompactionRequest { revision, physical: false }).await?;
+        let gap = keys.watch("/n", 1).next().await;
+        ensure!(gap.as_ref().is_err_and(is_gap), "{gap:?}");
+        Ok(())
+    })?;
+    // The commands look in the same places.
+    for (given, found) in [("my/network", "my/network"), ("own/network", "/own/network")] {
+        for (command, says) in [
+            ("health", format!("correct the key {found}/config")),
+            ("ping-mesh", format!("no lease under {found}/subnets")),
+        ] {
+            let mut cli = Command::new(programs::ours("cli")?);
+            let out = command::run(cli.args([command, "--prefix", given, "--endpoints", &endpoints[0]]))?;
+            ensure!(out.stdout.contains(&says), "{command} does not say `{says}`: {out}");
+        }
+    }
+    Ok(())
+}
+
+async fn keys_answer(keys: &Keys) -> Result<()> {
+    fn code<T>(answer: Result<T, ClientError>) -> Option<u32> {
+        answer.err().and_then(|error| error.api_code())
+    }
+    const DIR: &str = "/n/subnets";
+    const A: &str = "/n/subnets/a";
+    let put = |key, value: &str, ttl_s, condition| keys.put(key, value.to_owned(), ttl_s, condition);
+    ensure!(code(keys.get(A).await) == Some(100));
+    ensure!(code(keys.list(DIR, false).await) == Some(100));
+
+    let first = put(A, "1", Some(86_400), Condition::Absent).await?;
+    ensure!(first.ttl == Some(86_400) && first.created_index == first.modified_index, "{first:?}");
+    ensure!(code(put(A, "2", None, Condition::Absent).await) == Some(105));
+    let second = put(A, "2", None, Condition::Unchanged(first.modified_index)).await?;
+    ensure!(second.ttl.is_none() && second.created_index == first.created_index, "{second:?}");
+    ensure!(code(put(A, "3", None, Condition::Unchanged(first.modified_index)).await) == Some(101));
+    ensure!(code(put("/n/subnets/b", "3", None, Condition::Unchanged(1)).await) == Some(100));
+    ensure!(code(keys.delete(A, first.modified_index).await) == Some(101));
+    let read = keys.get(A).await?;
+    ensure!(read.etcd_index >= second.modified_index && read.node == Some(second.clone()), "{read:?}");
+
+    let mut changes = keys.watch(DIR, first.modified_index);
+    put("/n/subnets-c", "not below the directory", None, Condition::Always).await?;
+    put("/n/subnets/b", "3", Some(60), Condition::Always).await?;
+    keys.delete(A, second.modified_index).await?;
+    for (key, value) in [(A, Some("2")), ("/n/subnets/b", Some("3")), (A, None)] {
+        let change = changes.next().await?;
+        let node = change.node.context("a key")?;
+        ensure!(changes.index() == node.modified_index && node.key == key, "{node:?}");
+        match value {
+            Some(value) => ensure!(node.value.as_deref() == Some(value), "{node:?}"),
+            None => {
+                ensure!(matches!(change.action.as_str(), "delete" | "compareAndDelete"), "{}", change.action);
+            }
+        }
+    }
+
+    keys.make_dir("/n/mesh", 60).await?;
+    put("/n/mesh/1/x", "4", Some(60), Condition::Always).await?;
+    let all = keys.list("/n", true).await?.node.context("a directory")?;
+    let names: Vec<&str> = all.nodes.iter().map(|node| node.key.as_str()).collect();
+    ensure!(names == ["/n/mesh", "/n/subnets", "/n/subnets-c"], "{names:?}");
+    ensure!(all.nodes[0].nodes[0].nodes[0].value.as_deref() == Some("4"), "{all:?}");
+    let b = &all.nodes[1].nodes[0];
+    ensure!(b.ttl.is_some_and(|left| (50..=60).contains(&left)), "{b:?}");
+    keys.delete_all("/n/mesh").await?;
+    keys.delete_all(DIR).await?;
+    ensure!(code(keys.list(DIR, false).await) == Some(100));
+    ensure!(keys.get("/n/subnets-c").await.is_ok());
+    Ok(())
+}

@@ -1,0 +1,423 @@
+//! Who may ask a member for what: every path and every call of the store's table, by everybody who has no right to it.
+//!
+//! ```text
+//! nobody, a deleted user, ann ---- http ----+
+//! a certificate without a user --- https ---+--- member --- http, https --- metrics
+//! nobody -- https without certificates -----+
+//! nobody --- http --- store --proxy=on -----+
+//! ```
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use etcd_proto::etcdserverpb::RangeRequest;
+use prost_reflect::{DescriptorPool, DynamicMessage, prost::Message as _};
+use store::access::{ROUTES, RPCS, Rpc, Who};
+use store_client::{TlsFiles, v3};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command::{self, run_with};
+use weft_tests::pki;
+use weft_tests::ports::free_addresses;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+/// What every hidden name and value begins with: in the clear, and as JSON has it.
+const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
+/// What a client is told that may not do something.
+const REFUSALS: [&str; 5] = [
+    "permission denied",
+    "user name is empty",
+    "invalid auth token",
+    "Insufficient credentials",
+    "404 page not found",
+];
+
+/// A client: where it asks, and what it shows of itself.
+struct AccessClient {
+    name: &'static str,
+    url: String,
+    headers: Vec<String>,
+    /// Its certificate and the key.
+    files: Option<(String, String)>,
+}
+
+/// One request, and the line of the table that it is for.
+#[derive(Clone)]
+struct AccessRequest {
+    path: String,
+    method: &'static str,
+    who: Who,
+    is_for_metrics: bool,
+    is_stream: bool,
+    /// The body in a file, and whether it is for gRPC.
+    body: Option<(String, bool)>,
+}
+
+/// A request that names something hidden; everything else is refused without a look at the request.
+fn sample(path: &str) -> &'static str {
+    match path {
+        "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/DeleteRange" | "/v3lockpb.Lock/Unlock" => {
+            r#"{"key":"aGlkZGVu"}"#
+        }
+        "/etcdserverpb.KV/Put" => r#"{"key":"aGlkZGVu","value":"aGlkZGVu"}"#,
+        "/etcdserverpb.KV/Txn" => r#"{"success":[{"requestRange":{"key":"aGlkZGVu"}}]}"#,
+        "/etcdserverpb.Watch/Watch" => r#"{"createRequest":{"key":"aGlkZGVu"}}"#,
+        "/etcdserverpb.Lease/LeaseTimeToLive" => r#"{"ID":"7","keys":true}"#,
+        "/etcdserverpb.Lease/LeaseRevoke" | "/etcdserverpb.Lease/LeaseKeepAlive" => r#"{"ID":"7"}"#,
+        "/etcdserverpb.Auth/UserAdd" => r#"{"name":"new","password":"new"}"#,
+        "/etcdserverpb.Auth/UserGet" => r#"{"name":"hidden-user"}"#,
+        "/etcdserverpb.Auth/RoleGet" => r#"{"role":"hidden-role"}"#,
+        "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => r#"{"name":"aGlkZGVu","lease":"7"}"#,
+        "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => r#"{"name":"aGlkZGVu"}"#,
+        "/v3electionpb.Election/Proclaim" | "/v3electionpb.Election/Resign" => {
+            r#"{"leader":{"name":"aGlkZGVu","key":"aGlkZGVu","rev":"1","lease":"7"}}"#
+        }
+        _ => "{}",
+    }
+}
+
+/// The body of a call of gRPC: its request with the length before it.
+fn grpc(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
+    let (service, method) = path[1..].split_once('/').context("a call")?;
+    let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("a service")?;
+    let kind = service.methods().find(|one| one.name() == method).context("a method")?.input();
+    let request = DynamicMessage::deserialize(kind, &mut serde_json::Deserializer::from_str(json))?;
+    let request = request.encode_to_vec();
+    Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
+}
+
+/// Every line of the table as requests: a path for reading and for writing, a call by gRPC and as JSON.
+fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
+    let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS)?;
+    let mut asked = Vec::new();
+    for route in ROUTES {
+        let path = match route.path {
+            "/v2/keys" => "/v2/keys/hidden".to_owned(),
+            "/v2/auth/users" | "/v2/auth/roles" => format!("{}/hidden-user", route.path),
+            path => path.to_owned(),
+        };
+        for method in route.methods.split(',') {
+            let who = route.who(["GET", "HEAD"].contains(&method));
+            let method = ["HEAD", "GET", "PUT", "POST", "DELETE"].into_iter().find(|known| *known == method);
+            let (method, is_for_metrics) = (method.context("a method")?, route.is_for_metrics);
+            asked.push(AccessRequest {
+                path: path.clone(),
+                method,
+                who,
+                is_for_metrics,
+                is_stream: false,
+                body: None,
+            });
+        }
+    }
+    // Another spelling of the hidden key, below what ann may read.
+    asked.push(AccessRequest { path: "/v2/keys/a/%2e%2e/hidden".to_owned(), ..asked[1].clone() });
+    let mut add = |call: &Rpc, json: &str, number: usize| -> Result<()> {
+        let mut add = |path: String, who, bytes: Vec<u8>, is_grpc: bool| -> Result<()> {
+            let file = dir.join(format!("{number}-{is_grpc}"));
+            std::fs::write(&file, bytes)?;
+            let body = Some((file.display().to_string(), is_grpc));
+            asked.push(AccessRequest {
+                path,
+                method: "POST",
+                who,
+                is_for_metrics: false,
+                is_stream: call.is_stream,
+                body,
+            });
+            Ok(())
+        };
+        add(call.path.to_owned(), call.who, grpc(&pool, call.path, json)?, true)?;
+        call.json.iter().try_for_each(|path| add(format!("/v3{path}"), call.who, json.into(), false))
+    };
+    for (number, call) in RPCS.iter().enumerate() {
+        add(call, sample(call.path), number)?;
+    }
+    // Every user may list alarms, and not raise one.
+    let alarm = RPCS.iter().find(|call| call.path.ends_with("/Alarm")).context("alarms")?;
+    let alarm = Rpc { who: Who::Root, ..*alarm };
+    add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
+    Ok(asked)
+}
+
+/// Runs a curl for each configuration, all at once.
+fn curl(configs: &[String]) -> Result<()> {
+    std::thread::scope(|scope| {
+        let run = |config: &String| {
+            let mut curl = Command::new(programs::tool("curl")?);
+            run_with(curl.args(["-K", "-"]), config.as_bytes(), command::DEFAULT_LIMIT)
+        };
+        let curls: Vec<_> = configs.iter().map(|config| scope.spawn(move || run(config))).collect();
+        curls.into_iter().try_for_each(|curl| curl.join().expect("it does not panic").map(drop))
+    })
+}
+
+/// Makes all requests as a client, and returns the answers with their headers.
+fn ask(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<Vec<String>> {
+    let answer = |number: usize| dir.join(format!("answer-{number}"));
+    // Calls of gRPC go on connections of their own, and the others by HTTP/1: curl 7 may lose an answer that comes before it has sent all.
+    let (mut together, mut alone) = (String::new(), Vec::new());
+    for (number, AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
+        let mut config =
+            format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
+        config += "path-as-is\ninclude\nsilent\nlocation\n";
+        config += if matches!(body, Some((_, true))) { "" } else { "http1.1\n" };
+        match *method {
+            "HEAD" => config += "head\n",
+            method => writeln!(config, "request = {method}")?,
+        }
+        client.headers.iter().try_for_each(|header| writeln!(config, "header = \"{header}\""))?;
+        if let Some((cert, key)) = &client.files {
+            writeln!(config, "cert = \"{cert}\"\nkey = \"{key}\"")?;
+        }
+        let is_https = client.url.starts_with("https:");
+        config += if is_https { "insecure\n" } else { "" };
+        let is_grpc = matches!(body, Some((_, true)));
+        if let Some((file, _)) = body {
+            writeln!(config, "data-binary = \"@{file}\"")?;
+        }
+        if is_grpc {
+            let how = if is_https { "http2" } else { "http2-prior-knowledge" };
+            writeln!(config, "header = \"content-type: application/grpc\"\n{how}")?;
+        }
+        if *is_stream || is_grpc {
+            // Streams that are not refused do not end by themselves.
+            config += if *is_stream { "max-time = 1\n" } else { "max-time = 9\n" };
+            alone.push((number, config));
+        } else {
+            together += &config;
+            together += "next\n";
+        }
+    }
+    curl(&[together])?;
+    wait_for("all answers", command::DEFAULT_LIMIT, || {
+        alone.retain(|(number, _)| !answer(*number).exists());
+        curl(&alone.iter().map(|(_, config)| config.clone()).collect::<Vec<_>>())?;
+        ensure!(alone.iter().all(|(number, _)| answer(*number).exists()));
+        Ok(())
+    })?;
+    let read = |number: usize| {
+        let read = std::fs::read(answer(number));
+        let read = read.with_context(|| format!("{}: no answer to {}", client.name, asked[number].path))?;
+        std::fs::remove_file(answer(number))?;
+        Ok(String::from_utf8_lossy(&read).into_owned())
+    };
+    (0..asked.len()).map(read).collect()
+}
+
+#[test]
+fn nobody_gets_in_without_a_right() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    pki::init(dir.path(), "--hosts 127.0.0.1 --out .")?;
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    // The proxy comes with root's certificate, which must be of no use to its clients.
+    let (ca, ca_key) = (file("ca.pem"), file("ca-key.pem"));
+    let request =
+        ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=root", "-CA", &ca, "-CAkey", &ca_key];
+    let mut openssl = Command::new(programs::tool("openssl")?);
+    openssl.args(request).args(["-keyout", &file("root-key.pem"), "-out", &file("root.pem")]);
+    command::run(&mut openssl)?.ok()?;
+
+    let mut revoke = Command::new(programs::ours("cli")?);
+    command::run(revoke.args(["pki", "revoke", "overlay.pem"]).current_dir(dir.path()))?.ok()?;
+
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let [secure, metrics, secure_metrics, proxied] = free_addresses()?.map(|address| address.port());
+    let member = &mut cluster.members[0];
+    let plain = member.endpoint().address;
+    let secure_url = format!("https://127.0.0.1:{secure}");
+    member.set_flag("listen-client-urls", &format!("http://{plain},{secure_url}"))?;
+    member.set_flag("advertise-client-urls", &secure_url)?;
+    for flag in [
+        format!("--cert-file={}", file("server.pem")),
+        format!("--key-file={}", file("server-key.pem")),
+        format!("--trusted-ca-file={ca}"),
+        "--client-cert-auth=true".to_owned(),
+        format!("--client-crl-file={}", file("crl.pem")),
+        format!("--listen-metrics-urls=http://127.0.0.1:{metrics},https://127.0.0.1:{secure_metrics}"),
+    ] {
+        member.push_flag(&flag);
+    }
+    cluster.start()?;
+    let peers = cluster.members[0].flag("initial-cluster").context("members")?.to_owned();
+    // Whoever has a revoked certificate does not get as far as the table.
+    let mut revoked = Command::new(programs::tool("curl")?);
+    revoked.args(["-sS", "--insecure", "--cert", &file("overlay.pem"), "--key", &file("overlay-key.pem")]);
+    let refused = command::run(revoked.arg(format!("{secure_url}/version")))?;
+    ensure!(refused.stdout.is_empty() && refused.stderr.contains("revoked"), "{refused}");
+    let _proxy = start_proxy(dir.path(), &peers, proxied)?;
+
+    let plain = format!("http://{plain}");
+    let read = early_client(dir.path(), &secure_url)?;
+    read()?;
+    let tokens = users(&plain)?;
+    read().context("ann after the users were switched on")?;
+    let [root, ann, gone] = tokens.map(|token| format!("token: {token}"));
+    let basic = |login: &str| format!("authorization: Basic {}", BASE64.encode(login));
+    let root_basic = basic("root:secret");
+    let client = |name, url: &str, headers: &[&String]| AccessClient {
+        name,
+        url: url.to_owned(),
+        headers: headers.iter().map(ToString::to_string).collect(),
+        files: None,
+    };
+    let stranger = Some((file("admin.pem"), file("admin-key.pem")));
+    let through_proxy = format!("http://127.0.0.1:{proxied}");
+    let clients = [
+        client("nobody", &plain, &[]),
+        AccessClient { files: stranger, ..client("a certificate without a user", &secure_url, &[]) },
+        client("a deleted user", &plain, &[&gone, &basic("gone:secret")]),
+        client("ann", &plain, &[&ann, &basic("ann:secret")]),
+        client("nobody, through a proxy", &through_proxy, &[]),
+        client("root at the port for metrics", &format!("http://127.0.0.1:{metrics}"), &[&root, &root_basic]),
+    ];
+    let asked = table(dir.path())?;
+    for client in &clients {
+        check(client, &asked, dir.path())?;
+    }
+
+    // The ports with https when they ask for no certificates.
+    let member = &mut cluster.members[0];
+    member.kill9()?;
+    for (flag, value) in [("client-cert-auth", "false"), ("trusted-ca-file", ""), ("client-crl-file", "")] {
+        member.set_flag(flag, value)?;
+    }
+    cluster.start()?;
+    let secure_metrics = format!("https://127.0.0.1:{secure_metrics}");
+    for client in [
+        client("nobody, by https", &secure_url, &[]),
+        client("root by https at the port for metrics", &secure_metrics, &[&root, &root_basic]),
+    ] {
+        check(&client, &asked, dir.path())?;
+    }
+
+    // Root may do it all. What switches users off comes last.
+    let root = client("root", &plain, &[&root, &root_basic]);
+    let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
+        asked.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
+    for asked in [first, last] {
+        for (asked, answer) in asked.iter().zip(ask(&root, &asked, dir.path())?) {
+            let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
+            ensure!(!is_refused, "root: {} {}: {answer}", asked.method, asked.path);
+        }
+    }
+    Ok(())
+}
+
+/// Makes all requests as a client that is not root: it is refused what it has no right to, and is told nothing hidden.
+fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<()> {
+    for (asked, answer) in asked.iter().zip(ask(client, asked, dir)?) {
+        let may = match asked.who {
+            _ if client.name.ends_with("metrics") => asked.is_for_metrics,
+            Who::Anybody => true,
+            Who::User => client.name == "ann",
+            _ => false,
+        };
+        let what = format!("{}: {} {}: {answer}", client.name, asked.method, asked.path);
+        let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
+        // HEAD has only the status.
+        let mut statuses = answer.lines().filter(|line| line.starts_with("HTTP/"));
+        let is_refused = is_refused
+            || asked.method == "HEAD"
+                && statuses.any(|status| [" 401", " 404"].iter().any(|code| status.contains(code)));
+        ensure!(is_refused != may, "{what}");
+        // It may say where it looks.
+        let answer = answer.replace("/v2/keys/hidden", "");
+        ensure!(may || !HIDDEN.iter().any(|hidden| answer.contains(hidden)), "it tells something: {what}");
+    }
+    Ok(())
+}
+
+/// A proxy that shows members the certificate `root.pem`.
+fn start_proxy(dir: &Path, peers: &str, port: u16) -> Result<Process> {
+    let file = |name: &str| dir.join(name).display().to_string();
+    let mut proxy = Command::new(programs::ours("store")?);
+    proxy.args(["--proxy=on", "--initial-cluster", peers, "--data-dir", &file("proxy")]);
+    proxy.args(["--listen-client-urls", &format!("http://127.0.0.1:{port}")]);
+    proxy.args(["--trusted-ca-file", &file("ca.pem")]);
+    proxy.args(["--cert-file", &file("root.pem"), "--key-file", &file("root-key.pem")]);
+    let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
+    proxy.wait_for_log("passing clients on", command::DEFAULT_LIMIT)?;
+    Ok(proxy)
+}
+
+/// A client of ours with ann's name and password, and a certificate that is no user's. Returns how it reads one of ann's keys: also when users
+/// are switched on after its first call.
+fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>> {
+    let path = |name: &str| Some(dir.join(name));
+    let client = v3::Client::new(store_client::Config {
+        endpoints: vec![url.to_owned()],
+        tls: TlsFiles { ca: path("ca.pem"), cert: path("admin.pem"), key: path("admin-key.pem") },
+        username: Some("ann".to_owned()),
+        password: Some("secret".to_owned()),
+        ..store_client::Config::default()
+    })?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    Ok(move || {
+        let request = RangeRequest { key: "/a/x".into(), ..RangeRequest::default() };
+        runtime.block_on(client.range(request))?;
+        Ok(())
+    })
+}
+
+/// Makes users of both APIs, a hidden key and a hidden role. Returns the tokens of root, of `ann`, who may use `/a/`, and of a user who has
+/// been deleted since.
+fn users(url: &str) -> Result<[String; 3]> {
+    let etcdctl = |api: &str, args: &[&str]| -> Result<String> {
+        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
+        // It would ask at the address that the member names.
+        let stay = (api == "2").then_some("--no-sync");
+        etcdctl.env("ETCDCTL_API", api).args(["--endpoints", url]).args(stay).args(args);
+        let output = command::run(&mut etcdctl)?;
+        Ok(output.ok()?.to_owned())
+    };
+    for args in [
+        &["user", "add", "root:secret"][..],
+        &["user", "add", "ann:secret"],
+        &["user", "add", "gone:secret"],
+        &["user", "add", "hidden-user:secret"],
+        &["role", "add", "hidden-role"],
+        &["role", "add", "a"],
+        &["role", "grant-permission", "a", "readwrite", "/a/", "--prefix"],
+        &["user", "grant-role", "ann", "a"],
+        &["put", "hidden", "hidden"],
+        &["auth", "enable"],
+    ] {
+        etcdctl("3", args)?;
+    }
+    for args in [
+        &["set", "/hidden", "hidden"][..],
+        &["user", "add", "root:secret"],
+        &["user", "add", "ann:secret"],
+        &["user", "add", "hidden-user:secret"],
+        &["role", "add", "hidden-user"],
+        &["role", "add", "a"],
+        &["role", "grant", "--path", "/a/*", "--readwrite", "a"],
+        &["user", "grant", "--roles", "a", "ann"],
+        &["auth", "enable"],
+        &["-u", "root:secret", "role", "revoke", "--path", "/*", "--readwrite", "guest"],
+    ] {
+        etcdctl("2", args)?;
+    }
+    let post = |path: &str, token: &str, json: &str| -> Result<serde_json::Value> {
+        let header = format!("authorization: {token}");
+        let mut curl = Command::new(programs::tool("curl")?);
+        let answer =
+            command::run(curl.args(["-sSf", "-H", &header, "-d", json, &format!("{url}/v3{path}")]))?;
+        Ok(serde_json::from_str(answer.ok()?)?)
+    };
+    let token = |name: &str| -> Result<String> {
+        let answer = post("/auth/authenticate", "", &format!(r#"{{"name":"{name}","password":"secret"}}"#))?;
+        Ok(answer["token"].as_str().context("a token")?.to_owned())
+    };
+    let tokens = [token("root")?, token("ann")?, token("gone")?];
+    post("/lease/grant", &tokens[0], r#"{"ID":"7","TTL":"600"}"#)?;
+    post("/kv/put", &tokens[0], r#"{"key":"aGlkZGVu","value":"aGlkZGVu","lease":"7"}"#)?;
+    post("/auth/user/delete", &tokens[0], r#"{"name":"gone"}"#)?;
+    Ok(tokens)
+}

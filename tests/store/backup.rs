@@ -1,0 +1,472 @@
+//! Backups, by our own commands and by Debian's `etcdctl`, and etcd's snapshots: each is restored by the other side as well.
+
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt as _, lchown};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::Value;
+use tempfile::TempDir;
+use weft_tests::api::post;
+use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::http::Request;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const SOON: Duration = Duration::from_secs(60);
+const KEYS: usize = 60;
+const NOBODY: u32 = 65534;
+
+fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
+    let mut command = Command::new(programs::tool("etcdctl")?);
+    command.env("ETCDCTL_API", "3").args(args);
+    if let Some(member) = member {
+        command.arg(format!("--endpoints=http://{}", member.endpoint().address));
+    }
+    Ok(command::run(&mut command)?.ok()?.to_owned())
+}
+
+fn cli(args: &[&str]) -> Result<String> {
+    Ok(command::run(Command::new(programs::ours("cli")?).args(args))?.ok()?.to_owned())
+}
+
+/// Keys with a history, one with a lease.
+fn fill_v3(member: &Member<'_>) -> Result<()> {
+    for n in 0..KEYS {
+        etcdctl(Some(member), &["put", &format!("k{n:03}"), &"v".repeat(n)])?;
+    }
+    etcdctl(Some(member), &["del", "k007"])?;
+    let granted = etcdctl(Some(member), &["lease", "grant", "3000"])?;
+    let lease = granted.split_whitespace().nth(1).context("a lease")?;
+    etcdctl(Some(member), &["put", "leased", "x", "--lease", lease])?;
+    Ok(())
+}
+
+/// What a member has in its v3 keyspace.
+fn v3(member: &Member<'_>) -> Result<Vec<String>> {
+    let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
+    let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
+    let lines = keys.lines().filter(|line| !header.iter().any(|name| line.starts_with(name)));
+    Ok(lines.map(str::to_owned).collect())
+}
+
+/// The flags that say who the members of a new cluster are.
+fn identity(member: &Member<'_>) -> Result<Vec<String>> {
+    let names = ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-token"];
+    let flag = |name| Ok(format!("--{name}={}", member.flag(name).with_context(|| format!("--{name}"))?));
+    let mut flags: Vec<String> = names.into_iter().map(flag).collect::<Result<_>>()?;
+    flags.extend([format!("--name={}", member.name), format!("--data-dir={}", member.data_dir.display())]);
+    Ok(flags)
+}
+
+fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
+    let file = file.display().to_string();
+    let flags = identity(member)?;
+    let mut words = vec!["backup", "restore", &file];
+    words.extend(flags.iter().map(String::as_str));
+    cli(&words)?;
+    Ok(())
+}
+
+#[test]
+fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
+    let dir = TempDir::new()?;
+    let (first, second) = (dir.path().join("first.db"), dir.path().join("second.db"));
+    let mut old = Cluster::on_loopback(Server::Weft, 3)?;
+    old.start()?;
+    let endpoint = old.members[1].endpoint();
+    for n in 0..KEYS {
+        endpoint.set(&format!("/a/{}/{n}", n % 7), &n.to_string())?;
+    }
+    let body = Some(("application/x-www-form-urlencoded", "value=x&ttl=3000"));
+    endpoint.send(&Request { method: "PUT", target: "/v2/keys/_hidden", body, ..Request::default() })?;
+    fill_v3(&old.members[0])?;
+    let listing = "/v2/keys/a?recursive=true&sorted=true";
+    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&old.members[0])?);
+    let url = format!("http://{}", old.members[2].endpoint().address);
+    cli(&["backup", "save", &first.display().to_string(), "--endpoints", &url])?;
+    let status = cli(&["backup", "status", &first.display().to_string()])?;
+    ensure!(status.contains(&format!("v3 API    {KEYS} keys at revision")), "{status}");
+    // Whoever has etcdctl in a script goes on with that.
+    etcdctl(Some(&old.members[0]), &["snapshot", "save", &second.display().to_string()])?;
+    etcdctl(None, &["snapshot", "status", &second.display().to_string()])?;
+    drop(old);
+
+    let mut new = Cluster::on_loopback(Server::Weft, 3)?;
+    for (member, file) in new.members.iter().zip([&first, &second, &first]) {
+        restore(file, member)?;
+    }
+    new.start()?;
+    for member in &new.members {
+        let (found, hidden) =
+            (member.endpoint().get(listing)?.json()?, member.endpoint().get("/v2/keys/_hidden")?);
+        ensure!(found["node"] == v2_before, "{found}");
+        let ttl = hidden.json()?["node"]["ttl"].as_i64();
+        ensure!(ttl.is_some_and(|ttl| (2800..=3000).contains(&ttl)), "{ttl:?}");
+        let found = v3(member)?;
+        ensure!(found == v3_before, "{found:?}\nbefore: {v3_before:?}");
+    }
+    new.members[0].endpoint().set("/a/new", "1")?;
+    etcdctl(Some(&new.members[0]), &["put", "new", "1"])?;
+    Ok(())
+}
+
+/// Of changes that follow each other none is in a backup without those before it, whichever API it came by.
+#[test]
+fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("busy.db");
+    let mut old = Cluster::on_loopback(Server::Weft, 3)?;
+    old.start()?;
+    let endpoint = old.members[0].endpoint();
+    let source = old.members[2].endpoint();
+    let url = format!("http://{}", source.address);
+    let is_saved = AtomicBool::new(false);
+    std::thread::scope(|scope| -> Result<()> {
+        let writing = scope.spawn(|| -> Result<()> {
+            for n in 0.. {
+                if is_saved.load(Ordering::Relaxed) {
+                    break;
+                }
+                endpoint.set(&format!("/n/{n}"), "x")?;
+                let key = BASE64_STANDARD.encode(format!("n/{n}"));
+                let reply =
+                    endpoint.send(&post("/v3/kv/put", &format!(r#"{{"key":"{key}","value":"eA=="}}"#)))?;
+                ensure!(reply.status == 200, "{}", reply.text());
+            }
+            Ok(())
+        });
+        let saved = wait_for("some keys", SOON, || source.value("/n/50", false))
+            .and_then(|_| cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url]));
+        is_saved.store(true, Ordering::Relaxed);
+        writing.join().map_err(|_| anyhow!("the writer panicked"))??;
+        saved.map(drop)
+    })?;
+
+    let mut new = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&file, &new.members[0])?;
+    new.start()?;
+    let endpoint = new.members[0].endpoint();
+    let listed = endpoint.get("/v2/keys/n")?.json()?;
+    let v2 = listed["node"]["nodes"].as_array().context("keys")?.len();
+    let v3 = etcdctl(Some(&new.members[0]), &["get", "n/", "--prefix", "--keys-only"])?.matches("n/").count();
+    ensure!(v2 > 50 && (v3 == v2 || v3 + 1 == v2), "{v2} keys of the v2 API, {v3} of the v3 API");
+    endpoint.value(&format!("/n/{}", v2 - 1), false)?;
+    Ok(())
+}
+
+#[test]
+fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("moving.db");
+    let file_name = file.display().to_string();
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    ours.start()?;
+    fill_v3(&ours.members[0])?;
+    let before = v3(&ours.members[0])?;
+    let url = format!("http://{}", ours.members[0].endpoint().address);
+    cli(&["backup", "save", &file_name, "--endpoints", &url])?;
+    drop(ours);
+
+    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
+    let flags = identity(&theirs.members[0])?;
+    let mut words = vec!["snapshot", "restore", &file_name];
+    words.extend(flags.iter().map(String::as_str));
+    etcdctl(None, &words)?;
+    theirs.start()?;
+    ensure!(v3(&theirs.members[0])? == before, "etcd has something else");
+    etcdctl(Some(&theirs.members[0]), &["put", "more", "1"])?;
+    let before = v3(&theirs.members[0])?;
+    std::fs::remove_file(&file)?;
+    etcdctl(Some(&theirs.members[0]), &["snapshot", "save", &file_name])?;
+    theirs.members[0].process()?.terminate(SOON)?;
+
+    // The snapshot, and the database that a stopped etcd leaves behind.
+    let database = theirs.members[0].data_dir.join("member/snap/db").display().to_string();
+    let bump = ["--bump-revision", "1000", "--mark-compacted"].as_slice();
+    for (file, more) in [(&file_name, bump), (&database, &["--skip-hash-check"])] {
+        let mut back = Cluster::on_loopback(Server::Weft, 1)?;
+        let flags = identity(&back.members[0])?;
+        let mut words = [&["backup", "restore"], more, &[file]].concat();
+        words.extend(flags.iter().map(String::as_str));
+        cli(&words)?;
+        back.start()?;
+        let mut found = v3(&back.members[0])?;
+        if more == bump {
+            let revision = |lines: &[String]| -> Result<i64> {
+                let line = lines.first().and_then(|line| line.strip_prefix("\"Revision\" : "));
+                Ok(line.context("a revision")?.parse()?)
+            };
+            let old = revision(&before)?;
+            ensure!(revision(&found)? == old + 1000, "{found:?}\nbefore: {before:?}");
+            found[0].clone_from(&before[0]);
+            // A client that has seen more than the snapshot has.
+            let seen = format!("--rev={}", old + 5);
+            for (command, says) in [("get", "has been compacted"), ("watch", "canceled by the server")] {
+                let refused = etcdctl(Some(&back.members[0]), &[command, "more", &seen]);
+                let refused = refused.err().with_context(|| format!("{command} goes on"))?.to_string();
+                ensure!(refused.contains(says), "{refused}");
+            }
+        }
+        ensure!(found == before, "{found:?}\nbefore: {before:?}");
+    }
+    Ok(())
+}
+
+/// Keys of both APIs, out of the snapshot and the log of an etcd that has stopped.
+#[test]
+fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
+    let mut theirs = Cluster::on_loopback(Server::Debian, 3)?;
+    // Some of the keys are in a snapshot then, and some in the log.
+    theirs.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
+    theirs.start()?;
+    let endpoint = theirs.members[0].endpoint();
+    let form = |method, target: &str, body: &str| {
+        let body = Some(("application/x-www-form-urlencoded", body));
+        endpoint.send(&Request { method, target, body, ..Request::default() })
+    };
+    for n in 0..KEYS {
+        let key = format!("/v2/keys/a/{}/{n}", n % 7);
+        form("PUT", &key, "value=1&ttl=3000")?;
+        form("PUT", &format!("{key}?prevValue=1"), &format!("value=a%26b%20{n}"))?;
+        form("POST", "/v2/keys/a/queue", "value=job")?;
+        form("PUT", &format!("{key}?prevExist=false"), "value=refused")?;
+        if n % 3 == 0 {
+            endpoint.send(&Request { method: "DELETE", target: &key, ..Request::default() })?;
+        }
+    }
+    form("PUT", "/v2/keys/a/empty", "dir=true&ttl=3000")?;
+    fill_v3(&theirs.members[0])?;
+    let listing = "/v2/keys/a?recursive=true&sorted=true&quorum=true";
+    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&theirs.members[0])?);
+    // Which etcd does not count as a change of its database.
+    etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
+    theirs.members[0].process()?.terminate(SOON)?;
+
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&theirs.members[0].data_dir, &ours.members[0])?;
+    ours.start()?;
+    let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
+    ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
+    ensure!(v3(&ours.members[0])? == v3_before, "the v3 keys are others");
+
+    // Without the v3 keys, as etcd 2 has it.
+    let dir = TempDir::new()?;
+    let older = dir.path().join("older");
+    let mut backup = Command::new(programs::tool("etcdctl")?);
+    backup.env("ETCDCTL_API", "2").args(["backup", "--data-dir"]).arg(&theirs.members[0].data_dir);
+    command::run(backup.arg("--backup-dir").arg(&older))?.ok()?;
+    std::fs::remove_file(older.join("member/snap/db"))?;
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&older, &ours.members[0])?;
+    ours.start()?;
+    let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
+    ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
+
+    // One that was killed may have the last changes in its log alone.
+    etcdctl(Some(&theirs.members[1]), &["put", "last", "1"])?;
+    let last = v3(&theirs.members[1])?;
+    theirs.members[1].kill9()?;
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&theirs.members[1].data_dir, &ours.members[0])?;
+    ours.start()?;
+    let found = v3(&ours.members[0])?;
+    ensure!(found == last, "{found:?}\nbefore: {last:?}");
+    Ok(())
+}
+
+/// Users are changed, and etcd is killed before its database has any of that.
+#[test]
+fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
+    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
+    theirs.members[0].push_flag("--backend-batch-interval=1h");
+    theirs.start()?;
+    let ask = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
+        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
+        let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
+        etcdctl.env("ETCDCTL_API", api).arg(endpoint).args(args);
+        command::run_with(&mut etcdctl, input.as_bytes(), SOON)
+    };
+    let (root, user) = ("--user=root:x", "--user=u:new");
+    // etcd writes its database when users become required, and not after that.
+    for args in
+        [["user", "add", "root:x"].as_slice(), &["user", "grant-role", "root", "root"], &["auth", "enable"]]
+    {
+        ask(&theirs.members[0], "3", args, "")?.ok()?;
+    }
+    for args in [
+        ["user", "add", "u:old"].as_slice(),
+        &["user", "add", "certificate", "--no-password"],
+        &["user", "add", "gone:x"],
+        &["role", "add", "r"],
+        &["role", "add", "s"],
+        &["role", "grant-permission", "r", "readwrite", "own/", "--prefix"],
+        &["role", "grant-permission", "r", "read", "other"],
+        &["user", "grant-role", "u", "r"],
+        &["user", "grant-role", "u", "s"],
+        &["put", "own/a", "1"],
+        &["put", "other", "1"],
+        &["role", "revoke-permission", "r", "other"],
+        &["role", "delete", "s"],
+        &["user", "delete", "gone"],
+    ] {
+        ask(&theirs.members[0], "3", &[&[root], args].concat(), "")?.ok()?;
+    }
+    let change = [root, "user", "passwd", "u", "--interactive=false"];
+    ask(&theirs.members[0], "3", &change, "new\n")?.ok()?;
+    ask(&theirs.members[0], "3", &[user, "put", "own/a", "2"], "")?.ok()?;
+    let refused = ask(&theirs.members[0], "3", &[user, "put", "other", "2"], "")?;
+    ensure!(refused.stderr.contains("permission denied"), "{refused}");
+    for args in [
+        ["user", "add", "root:y"].as_slice(),
+        &["role", "add", "r"],
+        &["role", "grant", "--path", "/own/*", "--readwrite", "r"],
+        &["auth", "enable"],
+        &["-u", "root:y", "role", "revoke", "--path", "/*", "--write", "guest"],
+    ] {
+        ask(&theirs.members[0], "2", args, "")?.ok()?;
+    }
+    theirs.members[0].kill9()?;
+
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&theirs.members[0].data_dir, &ours.members[0])?;
+    ours.start()?;
+    // etcd does it all again too.
+    theirs.start()?;
+    for (api, args) in [
+        ("3", [root, "user", "list"].as_slice()),
+        ("3", &[root, "role", "list"]),
+        ("3", &[root, "user", "get", "u"]),
+        ("3", &[root, "role", "get", "r"]),
+        ("3", &[root, "get", "", "--prefix"]),
+        ("3", &[user, "get", "own/a"]),
+        ("3", &[user, "put", "other", "3"]),
+        ("3", &["--user=u:old", "get", "own/a"]),
+        ("3", &["--user=certificate:x", "get", "own/a"]),
+        ("3", &["get", "own/a"]),
+        ("2", &["-u", "root:y", "role", "get", "r"]),
+        ("2", &["-u", "root:y", "role", "get", "guest"]),
+        ("2", &["set", "/a", "1"]),
+    ] {
+        let [found, wanted] = [&ours, &theirs]
+            .map(|cluster| ask(&cluster.members[0], api, args, "").map(|found| (found.code, found.stdout)));
+        let (found, wanted) = (found?, wanted?);
+        ensure!(found == wanted, "{args:?}: {found:?}, with etcd {wanted:?}");
+    }
+    Ok(())
+}
+
+/// With the log, and without it when its disk is lost.
+#[test]
+fn the_directory_of_a_store_is_taken_too() -> Result<()> {
+    let dir = TempDir::new()?;
+    let log = dir.path().join("log");
+    let mut old = Cluster::on_loopback(Server::Weft, 1)?;
+    old.members[0].push_flag(&format!("--wal-dir={}", log.display()));
+    old.start()?;
+    old.members[0].endpoint().set("/a", "1")?;
+    fill_v3(&old.members[0])?;
+    let before = v3(&old.members[0])?;
+    old.members[0].process()?.terminate(SOON)?;
+    let data = &old.members[0].data_dir;
+    // What an etcd leaves that was started there by mistake.
+    std::fs::create_dir_all(data.join("member/wal"))?;
+    std::fs::write(data.join("member/wal/0000000000000000-0000000000000000.wal"), "")?;
+
+    let mut new = Cluster::on_loopback(Server::Weft, 1)?;
+    let refused =
+        restore(data, &new.members[0]).err().context("it was restored without its log")?.to_string();
+    ensure!(refused.contains("ln -s DIRECTORY"), "{refused}");
+    std::os::unix::fs::symlink(&log, data.join("member/log"))?;
+    restore(data, &new.members[0])?;
+    new.start()?;
+    ensure!(new.members[0].endpoint().value("/a", false)? == "1", "the v2 keys are others");
+    ensure!(v3(&new.members[0])? == before, "the v3 keys are others");
+
+    std::fs::remove_dir_all(&log)?;
+    let mut dump = Command::new(programs::ours("cli")?);
+    let dumped =
+        command::run(dump.args(["store", "dump"]).arg(data).arg(format!("--wal-dir={}", log.display())))?;
+    ensure!(dumped.stderr.contains("warning: there is no raft log in"), "{dumped}");
+    let dumped = dumped.ok()?;
+    ensure!(dumped.contains("\n/a  1\n") && dumped.contains("k059"), "{dumped}");
+    Ok(())
+}
+
+/// The times to live go on meanwhile.
+fn without_ttl(node: &Value) -> Value {
+    let mut node = node.clone();
+    if let Some(fields) = node.as_object_mut() {
+        fields.remove("ttl");
+        if let Some(nodes) = fields.get_mut("nodes").and_then(Value::as_array_mut) {
+            for child in nodes {
+                *child = without_ttl(child);
+            }
+        }
+    }
+    node
+}
+
+/// Whatever the directory was like before, and whoever restores: the files have the keys and the hashes of passwords.
+fn restored_files_are_the_owners_alone(backup: &Path, dir: &Path) -> Result<()> {
+    let data = dir.join("open to all");
+    std::fs::create_dir(&data)?;
+    std::fs::set_permissions(&data, Permissions::from_mode(0o777))?;
+    lchown(&data, Some(NOBODY), Some(NOBODY))?;
+    let mut open = Command::new("sh");
+    open.args(["-c", "umask 0; exec \"$0\" backup restore \"$@\""]).arg(programs::ours("cli")?).arg(backup);
+    open.arg("--data-dir").arg(&data).arg("--name=default");
+    command::run(&mut open)?.ok()?;
+    let mut found = Command::new("find");
+    found.arg(data.join("member")).args(["-printf", "%y %m %U:%G\n"]);
+    let found = command::run(&mut found)?;
+    let wanted = [format!("d 700 {NOBODY}:{NOBODY}"), format!("f 600 {NOBODY}:{NOBODY}")];
+    ensure!(found.ok()?.contains(&wanted[0]) && found.stdout.contains(&wanted[1]), "{found}");
+    ensure!(found.stdout.lines().all(|line| wanted.iter().any(|wanted| wanted == line)), "{found}");
+    Ok(())
+}
+
+#[test]
+fn a_damaged_backup_changes_nothing() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("x.db");
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let url = format!("http://{}", cluster.members[0].endpoint().address);
+    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url])?;
+    cluster.members[0].kill9()?;
+    let whole = std::fs::read(&file)?;
+    let mut turned = whole.clone();
+    turned[whole.len() / 2] ^= 1;
+    let new = Cluster::on_loopback(Server::Weft, 1)?;
+    for (damaged, why) in [
+        (&turned[..], "checksum is wrong"),
+        (&whole[..whole.len() - 1], "it is incomplete"),
+        (&[], "it is incomplete"),
+    ] {
+        std::fs::write(&file, damaged)?;
+        let refused = restore(&file, &new.members[0]).err().context("it was restored")?.to_string();
+        ensure!(refused.contains(why) && refused.contains("x.db"), "{refused}");
+        ensure!(!new.members[0].data_dir.join("member").exists());
+    }
+    std::fs::write(&file, &whole)?;
+    // As the manual has it: no certificate is needed, and what a unit says of listening does not matter.
+    let secure = dir.path().join("secure");
+    let mut command = Command::new(programs::ours("cli")?);
+    command.args(["backup", "restore"]).arg(&file).arg("--name=etcd01").arg("--data-dir").arg(&secure);
+    command.arg("--initial-advertise-peer-urls=https://192.168.31.63:2380");
+    command.arg("--initial-cluster=etcd01=https://192.168.31.63:2380,etcd02=https://192.168.31.65:2380");
+    command.env("ETCD_LISTEN_PEER_URLS", "https://192.168.31.63:2380");
+    command::run(&mut command)?.ok()?;
+    let dumped = cli(&["store", "dump", &secure.display().to_string()])?;
+    ensure!(dumped.contains("v3 API, revision"), "{dumped}");
+    restored_files_are_the_owners_alone(&file, dir.path())?;
+    let there = restore(&file, &cluster.members[0]).err().context("it was restored over data")?.to_string();
+    ensure!(there.contains("already exists"), "{there}");
+    Ok(())
+}

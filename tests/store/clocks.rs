@@ -1,0 +1,73 @@
+//! Members whose wall clocks are wrong: a time to live counts from the leader's, whichever member is asked.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::http::{Reply, Request};
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::wait_for;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn put(endpoint: &MemberEndpoint<'_>, key: &str, ttl_s: u32) -> Result<Reply> {
+    let target = format!("/v2/keys/{key}?value=1&ttl={ttl_s}");
+    let reply = endpoint.send(&Request { method: "PUT", target: &target, ..Request::default() })?;
+    ensure!(reply.status == 201, "{}", reply.text());
+    Ok(reply)
+}
+
+/// The seconds that a key has left, if it is there.
+fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
+    let reply = endpoint.get(&format!("/v2/keys/{key}?quorum=true"))?;
+    if reply.status == 404 {
+        return Ok(None);
+    }
+    Ok(Some(reply.json()?["node"]["ttl"].as_i64().with_context(|| reply.text())?))
+}
+
+#[test]
+fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    cluster.start()?;
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
+    for (follower, ahead_s) in followers.iter().zip([-120, 120]) {
+        let member = &mut cluster.members[*follower];
+        member.kill9()?;
+        member.set_clock(ahead_s);
+        member.start()?;
+        member.wait_healthy(LIMIT)?;
+    }
+    ensure!(cluster.wait_leader(&[0, 1, 2])? == leader, "the leader's clock is the right one");
+
+    for asked in 0..3 {
+        let key = format!("k{asked}");
+        let reply = put(&cluster.members[asked].endpoint(), &key, 100)?;
+        // A slow disk takes its time.
+        let ttl = reply.json()?["node"]["ttl"].as_i64();
+        ensure!(ttl.is_some_and(|ttl| (50..=100).contains(&ttl)), "{}", reply.text());
+    }
+    // Those of the slow member would be gone by now, and those of the fast one stay for minutes.
+    let brief: Vec<String> = (0..3).map(|asked| format!("brief{asked}")).collect();
+    for (asked, key) in brief.iter().enumerate() {
+        put(&cluster.members[asked].endpoint(), key, 3)?;
+    }
+    for key in &brief {
+        wait_for("the end of a time to live of 3 s", LIMIT, || {
+            let left = left_s(&cluster.members[leader].endpoint(), key)?;
+            ensure!(left.is_none(), "{key} has {left:?} s left");
+            Ok(())
+        })?;
+    }
+    for (asked, member) in cluster.members.iter().enumerate() {
+        for key in ["k0", "k1", "k2"] {
+            let left = left_s(&member.endpoint(), key)?;
+            ensure!(
+                left.is_some_and(|left| (50..100).contains(&left)),
+                "member {asked}: {key} has {left:?} s left"
+            );
+        }
+    }
+    Ok(())
+}

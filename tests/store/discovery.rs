@@ -1,0 +1,249 @@
+//! Members that no flag names: they find each other by a directory in another store, through a proxy if need be, or by SRV
+//! records. On hosts without a member, a proxy or a gateway leads to them.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::http::Request;
+use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::wait_for;
+use weft_tests::{command, programs};
+
+const SOON: Duration = Duration::from_secs(60);
+const IPV6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+
+fn put(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<u16> {
+    let body = Some(("application/x-www-form-urlencoded", "value=1"));
+    Ok(endpoint.send(&Request { method: "PUT", target: key, body, ..Request::default() })?.status)
+}
+
+#[test]
+fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()> {
+    let mut elsewhere = Cluster::on_loopback(Server::Weft, 1)?;
+    elsewhere.start()?;
+    let directory = elsewhere.members[0].endpoint();
+    directory.set("/discovery/token/_config/size", "3")?;
+    let url = format!("http://{}/v2/keys/discovery/token", directory.address);
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    // It comes when they are complete.
+    let mut late = Cluster::on_loopback(Server::Weft, 1)?;
+    for member in cluster.members.iter_mut().chain(&mut late.members) {
+        member.set_flag("initial-cluster", "")?;
+        member.push_flag(&format!("--discovery={url}"));
+    }
+    cluster.start()?;
+    late.start()?;
+    let proxy = late.members[0].endpoint();
+    ensure!(put(&proxy, "/v2/keys/a")? == 201);
+    ensure!(cluster.members[1].endpoint().value("/a", true)? == "1");
+    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
+    etcdctl.env("ETCDCTL_API", "3").arg(format!("--endpoints={}", proxy.address)).args(["put", "b", "1"]);
+    ensure!(command::run(&mut etcdctl)?.ok()? == "OK\n");
+
+    // The proxy remembers its members, also those whose URL no flag has named, and needs the directory no longer.
+    late.members[0].kill9()?;
+    elsewhere.members[0].kill9()?;
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    cluster.members[leader].kill9()?;
+    late.members[0].start()?;
+    late.members[0].wait_healthy(SOON)?;
+    for _ in 0..4 {
+        ensure!(proxy.value("/a", false)? == "1");
+    }
+
+    let mut reader = Cluster::on_loopback(Server::Weft, 1)?;
+    let initial = (0..3).map(|n| {
+        let member = &cluster.members[n];
+        let url = member.flag("initial-advertise-peer-urls").context("a peer URL")?;
+        Ok(format!("{}={url}", member.name))
+    });
+    let initial = initial.collect::<Result<Vec<_>>>()?.join(",");
+    reader.members[0].set_flag("initial-cluster", &initial)?;
+    reader.members[0].push_flag("--proxy=readonly");
+    reader.start()?;
+    let reader = reader.members[0].endpoint();
+    ensure!(reader.value("/a", false)? == "1");
+    ensure!(put(&reader, "/v2/keys/a")? == 501);
+    Ok(())
+}
+
+#[test]
+fn a_gateway_leads_to_whoever_answers() -> Result<()> {
+    let ns = Namespace::new("gateway")?;
+    let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
+    cluster.start()?;
+    cluster.members[0].endpoint().set("/a", "1")?;
+    let address = SocketAddr::from((IPV6, 23790));
+    let endpoints: Vec<String> =
+        cluster.members.iter().map(|member| member.endpoint().address.to_string()).collect();
+    let mut gateway = ns.command(programs::ours("store")?)?;
+    gateway.args(["gateway", "start", &format!("--listen-addr={address}")]);
+    gateway.arg(format!("--endpoints={}", endpoints.join(",")));
+    let dir = tempfile::tempdir()?;
+    let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
+    gateway.wait_for_log("passing clients on", SOON)?;
+    cluster.members[0].kill9()?;
+    let endpoint = MemberEndpoint { ns: Some(&ns), address };
+    for _ in 0..6 {
+        ensure!(endpoint.value("/a", false)? == "1");
+    }
+    gateway.terminate(SOON)?;
+    Ok(())
+}
+
+/// A program that does what a line of shell says, and then is `store`.
+fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
+    let program = dir.join("store");
+    fs::write(&program, format!("#!/bin/sh\n{line} {} \"$@\"\n", programs::ours("store")?.display()))?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+    Ok(program)
+}
+
+/// Nobody has made certificates: neither for the directory, which is found through a proxy, nor for the members.
+#[test]
+fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
+    let ns = Namespace::new("proxied")?;
+    let dir = tempfile::tempdir()?;
+    let mut elsewhere = Cluster::single(&ns, Server::Weft, Ipv4Addr::new(127, 0, 0, 2))?;
+    elsewhere.members[0].set_flag("listen-client-urls", "http://127.0.0.2:2379,https://127.0.0.2:2378")?;
+    elsewhere.members[0].push_flag("--auto-tls");
+    elsewhere.start()?;
+    let directory = elsewhere.members[0].endpoint();
+    directory.set("/encrypted/_config/size", "3")?;
+    directory.set("/plain/_config/size", "1")?;
+
+    let config = dir.path().join("tinyproxy.conf");
+    fs::write(&config, "Port 3128\nListen 127.0.0.1\nMaxClients 100\nLogLevel Info\n")?;
+    let mut proxy = ns.command(programs::tool("tinyproxy")?)?;
+    let mut proxy = Process::spawn(
+        "proxy",
+        {
+            proxy.arg("-d").arg("-c").arg(&config);
+            proxy
+        },
+        &dir.path().join("log"),
+    )?;
+    proxy.wait_for_log("Accepting connections", SOON)?;
+
+    let certificate = elsewhere.members[0].data_dir.join("fixtures/client/cert.pem");
+    let program = store_after(dir.path(), &format!("SSL_CERT_FILE='{}' exec", certificate.display()))?;
+    // As people write it; URLs have `%25`.
+    ns.ip("link add lan0 type bridge")?;
+    ns.ip("address add fe80::3/64 dev lan0 nodad")?;
+    ns.ip("link set lan0 up")?;
+    let mut encrypted = Cluster::in_namespace(&ns, Server::Weft, "fe80::3%lan0", 3)?;
+    for member in &mut encrypted.members {
+        member.set_program(program.clone());
+        for flag in ["listen-peer-urls", "initial-advertise-peer-urls"] {
+            let url = member.flag(flag).context("a peer URL")?.replace("http:", "https:");
+            member.set_flag(flag, &url)?;
+        }
+        member.push_flag("--peer-auto-tls");
+        member.push_flag("--discovery=https://127.0.0.2:2378/v2/keys/encrypted");
+    }
+    let mut plain = Cluster::single(&ns, Server::Weft, Ipv4Addr::new(127, 0, 0, 4))?;
+    plain.members[0].push_flag("--discovery=http://127.0.0.2:2379/v2/keys/plain");
+    for cluster in [&mut encrypted, &mut plain] {
+        for member in &mut cluster.members {
+            member.set_flag("initial-cluster", "")?;
+            member.push_flag("--discovery-proxy=127.0.0.1:3128");
+        }
+        cluster.start()?;
+        cluster.members[0].endpoint().set("/a", "1")?;
+    }
+    ensure!(encrypted.members[2].endpoint().value("/a", true)? == "1");
+    for request in ["CONNECT 127.0.0.2:2378", "GET http://127.0.0.2:2379/v2/keys/plain"] {
+        proxy.wait_for_log(request, SOON)?;
+    }
+    Ok(())
+}
+
+/// A name server for `example.test` with these records, and a `store` that asks it.
+fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Process, PathBuf)> {
+    let mut dns = ns.command(programs::tool("dnsmasq")?)?;
+    dns.args([
+        "--keep-in-foreground",
+        "--no-resolv",
+        "--no-hosts",
+        "--local=/example.test/",
+        "--conf-file=/dev/null",
+    ]);
+    dns.args(["--user=root", "--pid-file=", "--log-facility=-", "--listen-address=127.0.0.1,::1"])
+        .args(records);
+    let mut dns = Process::spawn("dnsmasq", dns, &dir.join("dns.log"))?;
+    dns.wait_for_log("started", SOON)?;
+    let resolv = dir.join("resolv.conf");
+    fs::write(&resolv, "nameserver ::1\n")?;
+    let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", resolv.display());
+    Ok((dns, store_after(dir, &format!("exec unshare --mount sh -c '{mount}' sh"))?))
+}
+
+#[test]
+fn members_find_each_other_by_srv_records() -> Result<()> {
+    let ns = Namespace::new("srv")?;
+    let dir = tempfile::tempdir()?;
+    let srv = |port: u16| format!("--srv-host=_etcd-server._tcp.example.test,m.example.test,{port}");
+    let mut records = vec!["--host-record=m.example.test,::1".to_owned()];
+    records.extend([2380, 2390, 2400].map(srv));
+    let (_dns, program) = name_server(&ns, dir.path(), &records)?;
+    let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
+    for member in &mut cluster.members {
+        member.set_program(program.clone());
+        member.set_flag("initial-cluster", "")?;
+        member.push_flag("--discovery-srv=example.test");
+        // Ids are made of the URLs, so all have to name them as the records do.
+        let port = member.flag("initial-advertise-peer-urls").and_then(|url| url.rsplit(':').next());
+        let url = format!("http://m.example.test:{}", port.context("a port")?);
+        member.set_flag("initial-advertise-peer-urls", &url)?;
+    }
+    cluster.start()?;
+    cluster.members[0].endpoint().set("/a", "1")?;
+    let last = SocketAddr::from((IPV6, 2399));
+    ensure!(MemberEndpoint { ns: Some(&ns), address: last }.value("/a", true)? == "1");
+    Ok(())
+}
+
+#[test]
+fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
+    let ns = Namespace::new("names")?;
+    let dir = tempfile::tempdir()?;
+    let hosts = dir.path().join("hosts");
+    let addresses = |last: &str| {
+        fs::write(
+            &hosts,
+            format!("127.0.0.10 m0.example.test\n127.0.0.11 m1.example.test\n{last} m2.example.test\n"),
+        )
+    };
+    addresses("127.0.0.12")?;
+    let (dns, program) = name_server(&ns, dir.path(), &[format!("--addn-hosts={}", hosts.display())])?;
+    let mut cluster = Cluster::in_namespace(&ns, Server::Weft, Ipv4Addr::LOCALHOST, 3)?;
+    let port = |n: usize| 2380 + 10 * n;
+    let initial = [0, 1, 2].map(|n| format!("m{n}=http://m{n}.example.test:{}", port(n))).join(",");
+    for (n, member) in cluster.members.iter_mut().enumerate() {
+        member.set_program(program.clone());
+        member.set_flag("initial-cluster", &initial)?;
+        member.set_flag("initial-advertise-peer-urls", &format!("http://m{n}.example.test:{}", port(n)))?;
+        member.set_flag("listen-peer-urls", &format!("http://127.0.0.1{n}:{}", port(n)))?;
+    }
+    cluster.start()?;
+    cluster.members[2].kill9()?;
+    addresses("127.0.0.22")?;
+    dns.signal(Signal::SIGHUP)?;
+    cluster.members[2].set_flag("listen-peer-urls", &format!("http://127.0.0.22:{}", port(2)))?;
+    cluster.members[2].start()?;
+    cluster.members[2].wait_healthy(SOON)?;
+    // It makes a majority with one that was not started anew.
+    cluster.members[1].kill9()?;
+    wait_for("a write by the two that are left", SOON, || cluster.members[2].endpoint().set("/a", "1"))?;
+    ensure!(cluster.members[0].endpoint().value("/a", true)? == "1");
+    Ok(())
+}

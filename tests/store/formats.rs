@@ -1,0 +1,111 @@
+//! What an earlier release wrote opens whole: `tests/formats` has a data directory of each disk format, and a backup.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::{command, programs};
+
+/// The member that wrote the directories.
+const PEER_URL: &str = "http://127.0.0.1:24380";
+
+/// All keys, without what depends on the moment.
+fn keys(endpoint: &MemberEndpoint<'_>) -> Result<Value> {
+    fn forget_ttl(node: &mut Value) {
+        if let Some(fields) = node.as_object_mut() {
+            fields.remove("ttl");
+            fields.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten().for_each(forget_ttl);
+        }
+    }
+    let mut node = endpoint.get("/v2/keys/?recursive=true&sorted=true")?.json()?["node"].take();
+    forget_ttl(&mut node);
+    Ok(node)
+}
+
+/// The v3 keys with all that is known of each, and the leases.
+fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
+    let etcdctl = |args: &[&str]| -> Result<Value> {
+        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
+        etcdctl.env("ETCDCTL_API", "3").arg("--endpoints").arg(endpoint.address.to_string());
+        etcdctl.args(credentials);
+        Ok(serde_json::from_str(command::run(etcdctl.args(args).args(["-w", "json"]))?.ok()?)?)
+    };
+    let mut keys = etcdctl(&["get", "", "--prefix"])?;
+    let mut leases = etcdctl(&["lease", "list"])?;
+    let revision = keys["header"]["revision"].take();
+    Ok(json!({"revision": revision, "kvs": keys["kvs"].take(), "leases": leases["leases"].take()}))
+}
+
+#[test]
+fn what_earlier_releases_stored_opens_whole() -> Result<()> {
+    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats");
+    for format in 1..=3 {
+        let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+        let member = &mut cluster.members[0];
+        std::fs::create_dir_all(&member.data_dir)?;
+        let archive = formats.join(format!("{format}.tar.gz"));
+        let mut tar = Command::new(programs::tool("tar")?);
+        command::run(tar.arg("-xzf").arg(&archive).arg("-C").arg(&member.data_dir))?.ok()?;
+        // An etcd has been started there by mistake.
+        std::fs::create_dir_all(member.data_dir.join("member/snap"))?;
+        member.set_flag("name", "first")?;
+        member.set_flag("initial-advertise-peer-urls", PEER_URL)?;
+        member.set_flag("initial-cluster", &format!("first={PEER_URL}"))?;
+
+        let stored = answered(&format!("{format}.json"))?;
+        cluster.start()?;
+        let found = keys(&cluster.members[0].endpoint())?;
+        ensure!(found == stored, "format {format}: {found:#}\ninstead of {stored:#}");
+        if format > 1 {
+            let stored = answered(&format!("{format}.v3.json"))?;
+            let endpoint = cluster.members[0].endpoint();
+            // The third has users, and lets nobody else in.
+            let has_users = format == 3;
+            let credentials: &[&str] = if has_users { &["--user=root:secret"] } else { &[] };
+            let found = v3(&endpoint, credentials)?;
+            ensure!(found == stored, "format {format}: {found:#}\ninstead of {stored:#}");
+            ensure!(v3(&endpoint, &[]).is_err() == has_users, "format {format}");
+        }
+
+        // It goes on from there.
+        cluster.members[0].endpoint().set("/new", "1")?;
+        cluster.members[0].kill9()?;
+        cluster.start()?;
+        let endpoint = cluster.members[0].endpoint();
+        ensure!(endpoint.value("/new", true)? == "1");
+        ensure!(keys(&endpoint)?["nodes"][0] == stored["nodes"][0], "format {format} after another start");
+    }
+    Ok(())
+}
+
+/// What a release has answered, which `tests/formats` keeps.
+fn answered(name: &str) -> Result<Value> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats").join(name);
+    serde_json::from_str(&std::fs::read_to_string(path)?).context(name.to_owned())
+}
+
+#[test]
+fn a_backup_of_an_earlier_release_is_restored_whole() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let member = &mut cluster.members[0];
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats/backup-1.db.gz");
+    let file = member.data_dir.with_file_name("backup.db");
+    let unpacked = Command::new(programs::tool("gzip")?).arg("-dc").arg(archive).output()?;
+    std::fs::write(&file, unpacked.stdout)?;
+    let mut cli = Command::new(programs::ours("cli")?);
+    cli.args(["backup", "restore"]).arg(&file).arg(format!("--data-dir={}", member.data_dir.display()));
+    for name in ["name", "initial-advertise-peer-urls", "initial-cluster"] {
+        cli.arg(format!("--{name}={}", member.flag(name).context(name)?));
+    }
+    command::run(&mut cli)?.ok()?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    let (v2, stored) = (keys(&endpoint)?, answered("2.json")?);
+    ensure!(v2 == stored, "{v2:#}\ninstead of {stored:#}");
+    let (v3, stored) = (v3(&endpoint, &[])?, answered("2.v3.json")?);
+    ensure!(v3 == stored, "{v3:#}\ninstead of {stored:#}");
+    Ok(())
+}

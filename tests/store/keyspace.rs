@@ -1,0 +1,148 @@
+//! The v3 keyspace on the disks of real members: through kills and stops in the midst of writes, and for a member that was away
+//! for longer than the log reaches back. `etcdctl` writes and compares.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::wait::wait_for;
+use weft_tests::{command, programs};
+
+const ALL: [usize; 3] = [0, 1, 2];
+/// Elections, transfers and disks on a busy machine, with programs that are not optimized.
+const SOON: Duration = Duration::from_secs(90);
+/// Members that are ended and started again.
+const ROUNDS: usize = 8;
+const MIB: usize = 1 << 20;
+/// Values of a mebibyte: more than the log keeps for a member that is away.
+const LARGE: usize = 200;
+
+/// `etcdctl ARGS` on these members, with `input`.
+fn etcdctl(members: &str, args: &[&str], input: &[u8]) -> Result<String> {
+    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
+    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", members, "--command-timeout=20s"]).args(args);
+    Ok(command::run_with(&mut etcdctl, input, SOON)?.ok()?.to_owned())
+}
+
+/// Where a member serves, as `etcdctl` takes it.
+fn address(cluster: &Cluster<'_>, member: usize) -> String {
+    cluster.members[member].endpoint().address.to_string()
+}
+
+/// Puts fifty keys at once, and deletes some of those before.
+fn write(at: &str, round: usize) -> Result<()> {
+    let mut ops = String::from("\n");
+    for key in 0..50 {
+        let _ = writeln!(ops, "put key-{key:02} \"{round}-{}\"", "v".repeat(200));
+    }
+    // An empty line ends each part: the comparisons, and what is done with either result.
+    let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
+    wait_for("a transaction", SOON, || etcdctl(at, &["txn"], ops.as_bytes()))?;
+    wait_for("a put", SOON, || etcdctl(at, &["put", &format!("other-{}", round % 9), "1"], &[]))?;
+    Ok(())
+}
+
+/// All members have the same revisions of the same keys.
+fn are_equal(cluster: &Cluster<'_>) -> Result<()> {
+    wait_for("equal members", SOON, || {
+        let mut hashes = Vec::new();
+        for member in ALL {
+            let answer = etcdctl(&address(cluster, member), &["endpoint", "hashkv", "-w", "json"], &[])?;
+            let answer: serde_json::Value = serde_json::from_str(&answer)?;
+            let hash = &answer[0]["HashKV"];
+            hashes.push((hash["hash"].clone(), hash["header"]["revision"].clone()));
+        }
+        ensure!(hashes[0].0.is_number() && hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+        Ok(())
+    })
+}
+
+fn disk_usage(dir: &Path) -> Result<u64> {
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        bytes += if metadata.is_dir() { disk_usage(&entry.path())? } else { metadata.len() };
+    }
+    Ok(bytes)
+}
+
+#[test]
+fn members_keep_their_v3_keys() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    for member in &mut cluster.members {
+        member.push_flag("--snapshot-count=100");
+    }
+    cluster.start()?;
+    cluster.wait_leader(&ALL)?;
+    let all = ALL.map(|member| address(&cluster, member)).join(",");
+    let (stop, mut round) = (AtomicBool::new(false), 0);
+    std::thread::scope(|threads| {
+        let writer = threads.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                write(&all, round)?;
+                round += 1;
+            }
+            anyhow::Ok(())
+        });
+        let ended = (0..ROUNDS).try_for_each(|round| {
+            let member = &mut cluster.members[round % 3];
+            // Any moment will do, and different ones are wanted.
+            std::thread::sleep(Duration::from_millis(700 + 300 * (round as u64 % 4)));
+            if round % 4 == 3 {
+                member.process()?.terminate(SOON)?;
+            } else {
+                member.kill9()?;
+            }
+            member.start()?;
+            member.wait_healthy(SOON)
+        });
+        stop.store(true, Ordering::Relaxed);
+        writer.join().map_err(|_| anyhow!("the writer has panicked"))??;
+        ended
+    })?;
+    are_equal(&cluster)?;
+    // All at once, so that nobody can help the others.
+    cluster.members.iter_mut().try_for_each(Member::kill9)?;
+    cluster.start()?;
+    are_equal(&cluster)?;
+    let found = etcdctl(&all, &["get", "key-49", "--print-value-only"], &[])?;
+    ensure!(found.starts_with(&format!("{}-v", round - 1)), "{found}, after {round} rounds");
+
+    let leader = cluster.wait_leader(&ALL)?;
+    let away = (leader + 1) % 3;
+    cluster.members[away].kill9()?;
+    let large = vec![b'v'; MIB];
+    for key in 0..LARGE {
+        wait_for("a large value", SOON, || etcdctl(&all, &["put", &format!("large-{key}")], &large))?;
+    }
+    cluster.members[away].start()?;
+    for round in 0..20 {
+        write(&address(&cluster, leader), round)?;
+    }
+    cluster.members[away].process()?.wait_for_log("installing a snapshot from the leader", SOON)?;
+    cluster.members[away].wait_healthy(SOON)?;
+    are_equal(&cluster)?;
+    cluster.members[away].kill9()?;
+    cluster.members[away].start()?;
+    are_equal(&cluster)?;
+
+    // What nobody can read any more gives its room back.
+    let dir = cluster.members[away].data_dir.join("member/keyspace");
+    ensure!(disk_usage(&dir)? > (LARGE * MIB) as u64);
+    etcdctl(&all, &["del", "large-", "--prefix"], &[])?;
+    let status = etcdctl(&address(&cluster, leader), &["get", "key-01", "-w", "json"], &[])?;
+    let status: serde_json::Value = serde_json::from_str(&status)?;
+    etcdctl(&all, &["compact", &status["header"]["revision"].to_string()], &[])?;
+    wait_for("free space", SOON, || {
+        etcdctl(&address(&cluster, away), &["defrag"], &[])?;
+        let used = disk_usage(&dir)?;
+        ensure!(used < 4 * MIB as u64, "{used} bytes are used");
+        Ok(())
+    })?;
+    are_equal(&cluster)
+}

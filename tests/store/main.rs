@@ -1,0 +1,30 @@
+//! The program `store` from outside: real members, real clients and real faults.
+
+mod access;
+mod backup;
+mod clocks;
+mod compat;
+mod consistency;
+mod discovery;
+mod disk;
+mod faults;
+mod formats;
+mod keyspace;
+mod large_reads;
+mod limits;
+mod limits_http2;
+mod linear;
+mod members;
+mod metrics;
+mod metrics_names;
+mod migrate;
+mod replace;
+mod snapshots;
+mod tls_clients;
+mod tls_peers;
+mod users;
+mod v2_clients;
+mod v3;
+mod v3_checks;
+mod v3_clients;
+mod v3_streams;

@@ -1,0 +1,83 @@
+//! What Prometheus reads from a member.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::ports::free_addresses;
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::wait_for;
+
+/// Every sample by its name and labels.
+fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
+    let text = endpoint.get("/metrics")?.text();
+    let samples = text.lines().filter(|line| !line.starts_with('#'));
+    let sample = |line: &str| {
+        let (name, number) = line.rsplit_once(' ').with_context(|| line.to_owned())?;
+        Ok((name.to_owned(), number.parse().with_context(|| line.to_owned())?))
+    };
+    samples.map(sample).collect()
+}
+
+#[test]
+fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    let [apart] = free_addresses()?;
+    cluster.members[0].push_flag(&format!("--listen-metrics-urls=http://{apart}"));
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    for n in 0..10 {
+        endpoint.set(&format!("/{n}"), "x")?;
+    }
+    let found = metrics(&endpoint)?;
+    let value = |name: &str| found.get(name).copied().with_context(|| format!("{name} in {found:#?}"));
+    ensure!(value("etcd_server_has_leader")? >= 1.0);
+    ensure!(value("etcd_server_proposals_applied_total")? >= 10.0);
+    ensure!(value("etcd_server_proposals_committed_total")? >= value("etcd_server_proposals_applied_total")?);
+    ensure!(value("etcd_disk_wal_fsync_duration_seconds_count")? >= 1.0);
+    ensure!(value("etcd_debugging_store_writes_total{action=\"set\"}")? >= 10.0);
+    ensure!(value("etcd_http_received_total{method=\"PUT\"}")? >= 10.0);
+    ensure!(value("etcd_http_successful_duration_seconds_count{method=\"PUT\"}")? >= 10.0);
+    ensure!(endpoint.get("/v2/keys/none")?.status == 404);
+    // Each member's leader knows how far away the others are.
+    let leader = cluster.members[cluster.wait_leader(&[0, 1, 2])?].endpoint();
+    let trips = "etcd_network_peer_round_trip_time_seconds_count{To=";
+    let trips = |(name, count): (&String, &f64)| name.starts_with(trips) && *count >= 1.0;
+    wait_for("heartbeats of both others", Duration::from_secs(60), || {
+        let found = metrics(&leader)?;
+        ensure!(found.iter().filter(|sample| trips(*sample)).count() == 2, "{found:#?}");
+        Ok(())
+    })?;
+    ensure!(metrics(&endpoint)?.contains_key("etcd_http_failed_total{code=\"404\",method=\"GET\"}"));
+    for name in [
+        "grpc_server_handling_seconds_bucket{grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\",le=\"+Inf\"}",
+        "etcd_server_leader_changes_seen_total",
+        "etcd_server_proposals_failed_total",
+        "etcd_server_proposals_pending",
+        "etcd_disk_backend_commit_duration_seconds_bucket{le=\"+Inf\"}",
+        "etcd_mvcc_db_total_size_in_bytes",
+        "etcd_network_client_grpc_received_bytes_total",
+        "process_cpu_seconds_total",
+        "process_max_fds",
+    ] {
+        value(name)?;
+    }
+    ensure!(value("process_resident_memory_bytes")? > 1e6 && value("process_open_fds")? > 5.0);
+    let to_peers =
+        found.iter().filter(|(name, _)| name.starts_with("etcd_network_peer_sent_bytes_total{To="));
+    ensure!(to_peers.map(|(_, bytes)| *bytes).sum::<f64>() > 0.0, "{found:#?}");
+    let failures = |(name, count): (&String, &f64)| {
+        name.starts_with("etcd_network_peer_received_failures_total{From=") && *count == 0.0
+    };
+    ensure!(found.iter().filter(|sample| failures(*sample)).count() == 2, "{found:#?}");
+
+    let vars = endpoint.get("/debug/vars")?.json()?;
+    ensure!(vars["raft.status"]["lead"].as_str().is_some_and(|id| id.len() > 8), "{vars}");
+    ensure!(vars["cmdline"][0].as_str().is_some_and(|program| program.ends_with("store")), "{vars}");
+
+    let apart = MemberEndpoint { ns: None, address: apart };
+    ensure!(metrics(&apart)?.len() >= found.len());
+    ensure!(apart.get("/v2/keys/")?.status == 404, "only metrics and health are there");
+    Ok(())
+}

@@ -1,0 +1,471 @@
+//! `cli migrate` for the keys of the v3 API: from Debian's etcd to our store while clients write, and back.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use weft_tests::api::{encoded, post};
+use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::process::Process;
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::wait_for;
+use weft_tests::{command, programs};
+
+const SOON: Duration = Duration::from_secs(60);
+/// More than a transaction takes.
+const MANY: usize = 3000;
+
+fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
+    let mut command = Command::new(programs::tool("etcdctl")?);
+    command.env("ETCDCTL_API", "3").args(args);
+    if let Some(member) = member {
+        command.arg(format!("--endpoints={}", url(member)));
+    }
+    Ok(command::run(&mut command)?.ok()?.to_owned())
+}
+
+fn url(member: &Member<'_>) -> String {
+    format!("http://{}", member.endpoint().address)
+}
+
+fn urls(cluster: &Cluster<'_>) -> String {
+    cluster.members.iter().map(url).collect::<Vec<_>>().join(",")
+}
+
+/// A call of the v3 API.
+fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -> Result<Value> {
+    let reply = endpoint.send(&post(&format!("/v3/{name}"), &request.to_string()))?;
+    ensure!(reply.status == 200, "{name}: {}", reply.text());
+    reply.json()
+}
+
+fn put(key: &str, value: &str) -> Value {
+    json!({"key": encoded(key), "value": encoded(value)})
+}
+
+/// What a member has in its v3 keyspace: each key with its revisions, version, lease and value, and the store's revision.
+fn v3(member: &Member<'_>) -> Result<Vec<String>> {
+    let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
+    let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
+    let lines = keys.lines().filter(|line| !header.iter().any(|name| line.starts_with(name)));
+    Ok(lines.map(str::to_owned).collect())
+}
+
+fn revision(member: &Member<'_>) -> Result<i64> {
+    let answer = call(&member.endpoint(), "kv/range", &json!({"key": encoded("none")}))?;
+    Ok(answer["header"]["revision"].as_str().context("a revision")?.parse()?)
+}
+
+/// Waits until a member has come so far.
+fn wait_revision(member: &Member<'_>, at_least: i64) -> Result<()> {
+    wait_for(&format!("revision {at_least}"), SOON, || {
+        let now = revision(member)?;
+        ensure!(now >= at_least, "it is at {now}");
+        Ok(())
+    })
+}
+
+fn grant(endpoint: &MemberEndpoint<'_>, ttl: i64) -> Result<Value> {
+    Ok(call(endpoint, "lease/grant", &json!({"TTL": ttl.to_string()}))?["ID"].clone())
+}
+
+fn put_bound(endpoint: &MemberEndpoint<'_>, key: &str, value: &str, lease: &Value) -> Result<()> {
+    let mut bound = put(key, value);
+    bound["lease"] = lease.clone();
+    call(endpoint, "kv/put", &bound)?;
+    Ok(())
+}
+
+/// The leases of a member, each with its time to live and its keys.
+fn leases(member: &Member<'_>) -> Result<Vec<String>> {
+    let endpoint = member.endpoint();
+    let listed = call(&endpoint, "lease/leases", &json!({}))?;
+    let mut leases = Vec::new();
+    for lease in listed["leases"].as_array().into_iter().flatten() {
+        let request = json!({"ID": lease["ID"], "keys": true});
+        let known = call(&endpoint, "lease/timetolive", &request)?;
+        leases.push(format!("{} {} {}", known["ID"], known["grantedTTL"], known["keys"]));
+    }
+    leases.sort();
+    Ok(leases)
+}
+
+/// Makes the data directories of all members from a backup.
+fn restore(file: &Path, cluster: &Cluster<'_>, server: Server) -> Result<()> {
+    let file = file.display().to_string();
+    for member in &cluster.members {
+        let mut words = match server {
+            Server::Weft => vec!["backup".to_owned(), "restore".to_owned()],
+            Server::Debian => vec!["snapshot".to_owned(), "restore".to_owned()],
+        };
+        words.push(file.clone());
+        for name in ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"] {
+            words.push(format!("--{name}={}", member.flag(name).context(name)?));
+        }
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        match server {
+            Server::Weft => cli(&words)?.ok()?.to_owned(),
+            Server::Debian => etcdctl(None, &words)?,
+        };
+    }
+    Ok(())
+}
+
+fn cli(args: &[&str]) -> Result<command::Output> {
+    command::run(Command::new(programs::ours("cli")?).args(args))
+}
+
+fn save(member: &Member<'_>, file: &Path) -> Result<()> {
+    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url(member)])?.ok()?;
+    Ok(())
+}
+
+fn migrate(dir: &Path, old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<Process> {
+    let mut command = Command::new(programs::ours("cli")?);
+    command.args(["migrate", "--from", &urls(old), "--endpoints", &urls(new)]).args(flags);
+    Process::spawn("cli migrate", command, &dir.join("migrate.log"))
+}
+
+/// Runs `cli migrate`, which must fail. Returns what it says.
+fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<String> {
+    let words = ["migrate", "--from", &urls(old), "--endpoints", &urls(new), "--once"];
+    let refused = cli(&[&words, flags].concat())?;
+    refused.exits(1)?;
+    Ok(refused.stderr)
+}
+
+/// Ends it as a person does, and expects that everything is copied.
+fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
+    migrating.signal(Signal::SIGINT)?;
+    let status = migrating.wait_exit(SOON)?;
+    let last = format!("v3 keys up to revision {} of the old store", revision(old)?);
+    ensure!(status.success() && migrating.log().contains(&last), "{status}: {}", migrating.log_tail());
+    Ok(())
+}
+
+/// Both have the same keys now, and had the same ones at some revisions before.
+fn ensure_equal(old: &Member<'_>, new: &Member<'_>, since: i64) -> Result<()> {
+    let (before, found) = (v3(old)?, v3(new)?);
+    ensure!(before == found, "{}", first_difference(&before, &found));
+    let now = revision(old)?;
+    for at in (since..=now).step_by(usize::try_from((now - since) / 20)?.max(1)) {
+        let past =
+            |member| etcdctl(Some(member), &["get", "", "--prefix", "-w", "json", &format!("--rev={at}")]);
+        let [old, new] = [past(old)?, past(new)?].map(|text| serde_json::from_str::<Value>(&text));
+        ensure!(old?["kvs"] == new?["kvs"], "they differ at revision {at}");
+    }
+    Ok(())
+}
+
+fn first_difference(before: &[String], found: &[String]) -> String {
+    let at = before.iter().zip(found).position(|(a, b)| a != b).unwrap_or(before.len().min(found.len()));
+    let around =
+        |lines: &[String]| lines[at.saturating_sub(6).min(lines.len())..].iter().take(9).cloned().collect();
+    let (before, found): (Vec<String>, Vec<String>) = (around(before), around(found));
+    format!("before {before:#?}\nfound {found:#?}")
+}
+
+/// A watch from `revision` on, whose lines are in its log.
+fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<Process> {
+    let mut command = Command::new(programs::tool("etcdctl")?);
+    command.env("ETCDCTL_API", "3").args(["watch", "", "--prefix", "--prev-kv"]);
+    command.args([format!("--rev={revision}"), format!("--endpoints={}", url(member))]);
+    Process::spawn(name, command, &dir.join(name))
+}
+
+/// Does all that changes keys, again and again.
+fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
+    // It ends with the writer.
+    let renewed = grant(endpoint, 20)?;
+    for n in 0.. {
+        if is_over.load(Ordering::Relaxed) {
+            break;
+        }
+        // What comes is to be a test, and not a load.
+        std::thread::sleep(Duration::from_millis(20));
+        let value = n.to_string();
+        call(endpoint, "kv/put", &put(&format!("w/{}", n % 50), &value))?;
+        // A lock that comes and goes.
+        call(endpoint, "kv/put", &put("lock", &value))?;
+        call(endpoint, "kv/deleterange", &json!({"key": encoded("lock")}))?;
+        let puts = |key: String| json!({"request_put": put(&key, &value)});
+        let mut all: Vec<Value> = (0..n % 7).map(|m| puts(format!("u/{}/{m}", n % 9))).collect();
+        all.push(json!({"request_delete_range": {"key": encoded("t/"), "range_end": encoded("t0")}}));
+        call(endpoint, "kv/txn", &json!({"success": all}))?;
+        let all: Vec<Value> = (0..5).map(|m| puts(format!("t/{m}"))).collect();
+        call(endpoint, "kv/txn", &json!({"success": all}))?;
+        put_bound(endpoint, "renewed", &value, &renewed)?;
+        call(endpoint, "lease/keepalive", &json!({"ID": renewed}))?;
+        if n % 10 == 0 {
+            // One that is revoked with its keys, and one that ends by itself.
+            for (ttl, is_revoked) in [(600, true), (8, false)] {
+                let lease = grant(endpoint, ttl)?;
+                put_bound(endpoint, &format!("l/a{ttl}/{n}"), &value, &lease)?;
+                put_bound(endpoint, &format!("l/b{ttl}/{n}"), &value, &lease)?;
+                if is_revoked {
+                    call(endpoint, "lease/revoke", &json!({"ID": lease}))?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn v3_keys_keep_their_revisions_while_clients_write() -> Result<()> {
+    let dir = TempDir::new()?;
+    let mut old = Cluster::on_loopback(Server::Debian, 1)?;
+    old.members[0].push_flag("--max-txn-ops=5000");
+    old.start()?;
+    let endpoint = old.members[0].endpoint();
+    let all = |prefix: &str| -> Vec<Value> {
+        (0..MANY).map(|n| json!({"request_put": put(&format!("{prefix}/{n:05}"), "1")})).collect()
+    };
+    call(&endpoint, "kv/txn", &json!({"success": all("many")}))?;
+    put_bound(&endpoint, "long", "lived", &grant(&endpoint, 600)?)?;
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| write(&endpoint, &is_over));
+        let moved = move_to_store(dir.path(), &old, &all("more"), || {
+            is_over.store(true, Ordering::Relaxed);
+            writing.join().map_err(|_| anyhow!("the writer panicked"))?
+        });
+        is_over.store(true, Ordering::Relaxed);
+        moved
+    })
+}
+
+/// Moves an etcd that somebody writes to, until `stop` is called.
+fn move_to_store(
+    dir: &Path,
+    old: &Cluster<'_>,
+    puts: &[Value],
+    stop: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let (member, file) = (&old.members[0], dir.join("old.db"));
+    let endpoint = member.endpoint();
+    wait_revision(member, 300)?;
+    save(member, &file)?;
+    let since = revision(member)?;
+    let mut new = Cluster::on_loopback(Server::Weft, 3)?;
+    restore(&file, &new, Server::Weft)?;
+    let mut migrating = migrate(dir, old, &new, &[])?;
+    migrating.wait_for_log("waiting for it", SOON)?;
+    // The leases of the backup would have ended, if nobody renewed them.
+    new.start()?;
+    migrating.wait_for_log("Following", SOON)?;
+
+    // Many in one revision; and all of the others but one gone in another.
+    call(&endpoint, "kv/txn", &json!({"success": puts}))?;
+    call(&endpoint, "kv/put", &put("many/01000x", "stays"))?;
+    let delete = |from: &str, to: &str| json!({"request_delete_range": {"key": encoded(from), "range_end": encoded(to)}});
+    let deletes = [delete("many/", "many/01000x"), delete("many/01001", "many0")];
+    call(&endpoint, "kv/txn", &json!({"success": deletes}))?;
+    call(&endpoint, "lease/grant", &json!({"TTL": "700"}))?;
+
+    // A leader that is lost takes answers with it.
+    let leader = new.wait_leader(&[0, 1, 2])?;
+    new.members[leader].kill9()?;
+    wait_revision(&new.members[(leader + 1) % 3], revision(member)?)?;
+    new.members[leader].start()?;
+    new.wait_healthy()?;
+
+    stop()?;
+    // The leases that nobody renews any more.
+    wait_for("the ends of leases", SOON, || {
+        let left = leases(member)?;
+        ensure!(left.len() == 2, "{left:?}");
+        Ok(())
+    })?;
+    finish(migrating, member)?;
+    ensure_equal(member, &new.members[0], since)?;
+    let (before, found) = (leases(member)?, leases(&new.members[0])?);
+    ensure!(before == found, "{before:?}, and in the new store {found:?}");
+
+    // Whoever watched the old store goes on with the new one.
+    let mut told = Vec::new();
+    for (name, member) in [("old", member), ("new", &new.members[1])] {
+        let mut watching = watch(dir, name, member, since - 50)?;
+        call(&member.endpoint(), "kv/put", &put("the end", ""))?;
+        watching.wait_for_log("the end", SOON)?;
+        told.push(watching.log());
+    }
+    ensure!(told[0] == told[1], "watchers are told something else");
+    Ok(())
+}
+
+#[test]
+fn the_way_back_to_etcd_is_the_same() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("ours.db");
+    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+    ours.start()?;
+    let (member, endpoint) = (&ours.members[0], ours.members[0].endpoint());
+    call(&endpoint, "kv/put", &put("a", "1"))?;
+    save(member, &file)?;
+    let since = revision(member)?;
+    let lease = grant(&endpoint, 600)?;
+    // More than one transaction of etcd's deletes, with others between them.
+    for n in 0..300 {
+        put_bound(&endpoint, &format!("k/{n:03}"), "1", &lease)?;
+        call(&endpoint, "kv/put", &put(&format!("k/{n:03}x"), "1"))?;
+    }
+    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
+    restore(&file, &theirs, Server::Debian)?;
+    theirs.start()?;
+    let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
+    migrating.wait_for_log("Following", SOON)?;
+    call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
+    wait_revision(&theirs.members[0], revision(member)?)?;
+
+    // The old store is away for a while.
+    ours.members[0].kill9()?;
+    migrating.wait_for_log("trying again", SOON)?;
+    ours.members[0].start()?;
+    ours.wait_healthy()?;
+    let member = &ours.members[0];
+    call(&member.endpoint(), "kv/put", &put("later", "1"))?;
+
+    // Somebody has forgotten a client: the command waits until that is stopped.
+    let is_over = AtomicBool::new(false);
+    let (status, log) = std::thread::scope(|scope| {
+        let writing = scope.spawn(|| -> Result<()> {
+            while !is_over.load(Ordering::Relaxed) {
+                call(&member.endpoint(), "kv/put", &put("forgotten", "1"))?;
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            Ok(())
+        });
+        let told = migrating.signal(Signal::SIGINT).and_then(|()| {
+            migrating
+                .wait_for_log("a client still writes to the old store, for example the key forgotten:", SOON)
+        });
+        is_over.store(true, Ordering::Relaxed);
+        writing.join().map_err(|_| anyhow!("the writer panicked"))??;
+        told?;
+        anyhow::Ok((migrating.wait_exit(SOON)?, migrating.log()))
+    })?;
+    ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
+    ensure_equal(member, &theirs.members[0], since)?;
+
+    // It goes on where it was, and waits for a new store that is away in the end.
+    call(&member.endpoint(), "kv/put", &put("later", "2"))?;
+    std::fs::remove_file(dir.path().join("migrate.log"))?;
+    let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
+    migrating.wait_for_log("Following", SOON)?;
+    theirs.members[0].kill9()?;
+    migrating.signal(Signal::SIGINT)?;
+    migrating.wait_for_log("the new store: ", SOON)?;
+    std::thread::sleep(Duration::from_secs(1));
+    theirs.members[0].start()?;
+    let (status, log) = (migrating.wait_exit(SOON)?, migrating.log());
+    ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
+    ensure_equal(member, &theirs.members[0], since)?;
+
+    // The old store does not come back.
+    let last = revision(member)?;
+    std::fs::remove_file(dir.path().join("migrate.log"))?;
+    let mut migrating = migrate(dir.path(), &ours, &theirs, &["--only=v3"])?;
+    migrating.wait_for_log("Following", SOON)?;
+    ours.members[0].kill9()?;
+    migrating.wait_for_log("trying again", SOON)?;
+    migrating.signal(Signal::SIGINT)?;
+    let (status, log) = (migrating.wait_exit(SOON)?, migrating.log());
+    let says = format!("has all v3 keys up to revision {last}");
+    ensure!(status.code() == Some(1) && log.contains(&says), "{status}: {log}");
+    Ok(())
+}
+
+#[test]
+fn what_does_not_belong_together_is_refused() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("old.db");
+    let mut old = Cluster::on_loopback(Server::Debian, 1)?;
+    old.members[0].push_flag("--max-request-bytes=4000000");
+    old.start()?;
+    let (member, endpoint) = (&old.members[0], old.members[0].endpoint());
+    let put_old = |key: &str, value: &str| call(&endpoint, "kv/put", &put(key, value)).map(drop);
+    put_old("a", "1")?;
+    save(member, &file)?;
+    put_old("b", "1")?;
+    command::run(Command::new(programs::tool("etcdctl")?).env("ETCDCTL_API", "2").args([
+        "--endpoints",
+        &url(member),
+        "set",
+        "/v2",
+        "1",
+    ]))?
+    .ok()?;
+    let says = |text: &str, parts: &[&str]| -> Result<()> {
+        ensure!(parts.iter().all(|part| text.contains(part)), "{parts:?} is not in: {text}");
+        Ok(())
+    };
+
+    // Nobody has restored a backup, or it is from another store that was set up in the same way.
+    let mut other = Cluster::on_loopback(Server::Weft, 1)?;
+    other.start()?;
+    says(&refusal(&old, &other, &[])?, &["the old store has v3 keys (2)", "cli backup save", "--only v2"])?;
+    call(&other.members[0].endpoint(), "kv/put", &put("a", "2"))?;
+    says(&refusal(&old, &other, &[])?, &["do not come from a backup", "in the key a", "--only v2"])?;
+    says(&refusal(&old, &old, &[])?, &["this is the new store itself"])?;
+    says(&refusal(&other, &old, &["--only=v3"])?, &["is at revision 3, and the old one at 2"])?;
+    drop(other);
+
+    // Somebody else writes.
+    let restored = || -> Result<Cluster<'_>> {
+        let mut new = Cluster::on_loopback(Server::Weft, 1)?;
+        restore(&file, &new, Server::Weft)?;
+        new.start()?;
+        Ok(new)
+    };
+    let new = restored()?;
+    let mut migrating = migrate(dir.path(), &old, &new, &[])?;
+    migrating.wait_for_log("Following", SOON)?;
+    call(&new.members[0].endpoint(), "kv/put", &put("mine", "1"))?;
+    let status = migrating.wait_exit(SOON)?;
+    ensure!(status.code() == Some(1), "{status}");
+    says(&migrating.log(), &["another client writes to the new store: it is at revision 4 instead of 3"])?;
+    drop(new);
+
+    // A value that the new store does not take.
+    let mut new = restored()?;
+    put_old("large", &"x".repeat(2_000_000))?;
+    says(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
+    new.members[0].process()?.terminate(SOON)?;
+    new.members[0].push_flag("--max-request-bytes=4000000");
+    new.start()?;
+    // The v2 keys are there from the first time.
+    let status = migrate(dir.path(), &old, &new, &["--once"])?.wait_exit(SOON)?;
+    ensure!(status.success(), "{status}");
+    ensure_equal(member, &new.members[0], 2)?;
+    drop(new);
+
+    // The history since the backup is gone.
+    etcdctl(Some(member), &["compaction", "4"])?;
+    says(&refusal(&old, &restored()?, &[])?, &["compacted the changes after revision 2", "cli backup save"])?;
+
+    // Users came with the backup.
+    etcdctl(Some(member), &["user", "add", "root:secret"])?;
+    etcdctl(Some(member), &["user", "grant-role", "root", "root"])?;
+    std::fs::remove_file(&file)?;
+    save(member, &file)?;
+    etcdctl(Some(member), &["auth", "enable"])?;
+    let new = restored()?;
+    says(&refusal(&old, &new, &[])?, &["--from-username", "--only v2"])?;
+    etcdctl(Some(member), &["put", "c", "1", "--user=root:secret"])?;
+    let words = [
+        "migrate",
+        "--from",
+        &urls(&old),
+        "--endpoints",
+        &urls(&new),
+        "--once",
+        "--from-username=root:secret",
+    ];
+    says(cli(&words)?.ok()?, &["users and roles", "up to revision 5"])
+}

@@ -1,0 +1,212 @@
+//! The client side of TLS, by curl: who is let in, and what a client that speaks no TLS is told.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::Fabric;
+use weft_tests::http::Request;
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::tutorial::make_certificates;
+use weft_tests::v2::MemberEndpoint;
+
+/// Weft's own clients without a CA file: the system's certificates count, which a variable replaces here.
+#[test]
+fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    make_certificates(certs.path())?;
+    make_certificates(foreign.path())?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
+    cluster.start()?;
+    let ns = &fabric.hosts[2].ns;
+    let run = |program: &str, ca: &std::path::Path, args: &[&str]| {
+        // overlayd waits for its network config until it is told to end.
+        let mut command = ns.command(programs::tool("timeout")?)?;
+        command.arg("10").arg(programs::ours(program)?).args(args).env("SSL_CERT_FILE", ca);
+        command::run(&mut command)
+    };
+    let (known, unknown) = (certs.path().join("ca.pem"), foreign.path().join("ca.pem"));
+    let endpoint = "https://192.168.31.63:2379";
+    let out = run("cli", &known, &["--endpoints", endpoint, "set", "/a", "1"])?;
+    ensure!(out.ok()? == "1\n", "{out}");
+    let out = run("cli", &unknown, &["--endpoints", endpoint, "get", "/a"])?;
+    ensure!(out.stderr.contains("TLS: wrong CA") && out.stderr.contains("with --ca-file"), "{out}");
+
+    let subnet_file = certs.path().join("subnet.env").display().to_string();
+    let out = run("overlayd", &known, &["-etcd-endpoints", endpoint, "-subnet-file", &subnet_file])?;
+    ensure!(out.stderr.contains("Couldn't fetch network config: "), "{out}");
+    ensure!(out.stderr.contains("/coreos.com/network/config") && !out.stderr.contains("TLS"), "{out}");
+    Ok(())
+}
+
+const SOON: Duration = Duration::from_secs(60);
+const URL: &str = "https://192.168.31.63:2379/version";
+
+fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
+    let mut curl = ns.command(programs::tool("curl")?)?;
+    command::run(curl.args(["-sS", "--max-time", "10", "-w", "\n%{http_code} %{http_version}"]).args(args))
+}
+
+#[test]
+fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    make_certificates(certs.path())?;
+    make_certificates(foreign.path())?;
+    let file = |dir: &tempfile::TempDir, name: &str| dir.path().join(name).display().to_string();
+    let ca = file(&certs, "ca.pem");
+    let (cert, key) = (file(&certs, "server.pem"), file(&certs, "server-key.pem"));
+    let (other_cert, other_key) = (file(&foreign, "server.pem"), file(&foreign, "server-key.pem"));
+
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
+    // The second asks for no certificates, which is the guide's way.
+    cluster.members[0].push_flag("--client-cert-auth");
+    cluster.members[2].push_flag("--client-cert-auth");
+    let both = "http://192.168.31.66:2379,https://192.168.31.66:2379,http://127.0.0.1:2379";
+    cluster.members[2].set_flag("listen-client-urls", both)?;
+    cluster.start()?;
+    let ns = &fabric.hosts[2].ns;
+
+    let out = curl(ns, &["--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
+    ensure!(out.ok()?.ends_with("200 2"), "HTTP/2 is offered by ALPN, as etcd does: {out}");
+    let out = curl(ns, &["--http1.1", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
+    ensure!(out.ok()?.ends_with("200 1.1"), "{out}");
+    let out = curl(ns, &["--tls-max", "1.2", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
+    ensure!(out.ok()?.contains("etcdserver"), "TLS 1.2: {out}");
+    let out = curl(ns, &["--tls-max", "1.1", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
+    ensure!(out.code != Some(0), "TLS 1.1 must be refused: {out}");
+
+    let mut etcdctl = ns.command(programs::tool("etcdctl")?)?;
+    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", "https://192.168.31.63:2379", "--cacert", &ca]);
+    let out = command::run(etcdctl.args(["--cert", &cert, "--key", &key, "put", "a", "1"]))?;
+    ensure!(out.ok()? == "OK\n", "gRPC: {out}");
+
+    for command in
+        [&["get", "/a"][..], &["kv", "get", "a"], &["health"], &["backup", "save", &file(&certs, "a.db")]]
+    {
+        let mut cli = ns.command(programs::ours("cli")?)?;
+        let out = command::run(cli.args(command).args([
+            "--endpoints",
+            "https://192.168.31.63:2379",
+            "--ca-file",
+            &ca,
+        ]))?;
+        ensure!(
+            out.code != Some(0) && out.stderr.contains("with --cert-file and --key-file"),
+            "{command:?}: {out}"
+        );
+    }
+
+    let foreign_pair = ["--cert", &other_cert, "--key", &other_key];
+    for (what, pair) in [("no certificate", &[][..]), ("a foreign certificate", &foreign_pair[..])] {
+        // In TLS 1.2 the refusal is part of the handshake, so the client is told by an alert. In 1.3 the client has
+        // finished before the server has looked, and may see no more than the end of the connection.
+        let out = curl(ns, &[&["--tls-max", "1.2", "--cacert", &ca], pair, &[URL]].concat())?;
+        ensure!(out.code != Some(0) && out.stderr.contains("alert"), "{what} must be refused: {out}");
+        let out = curl(ns, &[&["--tlsv1.3", "--cacert", &ca], pair, &[URL]].concat())?;
+        ensure!(out.code != Some(0) && !out.stdout.contains("etcdserver"), "{what} must be refused: {out}");
+    }
+    // As `openssl x509 -req` makes them without extensions: X.509 of version 1.
+    let openssl = |args: &str| {
+        command::run(Command::new(programs::tool("openssl")?).args(args.split(' ')).current_dir(certs.path()))
+    };
+    openssl("req -new -newkey rsa:2048 -nodes -subj /CN=old -keyout old-key.pem -out old.csr")?.ok()?;
+    openssl("x509 -req -in old.csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -days 30 -out old.pem")?
+        .ok()?;
+    ensure!(openssl("x509 -in old.pem -noout -text")?.ok()?.contains("Version: 1 "));
+    for version in [&["--tlsv1.3"][..], &["--tls-max", "1.2"]] {
+        let pair = ["--cert", &file(&certs, "old.pem"), "--key", &file(&certs, "old-key.pem")];
+        let out = curl(ns, &[version, &["--cacert", &ca], &pair, &[URL]].concat())?;
+        ensure!(out.ok()?.contains("etcdserver"), "{version:?}: {out}");
+    }
+
+    // The third serves both at one port, and asks for certificates where there is TLS.
+    let out = curl(ns, &["http://192.168.31.66:2379/version"])?;
+    ensure!(out.ok()?.contains("etcdserver"), "{out}");
+    let url = "https://192.168.31.66:2379/version";
+    ensure!(curl(ns, &["--cacert", &ca, "--cert", &cert, "--key", &key, url])?.ok()?.ends_with("200 2"));
+    ensure!(curl(ns, &["--tls-max", "1.2", "--cacert", &ca, url])?.stderr.contains("alert"));
+
+    let out = curl(ns, &["--cacert", &ca, "https://192.168.31.65:2379/version"])?;
+    out.ok().context("the second asks for no certificate")?;
+    let out = curl(ns, &["--cacert", &file(&foreign, "ca.pem"), URL])?;
+    ensure!(out.stderr.contains("certificate"), "curl does not trust a foreign CA: {out}");
+    // The fault is the client's.
+    let line = cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", SOON)?;
+    ensure!(line.contains("it needs the file of the CA") && !line.contains("reissue"), "{line}");
+
+    let plain = MemberEndpoint { ns: Some(ns), address: "192.168.31.63:2379".parse()? };
+    let reply = plain.send(&Request { target: "/version", ..Request::default() })?;
+    ensure!(reply.status == 400, "{reply:?}");
+    ensure!(reply.text().contains("Client sent an HTTP request to an HTTPS server."), "{}", reply.text());
+    Ok(())
+}
+
+/// As openssl makes them when it is told too little, and by a CA below the one in the CA file. etcd takes them, and shows them.
+#[test]
+fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let certs = tempfile::tempdir()?;
+    make_certificates(certs.path())?;
+    let file = |name: &str| certs.path().join(name).display().to_string();
+    let addresses: Vec<String> = fabric.hosts.iter().map(|host| format!("IP:{}", host.address)).collect();
+    std::fs::write(file("ca.cnf"), "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign\n")?;
+    let names = format!("basicConstraints=CA:TRUE\nsubjectAltName={}\n", addresses.join(","));
+    std::fs::write(file("server.cnf"), names)?;
+    for (name, ca) in [("between", "ca"), ("server", "between")] {
+        for args in [
+            format!(
+                "req -new -newkey rsa:2048 -nodes -subj /CN={name} -keyout {name}-key.pem -out {name}.csr"
+            ),
+            format!(
+                "x509 -req -in {name}.csr -CA {ca}.pem -CAkey {ca}-key.pem -CAcreateserial -days 30 -extfile {}.cnf -out {name}.pem",
+                if name == "server" { name } else { "ca" }
+            ),
+        ] {
+            let mut openssl = Command::new(programs::tool("openssl")?);
+            command::run(openssl.args(args.split(' ')).current_dir(certs.path()))?.ok()?;
+        }
+    }
+    let chain = std::fs::read_to_string(file("server.pem"))? + &std::fs::read_to_string(file("between.pem"))?;
+    std::fs::write(file("server.pem"), chain)?;
+
+    let endpoint = format!("https://{}:2379", fabric.hosts[0].address);
+    let ns = &fabric.hosts[2].ns;
+    for server in [Server::Debian, Server::Weft] {
+        let mut cluster = Cluster::on_fabric(&fabric, server, certs.path())?;
+        for member in &mut cluster.members {
+            member.push_flag("--client-cert-auth");
+            member.push_flag("--peer-client-cert-auth");
+        }
+        cluster.start()?;
+        let ours = ["--ca-file", "--cert-file", "--key-file"];
+        let theirs = ["--cacert", "--cert", "--key"];
+        for (program, flags, args) in [
+            (programs::ours("cli")?, ours, ["set", "/a", "1"].as_slice()),
+            (programs::ours("cli")?, theirs, &["kv", "put", "a", "1"]),
+            (programs::tool("etcdctl")?, theirs, &["put", "a", "2"]),
+        ] {
+            let mut client = ns.command(&program)?;
+            client.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &endpoint]);
+            for (flag, name) in flags.into_iter().zip(["ca.pem", "server.pem", "server-key.pem"]) {
+                client.args([flag, &file(name)]);
+            }
+            command::run(&mut client)?.ok()?;
+        }
+        let mut overlayd = ns.command(programs::tool("timeout")?)?;
+        overlayd.arg("10").arg(programs::ours("overlayd")?).args(["-etcd-endpoints", &endpoint]);
+        overlayd.args(["-etcd-cafile", &file("ca.pem"), "-etcd-certfile", &file("server.pem")]);
+        overlayd.args(["-etcd-keyfile", &file("server-key.pem"), "-subnet-file", &file("subnet.env")]);
+        let out = command::run(&mut overlayd)?;
+        ensure!(out.stderr.contains("/coreos.com/network/config"), "{out}");
+        ensure!(out.stderr.contains("marked as a CA (CA:TRUE)") && !out.stderr.contains("TLS"), "{out}");
+        if matches!(server, Server::Weft) {
+            cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", SOON)?;
+        }
+    }
+    Ok(())
+}

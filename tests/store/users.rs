@@ -1,0 +1,222 @@
+//! Users on three members: a change that one member has answered holds on all, and after the death of the leader. A client is the
+//! user that its certificate names.
+
+use anyhow::{Result, ensure};
+use weft_tests::api::post;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::Fabric;
+use weft_tests::programs;
+use weft_tests::tutorial::make_certificates;
+
+const DENIED: &str = "etcdserver: permission denied";
+const ROOT: &str = "--user=root:secret";
+
+#[test]
+fn a_change_of_users_holds_on_every_member() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let certs = tempfile::tempdir()?;
+    make_certificates(certs.path())?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
+    cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
+    cluster.start()?;
+    let ask = |host: usize, args: &[&str]| -> Result<Output> {
+        let mut etcdctl = fabric.hosts[host].ns.command(programs::tool("etcdctl")?)?;
+        let file = |name: &str| certs.path().join(name).display().to_string();
+        let endpoint = format!("https://{}:2379", fabric.hosts[host].address);
+        etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, "--cacert", &file("ca.pem")]);
+        command::run(
+            etcdctl.args(["--cert", &file("server.pem"), "--key", &file("server-key.pem")]).args(args),
+        )
+    };
+    for args in [
+        ["user", "add", "root:secret"].as_slice(),
+        // The common name of the certificate.
+        &["user", "add", "etcd", "--no-password"],
+        &["role", "add", "own"],
+        &["role", "grant-permission", "own", "readwrite", "/own/", "--prefix"],
+        &["user", "grant-role", "etcd", "own"],
+        &["auth", "enable"],
+    ] {
+        ask(0, args)?.ok()?;
+    }
+    for host in 0..3 {
+        ask(host, &["put", "/own/a", "1"])?.ok()?;
+        for args in
+            [["put", "/other", "1"].as_slice(), &["get", "/other"], &["user", "list"], &["compaction", "2"]]
+        {
+            let refused = ask(host, args)?;
+            ensure!(refused.stderr.contains(DENIED), "host {host}: {args:?}: {refused}");
+        }
+        ask(host, &["put", "/other", "1", ROOT])?.ok()?;
+    }
+
+    // Whatever the last member has seen of it when it is asked.
+    for _ in 0..10 {
+        ask(0, &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
+        let refused = ask(2, &["put", "/own/a", "2"])?;
+        ensure!(refused.stderr.contains(DENIED), "{refused}");
+        ask(1, &["role", "grant-permission", "own", "readwrite", "/own/", "--prefix", ROOT])?.ok()?;
+        ask(2, &["put", "/own/a", "3"])?.ok()?;
+    }
+
+    // The v2 API has users of its own, who are known by their certificates as well.
+    let ask_v2 = |args: &[&str]| -> Result<Output> {
+        let mut etcdctl = fabric.hosts[1].ns.command(programs::tool("etcdctl")?)?;
+        let file = |name: &str| certs.path().join(name).display().to_string();
+        let endpoint = format!("https://{}:2379", fabric.hosts[1].address);
+        etcdctl.env("ETCDCTL_API", "2").args(["--endpoints", &endpoint, "--ca-file", &file("ca.pem")]);
+        command::run(
+            etcdctl
+                .args(["--cert-file", &file("server.pem"), "--key-file", &file("server-key.pem")])
+                .args(args),
+        )
+    };
+    for args in [
+        ["user", "add", "root:secret"].as_slice(),
+        &["user", "add", "etcd:x"],
+        &["role", "add", "own"],
+        &["role", "grant", "--path", "/own/*", "--readwrite", "own"],
+        &["user", "grant", "--roles", "own", "etcd"],
+        &["auth", "enable"],
+        &["-u", "root:secret", "role", "revoke", "--path", "/*", "--readwrite", "guest"],
+        &["set", "/own/a", "1"],
+    ] {
+        ask_v2(args)?.ok()?;
+    }
+    let refused = ask_v2(&["set", "/other", "1"])?;
+    ensure!(refused.stderr.contains("Insufficient credentials"), "{refused}");
+    ask_v2(&["-u", "root:secret", "auth", "disable"])?.ok()?;
+
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    cluster.members[leader].kill9()?;
+    let others: Vec<usize> = (0..3).filter(|host| *host != leader).collect();
+    cluster.wait_leader(&others)?;
+    ask(others[0], &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
+    cluster.members[leader].start()?;
+    cluster.wait_healthy()?;
+    for host in 0..3 {
+        let refused = ask(host, &["get", "/own/a"])?;
+        ensure!(refused.stderr.contains(DENIED), "host {host}: {refused}");
+        let users = ask(host, &["user", "list", ROOT])?;
+        ensure!(users.ok()? == "etcd\nroot\n", "{users}");
+    }
+    Ok(())
+}
+
+/// A snapshot has the keys of both APIs, so where only the v2 API has users it is for their root.
+#[test]
+fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint().address.to_string();
+    let etcdctl = |api: &str, args: &[&str]| -> Result<Output> {
+        let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
+        let endpoint = if api == "2" { format!("http://{endpoint}") } else { endpoint.clone() };
+        command::run(etcdctl.env("ETCDCTL_API", api).args(["--endpoints", &endpoint]).args(args))
+    };
+    let file = dir.path().join("a.db").display().to_string();
+    let save = |args: &[&str]| -> Result<Output> {
+        let mut cli = std::process::Command::new(programs::ours("cli")?);
+        let url = format!("http://{endpoint}");
+        command::run(cli.args(["backup", "save", &file, "--endpoints", &url]).args(args))
+    };
+    etcdctl("2", &["set", "/secret", "x"])?.ok()?;
+    for args in
+        [["user", "add", "root:secret"].as_slice(), &["user", "add", "other:secret"], &["auth", "enable"]]
+    {
+        etcdctl("2", args)?.ok()?;
+    }
+    for args in [&[][..], &["--username=root:wrong"], &["--username=other:secret"]] {
+        let refused = save(args)?;
+        ensure!(refused.stderr.contains("v2 API has users") && refused.ok().is_err(), "{args:?}: {refused}");
+    }
+    let refused = etcdctl("3", &["snapshot", "save", &file])?;
+    ensure!(refused.stderr.contains("--v2-username"), "{refused}");
+    save(&["--username=root:secret"])?.ok()?;
+
+    // The same holds for changes of the members.
+    let listed = etcdctl("3", &["member", "list"])?;
+    let fields: Vec<&str> = listed.ok()?.split(", ").collect();
+    let update = ["member", "update", fields[0], &format!("--peer-urls={}", fields[3])];
+    let refused = etcdctl("3", &update)?;
+    ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
+    let mut cli = std::process::Command::new(programs::ours("cli")?);
+    cli.env("ETCDCTL_API", "3").args(update).args(["--endpoints", &format!("http://{endpoint}")]);
+    command::run(cli.arg("--username=root:secret"))?.ok()?;
+
+    // Now root of both is needed, and each may have a password of its own.
+    etcdctl("3", &["user", "add", "root:another"])?.ok()?;
+    etcdctl("3", &["auth", "enable"])?.ok()?;
+    for args in [&["--username=root:another"][..], &["--v2-username=root:secret"]] {
+        let refused = save(args)?;
+        ensure!(refused.ok().is_err(), "{args:?}: {refused}");
+    }
+    save(&["--username=root:another", "--v2-username=root:secret"])?.ok()?;
+    Ok(())
+}
+
+/// Any member takes what another has signed.
+#[test]
+fn users_get_json_web_tokens() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [private, public] = ["private.pem", "public.pem"].map(|name| dir.path().join(name));
+    let openssl = |args: &[&str], to: &std::path::Path| -> Result<()> {
+        let mut openssl = std::process::Command::new(programs::tool("openssl")?);
+        command::run(openssl.args(args).arg("-out").arg(to))?.ok().map(drop)
+    };
+    openssl(&["genpkey", "-algorithm", "RSA"], &private)?;
+    openssl(&["rsa", "-pubout", "-in", &private.display().to_string()], &public)?;
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let (private, public) = (private.display(), public.display());
+    cluster.members[0]
+        .push_flag(&format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=5m"));
+    cluster.start()?;
+    let ask = |args: &[&str]| -> Result<Output> {
+        let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
+        let endpoint = cluster.members[0].endpoint().address.to_string();
+        command::run(etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint]).args(args))
+    };
+    ask(&["user", "add", "root:secret"])?.ok()?;
+    let send =
+        |path: &str, body: &str| cluster.members[0].endpoint().send(&post(&format!("/v3/auth/{path}"), body));
+    for (path, body) in [
+        ("user/add", r#"{"name":"locked","password":"p"}"#),
+        ("user/add", r#"{"name":"back","password":"p"}"#),
+        ("user/add", r#"{"name":"certified","options":{"no_password":true}}"#),
+        ("user/changepw", r#"{"name":"locked"}"#),
+        ("user/changepw", r#"{"name":"back"}"#),
+        ("user/changepw", r#"{"name":"back","password":"p"}"#),
+        ("user/changepw", r#"{"name":"certified","password":"p"}"#),
+    ] {
+        ensure!(send(path, body)?.status == 200, "{path} {body}");
+    }
+    ask(&["auth", "enable"])?.ok()?;
+    // As in etcd nobody gets in by an empty password, and who has only a certificate is given none.
+    for (name, password, status) in [
+        ("locked", "", 400),
+        ("locked", "p", 400),
+        ("certified", "", 400),
+        ("certified", "p", 400),
+        ("back", "p", 200),
+    ] {
+        let said = send("authenticate", &format!(r#"{{"name":"{name}","password":"{password}"}}"#))?;
+        ensure!(said.status == status, "{name} {password:?}: {}", said.text());
+    }
+    ask(&[ROOT, "put", "a", "1"])?.ok()?;
+    let refused = ask(&["put", "a", "2"])?;
+    ensure!(refused.ok().is_err(), "{refused}");
+
+    let mut change = std::process::Command::new(programs::tool("etcdctl")?);
+    let endpoint = cluster.members[0].endpoint().address.to_string();
+    change.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, ROOT]);
+    change.args(["user", "passwd", "root", "--interactive=false"]);
+    command::run_with(&mut change, b"another-one\n", command::DEFAULT_LIMIT)?.ok()?;
+    let refused = ask(&[ROOT, "put", "a", "3"])?;
+    ensure!(refused.stderr.contains("authentication failed"), "{refused}");
+    ask(&["--user=root:another-one", "put", "a", "3"])?.ok()?;
+    let log = cluster.members[0].process()?.log();
+    ensure!(!log.contains("secret") && !log.contains("another-one"), "a password is in the log: {log}");
+    Ok(())
+}

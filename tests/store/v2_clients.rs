@@ -1,0 +1,31 @@
+//! A client of the v2 API that others have written, as it comes from its registry.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command;
+use weft_tests::fabric::Fabric;
+use weft_tests::pki;
+use weft_tests::pypi::python;
+
+/// The last release, with the newest of what it needs that it works with.
+const PYTHON_ETCD: &[&str] = &["python-etcd==0.4.5", "urllib3==1.26.20", "dnspython==2.9.2"];
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[test]
+fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
+    let python = python("etcd", PYTHON_ETCD)?;
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd_client.py");
+    let (fabric, certs) = (Fabric::tutorial()?, tempfile::tempdir()?);
+    let addresses: Vec<String> = fabric.hosts.iter().map(|host| host.address.to_string()).collect();
+    pki::init(certs.path(), &format!("--hosts {} --out . --key-algo ecdsa", addresses.join(",")))?;
+    for server in [Server::Debian, Server::Weft] {
+        let mut cluster = Cluster::on_fabric(&fabric, server, certs.path())?;
+        cluster.start()?;
+        let mut client = fabric.outside.command(&python)?;
+        let output = command::run_with(client.arg(script).arg(certs.path()).args(&addresses), b"", LIMIT)?;
+        ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
+    }
+    Ok(())
+}

@@ -1,0 +1,554 @@
+//! The v3 API with Debian's `etcdctl`, beside Debian's etcd, and over the death of the leader.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+use weft_tests::api::post;
+use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::http::{Exchange, Request};
+use weft_tests::process::{Process, raise_files};
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// `etcdctl` for some members, with arguments that have no spaces in them.
+fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
+    let addresses: Vec<String> =
+        members.into_iter().map(|member| member.endpoint().address.to_string()).collect();
+    let mut command = Command::new(programs::tool("etcdctl")?);
+    command.env("ETCDCTL_API", "3").arg("--endpoints").arg(addresses.join(",")).args(args.split(' '));
+    Ok(command)
+}
+
+fn run(member: &Member<'static>, args: &str, input: &str) -> Result<Output> {
+    command::run_with(&mut etcdctl([member], args)?, input.as_bytes(), LIMIT)
+}
+
+#[test]
+fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    cluster.start()?;
+    for (n, writer) in cluster.members.iter().enumerate() {
+        run(writer, &format!("put key{n} value{n}"), "")?.ok()?;
+        for reader in &cluster.members {
+            let got = run(reader, &format!("get key{n}"), "")?;
+            ensure!(got.ok()? == format!("key{n}\nvalue{n}\n"), "{got:?}");
+        }
+    }
+    let got = run(&cluster.members[1], "get --prefix key --keys-only", "")?;
+    ensure!(got.ok()?.split_whitespace().eq(["key0", "key1", "key2"]), "{got:?}");
+    let granted = run(&cluster.members[2], "lease grant 60", "")?;
+    let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
+    run(&cluster.members[0], &format!("put --lease={lease} leased 1"), "")?.ok()?;
+    for member in &cluster.members {
+        let left = run(member, &format!("lease timetolive --keys {lease}"), "")?;
+        let text = left.ok()?;
+        ensure!(text.contains("granted with TTL(60s), remaining(5") && text.contains("[leased]"), "{text}");
+        ensure!(run(member, "endpoint health", "")?.ok().is_ok());
+        // With a scheme the client names the server by its whole URL.
+        let url = format!("endpoint status --endpoints http://{}", member.endpoint().address);
+        run(member, &url, "")?.ok()?;
+    }
+    run(&cluster.members[1], &format!("lease revoke {lease}"), "")?.ok()?;
+    ensure!(run(&cluster.members[0], "get leased", "")?.ok()?.is_empty());
+    let list = run(&cluster.members[0], "member list", "")?;
+    ensure!(list.ok()?.lines().filter(|line| line.contains(", started, m")).count() == 3, "{list:?}");
+    Ok(())
+}
+
+/// One member of ours and one of Debian's.
+struct V3Comparison {
+    ours: Cluster<'static>,
+    theirs: Cluster<'static>,
+    differences: String,
+    compared: usize,
+}
+
+impl V3Comparison {
+    fn start() -> Result<V3Comparison> {
+        let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
+        let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
+        ours.start()?;
+        theirs.start()?;
+        Ok(V3Comparison { ours, theirs, differences: String::new(), compared: 0 })
+    }
+
+    fn compare(&mut self, what: &str, answers: [String; 2]) {
+        self.compared += 1;
+        let [ours, theirs] = answers;
+        if ours != theirs {
+            writeln!(self.differences, "{what}\n  ours:   {ours}\n  etcd's: {theirs}").ok();
+        }
+    }
+
+    fn members(&self) -> [&Member<'static>; 2] {
+        [&self.ours.members[0], &self.theirs.members[0]]
+    }
+
+    /// Runs `etcdctl` with these arguments on both; after a `|` comes its input.
+    fn etcdctl(&mut self, line: &str) -> Result<()> {
+        let (args, input) = line.split_once(" | ").unwrap_or((line, ""));
+        let input = input.replace(';', "\n");
+        let [ours, theirs] =
+            self.members().map(|member| run(member, args, &input).map(|output| shown(&output)));
+        self.compare(line, [ours?, theirs?]);
+        Ok(())
+    }
+
+    /// Posts JSON to both: a line is a path below `/v3` and a body.
+    fn post(&mut self, line: &str) -> Result<()> {
+        let (path, body) = line.split_once(' ').unwrap_or((line, "{}"));
+        let target = format!("/v3{path}");
+        let request = Request {
+            method: "POST",
+            target: &target,
+            body: Some(("application/json", body)),
+            ..Request::default()
+        };
+        let answers = self.members().map(|member| {
+            let reply = member.endpoint().send(&request)?;
+            let mut json = reply.json()?;
+            mask(&mut json);
+            // From 3.5 on etcd answers so where Debian's says that a precondition has failed.
+            let status = if reply.status == 412 { 400 } else { reply.status };
+            Ok(format!("{status} {json}"))
+        });
+        let [ours, theirs]: [Result<String>; 2] = answers;
+        self.compare(line, [ours?, theirs?]);
+        Ok(())
+    }
+
+    fn verdict(self, at_least: usize) -> Result<()> {
+        ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
+        if self.differences.is_empty() {
+            return Ok(());
+        }
+        bail!("answers differ from etcd's:\n{}", self.differences)
+    }
+}
+
+/// What etcdctl has said, without its log.
+fn shown(output: &Output) -> String {
+    let errors: Vec<&str> = output.stderr.lines().filter(|line| !line.starts_with('{')).collect();
+    let text = match serde_json::from_str::<Value>(&output.stdout) {
+        Ok(mut json) if json.is_object() => {
+            mask(&mut json);
+            json.to_string()
+        }
+        _ => output.stdout.clone(),
+    };
+    format!("{:?} {text:?} {errors:?}", output.code)
+}
+
+/// Takes out what names the server.
+fn mask(json: &mut Value) {
+    match json {
+        Value::Object(fields) => {
+            for name in ["cluster_id", "member_id", "raft_term"] {
+                fields.remove(name);
+            }
+            fields.values_mut().for_each(mask);
+        }
+        Value::Array(values) => values.iter_mut().for_each(mask),
+        _ => {}
+    }
+}
+
+const ETCDCTL: &str = "
+    get a
+    put a 1
+    put a 2
+    put b 1 --prev-kv
+    put a 3 --prev-kv
+    put b --ignore-value
+    put none --ignore-value
+    put a 4 --lease=77
+    -w json get a
+    -w json get a --rev=2
+    -w json get a --rev=99
+    -w json get --prefix a
+    -w json get a z --limit=1
+    -w json get a --from-key --order=DESCEND --sort-by=MODIFY
+    -w json get a --from-key --keys-only
+    get a z --print-value-only
+    del a z --prev-kv
+    del a
+    put c/1 1
+    put c/2 2
+    put d 3
+    -w json txn | value(\"c/1\") = \"1\";;put c/1 5;get c/ --prefix;;put d 9;;
+    -w json txn | version(\"c/1\") = \"9\";;put c/1 5;;del d;;
+    txn | create(\"c/1\") > \"0\";;put e 1;put e 2;;get e;;
+    compaction 5
+    compaction 5
+    compaction 500
+    get c/1 --rev=3
+    lease list
+    lease revoke 77
+    lease timetolive 77
+    del --prefix c
+    alarm list
+";
+
+/// Keys and values are a, b, c and 1, 2, 3 in base64; `AA==` is the end of all keys.
+const POSTS: &str = r#"
+    /kv/range {"key":"YQ=="}
+    /kv/put {"key":"YQ==","value":"MQ=="}
+    /kv/put {"key":"YQ==","value":"Mg==","prev_kv":true}
+    /kv/put {}
+    /kv/put {"key":"YQ==","value":"Mg==","ignore_value":true}
+    /kv/put {"key":"YQ==","lease":"9","ignore_lease":true}
+    /kv/range {"key":"YQ==","range_end":"AA==","count_only":true}
+    /kv/range {"key":"YQ==","max_mod_revision":"1"}
+    /kv/range {"key":"YQ==","revision":"-1","serializable":true}
+    /lease/grant {"ID":"7","TTL":"60"}
+    /lease/grant {"ID":"7","TTL":"60"}
+    /lease/leases
+    /lease/grant {"ID":"8","TTL":"0"}
+    /lease/grant {"ID":"9","TTL":"9000000001"}
+    /kv/put {"key":"Yg==","value":"MQ==","lease":7}
+    /kv/range {"key":"Yg=="}
+    /lease/timetolive {"ID":"99","keys":true}
+    /lease/revoke {"ID":"7"}
+    /lease/revoke {"ID":"7"}
+    /kv/range {"key":"Yg=="}
+    /kv/txn {}
+    /kv/txn {"compare":[{"key":"YQ==","target":"VERSION","result":"GREATER","version":"1"}],"success":[{"request_range":{"key":"YQ=="}}]}
+    /kv/txn {"compare":[{"key":"Yw==","target":"VALUE","value":""}],"failure":[{"request_put":{"key":"Yw==","value":"MQ=="}},{"request_range":{"key":"Yw=="}},{"request_delete_range":{"key":"YQ=="}},{"request_range":{"key":"AA==","range_end":"AA=="}}]}
+    /kv/txn {"success":[{"request_put":{"key":"YQ=="}},{"request_delete_range":{"key":"YQ==","range_end":"Yg=="}}]}
+    /kv/txn {"success":[{"request_txn":{"success":[{"request_put":{"key":"YQ=="}}]}},{"request_put":{"key":"Yg=="}}]}
+    /kv/txn {"success":[{"request_txn":{"success":[{"request_put":{"key":"YQ=="}}]}},{"request_txn":{"success":[{"request_delete_range":{"key":"YQ=="}}]}}]}
+    /kv/txn {"success":[{"request_txn":{"success":[{"request_delete_range":{"key":"YQ=="}}]}},{"request_txn":{"success":[{"request_put":{"key":"YQ=="}}]}}]}
+    /kv/txn {"success":[{"request_put":{"key":"Yw=="}},{"request_delete_range":{"key":"Yw==","range_end":"AA=="}}]}
+    /kv/txn {"success":[{"request_range":{"key":"YQ==","revision":"99"}},{"request_put":{"key":"Yg=="}}]}
+    /kv/deleterange {"key":"AA==","range_end":"AA==","prev_kv":true}
+    /kv/deleterange {"key":"AA==","range_end":"AA=="}
+    /kv/compaction {"revision":"4"}
+    /kv/compaction {"revision":"4"}
+    /kv/compaction {"revision":"99"}
+    /kv/range {"key":"YQ==","revision":"3"}
+    /lock/unlock {"key":"YQ=="}
+    /election/leader {"name":"YQ=="}
+"#;
+
+/// An election named `e` by lease 10, whose key is `e/a` and has revision 2.
+const ELECTION: &str = r#"
+    /election/leader {"name":"ZQ=="}
+    /election/campaign {"name":"ZQ==","lease":"10","value":"MQ=="}
+    /lease/grant {"ID":"10","TTL":"60"}
+    /election/campaign {"name":"ZQ==","lease":"10","value":"MQ=="}
+    /election/leader {"name":"ZQ=="}
+    /election/proclaim {"leader":{"name":"ZQ==","key":"ZS9h","rev":"2","lease":"10"},"value":"Mg=="}
+    /election/proclaim {"leader":{"name":"ZQ==","key":"ZS9h","rev":"9","lease":"10"},"value":"Mw=="}
+    /election/leader {"name":"ZQ=="}
+    /election/resign {"leader":{"name":"ZQ==","key":"ZS9h","rev":"2","lease":"10"}}
+    /election/leader {"name":"ZQ=="}
+    /election/resign {}
+"#;
+
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty())
+}
+
+#[test]
+fn answers_are_those_of_debians_etcd() -> Result<()> {
+    let mut pair = V3Comparison::start()?;
+    lines(ETCDCTL).try_for_each(|line| pair.etcdctl(line))?;
+    pair.verdict(30)?;
+    let mut pair = V3Comparison::start()?;
+    lines(POSTS).try_for_each(|line| pair.post(line))?;
+    pair.verdict(30)?;
+    let mut pair = V3Comparison::start()?;
+    lines(ELECTION).try_for_each(|line| pair.post(line))?;
+    pair.verdict(11)
+}
+
+/// What a watch that began at revision 2 has told of these keys so far: their values, in order.
+fn watched(log: &str) -> Vec<&str> {
+    let told: Vec<&str> = log.lines().collect();
+    told.chunks(3).filter(|event| event.len() == 3 && event[0] == "PUT").map(|event| event[2]).collect()
+}
+
+#[test]
+fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    cluster.start()?;
+    let dir = tempfile::tempdir()?;
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    // Its client begins with the member that is about to die.
+    let order = [leader, (leader + 1) % 3, (leader + 2) % 3];
+    let watch = etcdctl(order.map(|n| &cluster.members[n]), "watch --rev=2 --prefix k")?;
+    let mut watch = Process::spawn("watch", watch, &dir.path().join("watch"))?;
+    for n in 0..5 {
+        run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
+    }
+    wait_for("the first events", LIMIT, || {
+        ensure!(watched(&watch.log()).len() == 5, "{}", watch.log());
+        Ok(())
+    })?;
+    cluster.members[leader].kill9()?;
+    cluster.wait_leader(&order[1..])?;
+    for n in 5..10 {
+        run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
+    }
+    let wanted: Vec<String> = (0..10).map(|n| n.to_string()).collect();
+    wait_for("the events after it", LIMIT, || {
+        ensure!(watched(&watch.log()) == wanted, "{}", watch.log());
+        Ok(())
+    })?;
+    watch.kill9()
+}
+
+/// The commands of etcdctl that go on until they are ended.
+#[test]
+fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Result<()> {
+    let [mut from, mut to] = [Cluster::on_loopback(Server::Weft, 1)?, Cluster::on_loopback(Server::Weft, 1)?];
+    from.start()?;
+    to.start()?;
+    let (member, other) = (&from.members[0], &to.members[0]);
+    let dir = tempfile::tempdir()?;
+    let spawn =
+        |name: &str, args: &str| Process::spawn(name, etcdctl([member], args)?, &dir.path().join(name));
+    let granted = run(member, "lease grant 6", "")?;
+    let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
+    let mut keeping = spawn("keep-alive", &format!("lease keep-alive {lease}"))?;
+    let mut leading = spawn("elect", "elect post one")?;
+    leading.wait_for_log("one", LIMIT)?;
+    let mut observing = spawn("observe", "elect --listen post")?;
+    observing.wait_for_log("one", LIMIT)?;
+    run(member, "put early 1", "")?.ok()?;
+    let mut copying = spawn("make-mirror", &format!("make-mirror {}", other.endpoint().address))?;
+    wait_for("the keys that were there", LIMIT, || {
+        let got = run(other, "get early --print-value-only", "")?;
+        ensure!(got.ok()? == "1\n", "{got}");
+        Ok(())
+    })?;
+    run(member, "put late 2", "")?.ok()?;
+    wait_for("a later key", LIMIT, || {
+        let got = run(other, "get late --print-value-only", "")?;
+        ensure!(got.ok()? == "2\n", "{got}");
+        Ok(())
+    })?;
+    // Longer than the lease would last.
+    std::thread::sleep(Duration::from_secs(7));
+    let left = run(member, &format!("lease timetolive {lease}"), "")?;
+    ensure!(left.ok()?.contains("granted with TTL(6s)"), "{left}");
+    [&mut keeping, &mut leading, &mut observing, &mut copying].into_iter().try_for_each(Process::kill9)
+}
+
+#[test]
+fn curl_reads_writes_and_watches_by_json() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let address = cluster.members[0].endpoint().address;
+    let curl = |options: &str, call: &str, body: &Value| {
+        let mut command = Command::new(programs::tool("curl")?);
+        command
+            .args(options.split(' '))
+            .arg(format!("http://{address}/{call}"))
+            .args(["-d", &body.to_string()]);
+        command::run(&mut command)
+    };
+    let key = BASE64_STANDARD.encode("key");
+    for (n, version) in (1..).zip(["v3", "v3beta", "v3alpha"]) {
+        let value = BASE64_STANDARD.encode(version);
+        curl("-sSf -L", &format!("{version}/kv/put"), &json!({"key": key, "value": value}))?.ok()?;
+        let got = curl("-sSf", &format!("{version}/kv/range"), &json!({"key": key}))?;
+        let answer: Value = serde_json::from_str(got.ok()?)?;
+        let (kv, written) = (&answer["kvs"][0], n.to_string());
+        ensure!(kv["value"] == value && kv["version"] == written, "{got}");
+    }
+    let watch = json!({"create_request": {"key": key, "start_revision": "2"}});
+    let told = curl("-sSN --max-time 5", "v3/watch", &watch)?;
+    // It goes on until curl gives up.
+    let events = told.exits(28)?.matches("\"kv\"").count();
+    ensure!(events == 3, "{told}");
+    Ok(())
+}
+
+/// `etcdctl` asks for a watch that knows a leader, so that it is not left waiting on a member that hears nothing.
+#[test]
+fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
+    for server in [Server::Debian, Server::Weft] {
+        let mut cluster = Cluster::on_loopback(server, 3)?;
+        cluster.start()?;
+        let dir = tempfile::tempdir()?;
+        let mut watch =
+            Process::spawn("watch", etcdctl([&cluster.members[0]], "watch k")?, &dir.path().join("watch"))?;
+        wait_for("the watch", LIMIT, || {
+            run(&cluster.members[0], "put k 1", "")?.ok()?;
+            ensure!(watch.log().contains("PUT"), "{}", watch.log());
+            Ok(())
+        })?;
+        cluster.members[1].kill9()?;
+        cluster.members[2].kill9()?;
+        watch.wait_exit(LIMIT).with_context(|| format!("{server:?}"))?;
+        ensure!(watch.log().contains("no leader"), "{server:?}: {}", watch.log());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let dir = tempfile::tempdir()?;
+    let spawn = |name: &str, args: &str, log: &Path| {
+        Process::spawn(name, etcdctl([&cluster.members[0]], args)?, &log.join(name))
+    };
+    let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
+    first.wait_for_log("door/", LIMIT)?;
+    let mut second = spawn("second", "lock --ttl=60 door", dir.path())?;
+    // Server-side locks stand in the same queue.
+    let endpoint = cluster.members[0].endpoint();
+    first.kill9()?;
+    second.wait_for_log("door/", LIMIT)?;
+    second.terminate(LIMIT)?;
+    let lock = Request {
+        method: "POST",
+        target: "/v3/lock/lock",
+        body: Some(("application/json", r#"{"name":"ZG9vcg=="}"#)),
+        ..Request::default()
+    };
+    let taken = endpoint.send(&lock)?;
+    ensure!(taken.status == 200 && taken.json()?["key"].is_string(), "{}", taken.text());
+    Ok(())
+}
+
+#[test]
+fn requests_have_the_limits_that_flags_give() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let dir = tempfile::tempdir()?;
+    let log = dir.path().join("log");
+    cluster.members[0].push_flag(&format!("--log-outputs=stderr,{}", log.display()));
+    for flag in ["--max-request-bytes=1000", "--max-txn-ops=1", "--auto-compaction-retention=1s"] {
+        cluster.members[0].push_flag(flag);
+    }
+    cluster.start()?;
+    let member = &cluster.members[0];
+    let logged = std::fs::read_to_string(log)?;
+    ensure!(logged.contains("serving insecure client requests"), "{logged}");
+    let large = run(member, "put a", &"v".repeat(2000))?;
+    ensure!(large.stderr.contains("etcdserver: request is too large"), "{large}");
+    let campaign = json!({"name": "ZQ==", "value": BASE64_STANDARD.encode("v".repeat(2000))}).to_string();
+    let large = member.endpoint().send(&post("/v3/election/campaign", &campaign))?;
+    ensure!(large.text().contains("etcdserver: request is too large"), "{}", large.text());
+    let many = run(member, "txn", "\nput a 1\nput b 1\n\n\n")?;
+    ensure!(many.stderr.contains("etcdserver: too many operations in txn request"), "{many}");
+    for value in ["1", "2", "3"] {
+        run(member, "put a", value)?.ok()?;
+    }
+    wait_for("the end of the history", LIMIT, || {
+        let old = run(member, "get a --rev=2", "")?;
+        ensure!(old.stderr.contains("required revision has been compacted"), "{old}");
+        Ok(())
+    })
+}
+
+#[test]
+fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.members[0].push_flag("--quota-backend-bytes=1000000");
+    cluster.start()?;
+    let member = &cluster.members[0];
+    let value = "v".repeat(100_000);
+    let put = || run(member, "put a", &value);
+    let refused = wait_for("a refusal", LIMIT, || {
+        let put = put()?;
+        ensure!(put.code != Some(0), "there is room");
+        Ok(put)
+    })?;
+    ensure!(refused.stderr.contains("etcdserver: mvcc: database space exceeded"), "{refused}");
+    let alarms = |expected: &str| {
+        wait_for("the alarm or its end", LIMIT, || {
+            let alarms = run(member, "alarm list", "")?;
+            ensure!(alarms.ok()?.trim_end().ends_with(expected), "{alarms}");
+            ensure!(!expected.is_empty() || alarms.stdout.trim().is_empty(), "{alarms}");
+            Ok(())
+        })
+    };
+    alarms("alarm:NOSPACE")?;
+    // As kubelet asks whether the member lives.
+    let health = |query: &str| anyhow::Ok(member.endpoint().get(&format!("/health{query}"))?.status);
+    ensure!(health("")? == 503 && health("?exclude=NOSPACE&serializable=true")? == 200);
+    member.endpoint().set("/of-the-v2-api", "goes on")?;
+    let got = run(member, "-w json get a --keys-only", "")?;
+    let revision = serde_json::from_str::<Value>(got.ok()?)?["header"]["revision"].to_string();
+    run(member, "del a", "")?.ok()?;
+    run(member, &format!("compaction {revision}"), "")?.ok()?;
+    // Once, and at once, as scripts do it.
+    run(member, "defrag", "")?.ok()?;
+    wait_for("room", LIMIT, || put()?.ok().map(drop))?;
+    // Unlike etcd's it need not be disarmed.
+    alarms("")?;
+
+    // What a client has raised stays until a client ends it.
+    let raise = |alarm| member.endpoint().send(&post("/v3/maintenance/alarm", alarm));
+    ensure!(raise(r#"{"action":"ACTIVATE","memberID":"5","alarm":"NOSPACE"}"#)?.status == 404);
+    let of_no_kind = raise(r#"{"action":"ACTIVATE"}"#)?;
+    ensure!(of_no_kind.status == 400 && of_no_kind.text().contains("unknown alarm"), "{}", of_no_kind.text());
+    let raised = raise(r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#)?;
+    // Without a member, as in etcd: so its client finds it again.
+    ensure!(
+        raised.status == 200 && raised.text().contains(r#""alarms":[{"alarm":"NOSPACE"}]"#),
+        "{}",
+        raised.text()
+    );
+    ensure!(put()?.stderr.contains("etcdserver: mvcc: database space exceeded"));
+    alarms("alarm:NOSPACE")?;
+    ensure!(run(member, "alarm list", "")?.ok()?.trim() == "alarm:NOSPACE");
+    run(member, "alarm disarm", "")?.ok()?;
+    put()?.ok()?;
+    alarms("")
+}
+
+/// On one stream and on a thousand. Each is told of its own key, and of nothing else.
+#[test]
+fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
+    const WATCHES: usize = 10_000;
+    raise_files()?;
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    for streams in [1, 1000] {
+        let each = WATCHES / streams;
+        let key = |n: usize| BASE64_STANDARD.encode(format!("{streams}/{n}"));
+        let open = |stream: usize| {
+            let create = |n| json!({"create_request": {"key": key(n)}}).to_string();
+            let body: String = (stream * each..(stream + 1) * each).map(create).collect();
+            Exchange::start(None, endpoint.address, &post("/v3/watch", &body), LIMIT)
+        };
+        let mut watching = (0..streams).map(open).collect::<Result<Vec<_>>>()?;
+        for stream in &mut watching {
+            let created = stream.wait_lines(each - 1, LIMIT)?;
+            ensure!(created.iter().all(|line| line.contains("\"created\":true")), "{}", created[0]);
+        }
+        // Some keys, and then one of each stream: what comes before that is all that the stream was told.
+        let mut changed: Vec<usize> = (0..WATCHES).step_by(97).collect();
+        changed.extend((0..streams).map(|stream| stream * each));
+        for n in &changed {
+            let body = json!({"key": key(*n), "value": "eA=="}).to_string();
+            ensure!(endpoint.send(&post("/v3/kv/put", &body))?.status == 200);
+        }
+        for (at, stream) in watching.iter_mut().enumerate() {
+            let of_stream = changed.iter().filter(|n| *n / each == at);
+            let expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
+            let lines = stream.wait_lines((each + expected.len()) - 1, LIMIT)?;
+            let told = lines[each..].iter().map(|line| {
+                let event: Value = serde_json::from_str(line)?;
+                Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
+            });
+            let told = told.collect::<Result<Vec<_>>>()?;
+            ensure!(told == expected, "stream {at} of {streams}: {told:?} instead of {expected:?}");
+        }
+    }
+    Ok(())
+}

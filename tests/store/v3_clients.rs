@@ -1,0 +1,199 @@
+//! Clients of the v3 API that others have written, as they come from their registries.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::unistd::{Gid, Uid, chown};
+use serde_json::Value;
+use tempfile::TempDir;
+use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::command;
+use weft_tests::fabric::{Fabric, Host};
+use weft_tests::ns::Namespace;
+use weft_tests::pki;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::pypi::{PYTHON, python};
+use weft_tests::wait::wait_for;
+
+/// The last release, with the newest of what it needs that it works with.
+const ETCD3: &[&str] = &["etcd3==0.12.0", "protobuf==3.20.3", "tenacity==6.3.1"];
+const PATRONI: &[&str] = &["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
+const LIMIT: Duration = Duration::from_secs(300);
+/// How long anything but an installation may take.
+const SOON: Duration = Duration::from_secs(180);
+/// A user who is nobody in particular, and the group of the same number: PostgreSQL refuses to run as root.
+const NOBODY: u32 = 65534;
+
+#[test]
+fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
+    let python = python("etcd3", ETCD3)?;
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd3_client.py");
+    for server in [Server::Debian, Server::Weft] {
+        let mut cluster = Cluster::on_loopback(server, 1)?;
+        cluster.start()?;
+        let port = cluster.members[0].endpoint().address.port().to_string();
+        let output = command::run_with(Command::new(&python).arg(script).arg(port), b"", LIMIT)?;
+        ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
+    }
+    Ok(())
+}
+
+/// Where the members of a PostgreSQL cluster keep everything, readable for [`NOBODY`].
+struct Postgres {
+    dir: TempDir,
+    /// The directory of PostgreSQL's programs, which Debian does not put into the `PATH`.
+    programs: PathBuf,
+}
+
+impl Postgres {
+    fn new(ca: &Path) -> Result<Self> {
+        let everybody = fs::Permissions::from_mode(0o755);
+        let dir = tempfile::Builder::new().prefix("weft-patroni-").permissions(everybody).tempdir()?;
+        let python = python("patroni", PATRONI)?;
+        let packages =
+            command::run(Command::new(python).args(["-c", "import site; print(site.getsitepackages()[0])"]))?;
+        let mut copy = Command::new("cp");
+        copy.args(["-r", packages.ok()?.trim()]).arg(dir.path().join("packages"));
+        command::run(&mut copy)?.ok()?;
+        fs::copy(ca, dir.path().join("ca.pem"))?;
+        let config = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/patroni.yml");
+        fs::copy(config, dir.path().join("patroni.yml"))?;
+        let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+        let programs =
+            versions.map(|version| version.path().join("bin")).find(|bin| bin.join("postgres").is_file());
+        let programs = programs.context("no PostgreSQL: run `apt-get install postgresql`, or `tests/run`")?;
+        Ok(Self { dir, programs })
+    }
+
+    /// Starts Patroni on a host, which starts PostgreSQL. When the process is killed, everything that it has started ends with
+    /// it, as when the host dies.
+    fn start(&self, name: &str, host: &Host, store: &str) -> Result<Process> {
+        let dir = self.dir.path();
+        let data = dir.join(name);
+        fs::create_dir(&data)?;
+        chown(&data, Some(Uid::from_raw(NOBODY)), Some(Gid::from_raw(NOBODY)))?;
+        let mut patroni = host.ns.command(programs::tool("unshare")?)?;
+        patroni.args(["--pid", "--fork", "--mount-proc", "setpriv", "--pdeathsig=KILL", "--clear-groups"]);
+        patroni.arg(format!("--reuid={NOBODY}")).arg(format!("--regid={NOBODY}"));
+        patroni.arg(PYTHON).args(["-m", "patroni"]).arg(dir.join("patroni.yml"));
+        let address = host.address;
+        patroni.env("PYTHONPATH", dir.join("packages")).env("PATRONI_NAME", name).current_dir(&data);
+        patroni.env("PATRONI_ETCD3_HOSTS", store).env("PATRONI_ETCD3_PROTOCOL", "https");
+        patroni.env("PATRONI_ETCD3_CACERT", dir.join("ca.pem"));
+        for (part, port) in [("RESTAPI", 8008), ("POSTGRESQL", 5432)] {
+            for what in ["LISTEN", "CONNECT_ADDRESS"] {
+                patroni.env(format!("PATRONI_{part}_{what}"), format!("{address}:{port}"));
+            }
+        }
+        patroni.env("PATRONI_POSTGRESQL_DATA_DIR", data.join("data"));
+        patroni.env("PATRONI_POSTGRESQL_PGPASS", data.join("pgpass"));
+        patroni.env("PATRONI_POSTGRESQL_BIN_DIR", &self.programs);
+        Process::spawn(name, patroni, &dir.join(format!("{name}.log")))
+    }
+
+    /// Runs a statement at a host's PostgreSQL; what it prints.
+    fn sql(&self, from: &Namespace, at: &Host, statement: &str) -> Result<String> {
+        let mut psql = from.command(self.programs.join("psql"))?;
+        psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", "5");
+        psql.args(["-X", "-A", "-t", "-U", "postgres", "-h", &at.address.to_string(), "-c", statement]);
+        Ok(command::run(&mut psql)?.ok()?.trim().to_owned())
+    }
+}
+
+/// The roles of the members as the Patroni on a host sees them, by their names.
+fn roles(from: &Namespace, host: &Host) -> Result<Vec<(String, String)>> {
+    let out = from.run("curl", &format!("-s -m 5 http://{}:8008/cluster", host.address))?;
+    let cluster: Value = serde_json::from_str(out.ok()?)?;
+    let text = |member: &Value, field: &str| member[field].as_str().unwrap_or_default().to_owned();
+    let members = cluster["members"].as_array().context("members")?;
+    let mut roles: Vec<_> = members
+        .iter()
+        .map(|member| (text(member, "name"), format!("{}, {}", text(member, "role"), text(member, "state"))))
+        .collect();
+    roles.sort();
+    Ok(roles)
+}
+
+/// Does what an operator does whose member has lost its disk, until the new one serves.
+fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Path) -> Result<()> {
+    member.lose_disk()?;
+    let mut replace = from.command(programs::ours("cli")?)?;
+    replace.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store.join(",https://"))]);
+    replace.args(["member", "replace", &member.name, "--peer-url"]);
+    replace.arg(member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?);
+    let settings = command::run(&mut replace)?;
+    for (name, flag) in
+        [("ETCD_INITIAL_CLUSTER", "initial-cluster"), ("ETCD_INITIAL_CLUSTER_STATE", "initial-cluster-state")]
+    {
+        let value = settings.ok()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        member.set_flag(flag, value.with_context(|| format!("{name}: {settings}"))?.trim_matches('"'))?;
+    }
+    member.start()?;
+    member.wait_healthy(SOON)?;
+    // Until then it learns.
+    wait_for("the new member's vote", SOON, || {
+        let mut list = from.command(programs::ours("cli")?)?;
+        list.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store[0])]);
+        let listed = command::run(list.args(["member", "list", "-w", "simple"]))?;
+        ensure!(listed.ok()?.lines().all(|line| line.ends_with(", false")), "{listed}");
+        Ok(())
+    })
+}
+
+#[test]
+fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let (certs, from) = (tempfile::tempdir()?, &fabric.outside);
+    let addresses: Vec<String> = fabric.hosts.iter().map(|host| host.address.to_string()).collect();
+    pki::init(certs.path(), &format!("--hosts {} --out . --key-algo ecdsa", addresses.join(",")))?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
+    cluster.start()?;
+
+    let postgres = Postgres::new(&certs.path().join("ca.pem"))?;
+    let store: Vec<String> = addresses.iter().map(|address| format!("{address}:2379")).collect();
+    let start = |n: usize| postgres.start(&format!("pg{n}"), &fabric.hosts[n], &store.join(","));
+    let mut patronis = [start(0)?, start(1)?];
+    let roles_of = |primary: usize| {
+        let role = |n| if n == primary { "leader, running" } else { "replica, streaming" };
+        vec![("pg0".to_owned(), role(0).to_owned()), ("pg1".to_owned(), role(1).to_owned())]
+    };
+    let primary = patronis[0].wait_until("a primary and its replica", SOON, |_| {
+        let found = roles(from, &fabric.hosts[0])?;
+        (0..2).find(|n| found == roles_of(*n)).with_context(|| format!("{found:?}"))
+    })?;
+    let (first, second) = (&fabric.hosts[primary], &fabric.hosts[1 - primary]);
+    postgres.sql(from, first, "CREATE TABLE words (word text)")?;
+
+    // Patroni finds the new leader before the old one's death has made it give up.
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    cluster.members[leader].kill9()?;
+    let left: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
+    cluster.wait_leader(&left)?;
+    postgres.sql(from, first, "INSERT INTO words VALUES ('kept')")?;
+
+    // Its host is lost as well, and a new one takes its place; then the store needs its vote.
+    replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
+    cluster.members[left[0]].kill9()?;
+    cluster.wait_leader(&[leader, left[1]])?;
+    wait_for("the word at the replica", SOON, || {
+        let words = postgres.sql(from, second, "SELECT word FROM words")?;
+        ensure!(words == "kept", "{words:?}");
+        Ok(())
+    })?;
+    wait_for("the same primary", SOON, || {
+        let found = roles(from, second)?;
+        ensure!(found == roles_of(primary), "{found:?}");
+        Ok(())
+    })?;
+
+    // Its key at the store goes with the lease, and the replica takes over with all that was written.
+    patronis[primary].kill9()?;
+    wait_for("another primary", SOON, || postgres.sql(from, second, "INSERT INTO words VALUES ('more')"))?;
+    ensure!(postgres.sql(from, second, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! Streams of the v3 API, on which clients keep their leases and follow elections, with gRPC as Go's client uses it.
+
+use std::future::ready;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use store_client::Config;
+use store_client::v3::Client;
+use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
+use store_client::v3::proto::etcdserverpb::watch_client::WatchClient;
+use store_client::v3::proto::etcdserverpb::watch_request::RequestUnion;
+use store_client::v3::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, WatchCreateRequest,
+    WatchRequest,
+};
+use store_client::v3::proto::v3electionpb::election_client::ElectionClient;
+use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
+use tonic::Request;
+use weft_tests::cluster::{Cluster, Server};
+
+/// For all of a test, on a busy machine.
+const LIMIT: Duration = Duration::from_secs(120);
+const TTL_S: i64 = 60;
+
+/// A client of the first member.
+fn client(cluster: &Cluster<'_>) -> Result<Client> {
+    let endpoints = vec![format!("http://{}", cluster.members[0].endpoint().address)];
+    Ok(Client::new(Config { endpoints, ..Config::default() })?)
+}
+
+fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(LIMIT, test).await? })
+}
+
+/// They come much faster than one after the other could be renewed.
+#[test]
+fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
+    // As long as those that etcd chooses.
+    let ids = || (1..=3000).map(|n| n | 1 << 62);
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let client = client(&cluster)?;
+    run(async {
+        let grant = |id| client.lease_grant(LeaseGrantRequest { id, ttl: TTL_S });
+        stream::iter(ids()).map(grant).buffer_unordered(64).try_for_each(|_| ready(Ok(()))).await?;
+
+        // All on one connection.
+        let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let watch = stream::iter([create]).chain(stream::pending());
+        let mut told = WatchClient::new(client.channel()).watch(watch).await?.into_inner();
+        ensure!(told.message().await?.context("no watch")?.created);
+        let renewals = stream::iter(ids().chain(ids())).then(|id| async move {
+            // So each has a frame of its own.
+            tokio::task::yield_now().await;
+            LeaseKeepAliveRequest { id }
+        });
+        let mut answers = LeaseClient::new(client.channel()).lease_keep_alive(renewals).await?.into_inner();
+        for id in ids().chain(ids()) {
+            let answer = answers.message().await?.context("the stream ended")?;
+            ensure!((answer.id, answer.ttl) == (id, TTL_S), "{answer:?} instead of {id}");
+        }
+        ensure!(answers.message().await?.is_none());
+
+        client.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await?;
+        let told = told.message().await?.context("the watch ended")?;
+        ensure!(told.events.len() == 1, "{told:?}");
+        Ok(())
+    })
+}
+
+/// Its client goes to another member then, and does not lose the lease with this one.
+#[test]
+fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
+    for server in [Server::Debian, Server::Weft] {
+        let mut cluster = Cluster::on_loopback(server, 3)?;
+        cluster.start()?;
+        let client = client(&cluster)?;
+        run(async {
+            let id = client.lease_grant(LeaseGrantRequest { id: 0, ttl: TTL_S }).await?.id;
+            let renewals = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+            let mut renewals = Request::new(renewals);
+            renewals.metadata_mut().insert("hasleader", "true".parse()?);
+            let mut answers =
+                LeaseClient::new(client.channel()).lease_keep_alive(renewals).await?.into_inner();
+            ensure!(answers.message().await?.context("no answer")?.ttl == TTL_S);
+            cluster.members[1].kill9()?;
+            cluster.members[2].kill9()?;
+            let ended = answers.message().await.err().context("it goes on")?;
+            ensure!(ended.message() == "etcdserver: no leader", "{server:?}: {ended}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let client = client(&cluster)?;
+    run(async {
+        let election = ElectionClient::new(client.channel());
+        let observe = LeaderRequest { name: "e".into() };
+        let mut told = election.clone().observe(observe).await?.into_inner();
+        // The second leads when the lease of the first has ended.
+        for name in ["first", "second"] {
+            let lease = client.lease_grant(LeaseGrantRequest { id: 0, ttl: TTL_S }).await?.id;
+            let campaign = CampaignRequest { name: "e".into(), lease, value: name.into() };
+            let leader = election.clone().campaign(campaign).await?.into_inner().leader;
+            let first = told.message().await?.and_then(|told| told.kv).context("no leader")?;
+            ensure!(first.value == name, "{first:?}");
+
+            let proclaim = |n: usize| {
+                let (mut election, leader) = (election.clone(), leader.clone());
+                async move {
+                    let said = ProclaimRequest { leader, value: n.to_string().into() };
+                    let header = election.proclaim(said).await?.into_inner().header;
+                    anyhow::Ok(header.context("no header")?.revision)
+                }
+            };
+            let said = stream::iter(0..300).map(proclaim).buffer_unordered(16);
+            let mut said: Vec<i64> = said.try_collect().await?;
+            said.sort_unstable();
+            for revision in said {
+                let kv = told.message().await?.and_then(|told| told.kv).context("the stream ended")?;
+                ensure!(kv.mod_revision == revision, "{kv:?} instead of revision {revision}");
+            }
+            client.lease_revoke(LeaseRevokeRequest { id: lease }).await?;
+        }
+        Ok(())
+    })
+}
