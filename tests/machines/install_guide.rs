@@ -8,13 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::machine::{self, Machine, Root};
+use weft_tests::machine::{Machine, Root};
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
-use weft_tests::programs;
+use weft_tests::{prepared, programs};
 
 const GUIDE: &str = include_str!("../../docs/install/manual.md");
 /// What a new cluster takes until it is healthy, with a machine that has other things to do.
 const LIMIT: Duration = Duration::from_secs(900);
+/// The recipe of a host's disk.
+const HOST: &str = "debian-docker";
 /// The address of a fourth host.
 const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 
@@ -53,9 +55,9 @@ fn source(reader: &Operator<'_>) -> Result<()> {
     let file = |path: &str| reader.directory().join(path);
     std::fs::create_dir_all(file("packaging"))?;
     std::fs::create_dir_all(file("target/packages"))?;
-    machine::package(&file("target/packages"))?;
-    let cli = programs::ours("cli")?;
-    symlink(cli.parent().context("directory of the programs")?, file("target/packages/bin"))?;
+    let deb = prepared::package()?.deb;
+    std::fs::copy(&deb, file("target/packages").join(deb.file_name().context("the package's name")?))?;
+    symlink(programs::directory()?, file("target/packages/bin"))?;
     symlink("/bin/true", file("packaging/package"))?;
     Ok(())
 }
@@ -65,7 +67,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let reader = Operator::new(&fabric)?;
     source(&reader)?;
-    let disks = host_disks::<3>(&reader)?;
+    let disks = host_disks(&reader, &[HOST; 3])?;
     let machines = boot(&fabric, &disks)?;
 
     let done = reader.types(&typed(&["## 1.", "## 2.", "## 3.", "## 4."])?, LIMIT)?;
@@ -87,8 +89,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
 fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat())?;
     let operator = Operator::new(&fabric)?;
-    let disks = host_disks::<4>(&operator)?;
-    disks[1].install("ufw")?;
+    let disks = host_disks(&operator, &[HOST, "debian-docker-ufw", HOST, HOST])?;
     let mut machines = boot(&fabric, &disks)?;
     life_of_a_cluster(&fabric, &operator, &disks, &mut machines).with_context(|| last_words(&machines))
 }
@@ -108,8 +109,7 @@ fn life_of_a_cluster(
     let page = include_str!("../../docs/install/README.md");
     let up =
         page.split("```sh\n").nth(1).and_then(|rest| rest.lines().next()).context("the first command")?;
-    let cli = programs::ours("cli")?;
-    let programs = cli.parent().context("directory of the programs")?;
+    let programs = programs::directory()?;
     let path = programs.display();
     let asks = |command: &str| operator.types(&format!("export PATH={path}:$PATH; {command}"), LIMIT);
     let types = |command: &str| asks(&format!("{command} --yes"));

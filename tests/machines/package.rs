@@ -1,47 +1,28 @@
 //! The Debian package and the tarball, installed on Debian machines as a user installs them.
 
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weft_tests::command::{self, Output};
-use weft_tests::machine::{self, Machine, Root};
+use weft_tests::machine::{Machine, Root};
 use weft_tests::ns::Namespace;
-use weft_tests::programs;
 use weft_tests::wait::wait_for;
+use weft_tests::{prepared, programs};
 
 /// Where Debian has the CNI plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 
-/// What has been packed, once for all tests of this file.
-struct Packed {
-    deb: PathBuf,
-    tarball: PathBuf,
-}
-
-fn packed() -> Result<&'static Packed> {
-    static PACKED: OnceLock<Result<Packed, String>> = OnceLock::new();
-    let pack = || -> Result<Packed> {
-        // Nothing removes a temporary directory that lives as long as the tests.
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir)?;
-        }
-        std::fs::create_dir_all(&dir)?;
-        let (deb, tarball) = machine::package(&dir)?;
-        Ok(Packed { deb, tarball })
-    };
-    PACKED.get_or_init(|| pack().map_err(|e| format!("{e:#}"))).as_ref().map_err(|e| anyhow!("{e}"))
-}
-
 /// A new Debian with the package in `/root/weft.deb`.
 fn root_with_package() -> Result<Root> {
-    let root = Root::new()?;
-    std::fs::copy(&packed()?.deb, root.file("/root/weft.deb"))?;
+    with_package(Root::new()?)
+}
+
+fn with_package(root: Root) -> Result<Root> {
+    std::fs::copy(prepared::package()?.deb, root.file("/root/weft.deb"))?;
     Ok(root)
 }
 
@@ -221,7 +202,7 @@ fn monos_program_of_the_same_name_stays() -> Result<()> {
 #[test]
 fn the_tarball_installs_the_same() -> Result<()> {
     let root = Root::new()?;
-    std::fs::copy(&packed()?.tarball, root.file("/root/weft.tar.xz"))?;
+    std::fs::copy(prepared::package()?.tarball, root.file("/root/weft.tar.xz"))?;
     let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
     let before = root.run(modes)?;
     let script = "tar -C / -xf /root/weft.tar.xz usr
@@ -300,9 +281,8 @@ fn docker_subnet(machine: &Machine) -> Result<String> {
 /// Both services with the rights that the units leave them, over a reboot without the store.
 #[test]
 fn the_services_work_with_the_rights_they_have() -> Result<()> {
-    let root = root_with_package()?;
-    // Those of this machine may need a newer system.
-    root.install("containernetworking-plugins")?;
+    // The CNI plugins of this machine may need a newer system.
+    let root = with_package(Root::prepared("debian-cni")?)?;
     let network = network()?;
     let machine = root.boot(&network)?;
     let install = "dpkg -i /root/weft.deb

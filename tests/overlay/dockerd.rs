@@ -11,6 +11,7 @@ use weft_tests::command;
 use weft_tests::docker::Dockerd;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
+use weft_tests::prepared;
 use weft_tests::programs;
 use weft_tests::stage::Stage;
 use weft_tests::wait::wait_for;
@@ -63,10 +64,10 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
 #[test]
 fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../newest-docker");
-    let programs = programs::ours("overlayd")?;
     let mut command = Command::new(script);
-    command.env(programs::BIN_DIR_VARIABLE, programs.parent().context("directory of our programs")?);
-    // It installs a Debian. Killed, it would leave that behind.
+    command
+        .arg(prepared::directory("newest-docker")?)
+        .env(programs::BIN_DIR_VARIABLE, programs::directory()?);
     let out = command::run_with(&mut command, b"", Duration::from_secs(900))?;
     for seen in [
         "docker makes networks elsewhere",

@@ -317,8 +317,7 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
 #[test]
 fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let root = Root::new()?;
-    root.install("firewalld")?;
+    let root = Root::prepared("debian-firewalld")?;
     let machine = root.boot(&fabric.hosts[1].ns)?;
     machine.run("systemctl start firewalld && firewall-cmd --state")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
@@ -351,8 +350,7 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
 #[test]
 fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let root = Root::new()?;
-    root.install("ufw")?;
+    let root = Root::prepared("debian-ufw")?;
     let machine = root.boot(&fabric.hosts[1].ns)?;
     machine.run("ufw --force enable")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;

@@ -308,11 +308,10 @@ fn runtime_files() -> BTreeSet<String> {
     ["/run", "/run/flannel"].iter().flat_map(|dir| entries(Path::new(dir))).collect()
 }
 
+/// Not from `/sys/class/net`, which shows the network of whoever mounted it.
 fn links() -> Result<BTreeSet<String>> {
-    Ok(fs::read_dir("/sys/class/net")?
-        .flatten()
-        .map(|e| e.file_name().to_string_lossy().into_owned())
-        .collect())
+    let text = fs::read_to_string("/proc/net/dev")?;
+    Ok(text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())
 }
 
 fn mounts() -> Result<BTreeSet<String>> {

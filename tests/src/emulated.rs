@@ -7,16 +7,11 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::command;
-use crate::machine::{DOWNLOAD_LIMIT, Root};
+use crate::prepared;
 use crate::programs;
 
 /// A machine boots in ten seconds, and in a minute where everything else is busy.
 const LIMIT: Duration = Duration::from_secs(600);
-
-/// `dpkg -x` into the root directory would replace the link /lib.
-const KERNEL: &str = "mkdir /kernel; cd /kernel
-    apt-get -q download $(apt-cache depends linux-image-cloud-amd64 | sed -n 's/.*Depends: //p')
-    dpkg -x *.deb .; mv lib/modules /usr/lib; mv boot/vmlinuz-* vmlinuz; depmod $(ls /usr/lib/modules)";
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh
@@ -32,20 +27,23 @@ const INIT: &str = "#!/bin/sh
 /// # Errors
 /// When the kernel cannot be downloaded, or the machine does not end in time.
 pub fn run(script: &str) -> Result<String> {
-    let root = Root::new()?;
-    root.run_within(DOWNLOAD_LIMIT, KERNEL)?.ok()?;
+    let kernel = prepared::directory("debian-kernel")?;
+    let dir = tempfile::tempdir()?;
+    let file = |path: &str| dir.path().join(path);
+    std::fs::create_dir_all(file("usr/bin"))?;
     for name in ["store", "overlayd", "cli"] {
         // The disk is in memory.
         let mut strip = Command::new("strip");
-        strip.arg("-o").arg(root.file("/usr/bin").join(name)).arg(programs::ours(name)?);
+        strip.arg("-o").arg(file("usr/bin").join(name)).arg(programs::ours(name)?);
         command::run(&mut strip)?.ok()?;
     }
-    std::fs::copy(programs::tool("busybox")?, root.file("/usr/bin/busybox"))?;
-    std::fs::write(root.file("/script"), script)?;
-    std::fs::write(root.file("/init"), INIT)?;
+    std::fs::copy(programs::tool("busybox")?, file("usr/bin/busybox"))?;
+    std::fs::write(file("script"), script)?;
+    std::fs::write(file("init"), INIT)?;
+    // The kernel unpacks one archive after the other.
     let pack =
-        "chmod 755 init; find . -path ./kernel -prune -o -print | busybox cpio -o -H newc >kernel/disk";
-    command::run(Command::new("sh").args(["-ec", pack]).current_dir(root.file("/")))?.ok()?;
+        "chmod 755 init; find init script usr/bin/* | busybox cpio -o -H newc | cat \"$0/root.cpio\" - >disk";
+    command::run(Command::new("sh").args(["-ec", pack]).arg(&kernel).current_dir(dir.path()))?.ok()?;
 
     let mut qemu = Command::new(programs::tool("qemu-system-x86_64")?);
     // Not by KVM: where it is offered inside a virtual machine, machines may hang.
@@ -53,7 +51,8 @@ pub fn run(script: &str) -> Result<String> {
         "-accel tcg -cpu max -m 2600 -nic none -display none -monitor none -serial stdio -no-reboot"
             .split(' '),
     );
-    qemu.args(["-kernel", "vmlinuz", "-initrd", "disk", "-append", "console=ttyS0 quiet panic=-1"]);
-    let out = command::run_with(qemu.current_dir(root.file("/kernel")), b"", LIMIT)?;
+    qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
+    qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet panic=-1"]);
+    let out = command::run_with(qemu.current_dir(dir.path()), b"", LIMIT)?;
     Ok(out.ok()?.replace('\r', ""))
 }

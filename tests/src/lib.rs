@@ -30,12 +30,12 @@
 //! | [`stage`] | the guide's three hosts, brought up step by step |
 //! | [`flannel`] | what flanneld leaves on a host, checked |
 //! | [`docker`] | a `dockerd` of its own in a namespace |
-//! | [`machine`] | Debian machines that boot, and the package to install on them |
+//! | [`machine`] | Debian machines that boot |
 //! | [`emulated`] | a machine with a kernel of its own |
 //! | [`operator`] | somebody who logs in to such machines and types commands |
 //! | [`demo`] | `cli demo`: who runs it, and what it leaves |
 //! | [`pki`] | certificates for any hosts, by `cli pki` |
-//! | [`pypi`] | Pythons with packages of PyPI |
+//! | [`prepared`] | what is made once for all tests: Debian roots, clients, the package |
 //! | [`notify`] | the receiving end of `sd_notify` |
 
 pub mod api;
@@ -63,7 +63,7 @@ pub mod older_kernel;
 pub mod operator;
 pub mod pki;
 pub mod ports;
-pub mod pypi;
+pub mod prepared;
 pub mod raw;
 pub mod relay;
 pub mod scene;

@@ -1,31 +1,20 @@
 //! Debian machines: a root directory made by `debootstrap`, and the machine that `systemd-nspawn` boots from it, with
 //! systemd, users and a journal of its own. A namespace of the test is its network, and ends what runs on it.
 
-use std::fs::File;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use nix::fcntl::{Flock, FlockArg};
+use anyhow::{Context, Result};
 use tempfile::TempDir;
 
 use crate::command::{self, Output};
 use crate::ns::Namespace;
+use crate::prepared;
 use crate::process::Process;
 use crate::programs;
 use crate::wait::wait_for;
 
-/// The release that the machines run, unless `WEFT_DEBIAN` names another.
-const RELEASE: &str = "bookworm";
-/// What the smallest system lacks of a host.
-const PACKAGES: &str = "systemd-sysv,dbus,iproute2,iptables,kmod,xz-utils";
-/// Downloading and unpacking all of it on a slow day.
-pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(900);
-/// When a Debian is made anew.
-const OLD: Duration = Duration::from_secs(24 * 3600);
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
 
 /// The disk of a machine.
@@ -71,22 +60,27 @@ impl Drop for ControlGroup {
 }
 
 impl Root {
-    /// A fresh Debian. It is downloaded once a day.
+    /// A fresh Debian.
     ///
     /// # Errors
-    /// When `debootstrap` fails, or the disk is full.
+    /// When it cannot be downloaded, or the disk is full.
     pub fn new() -> Result<Self> {
-        static FIRST: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-        let first = FIRST.get_or_init(|| debian().map_err(|error| format!("{error:#}")));
-        copy(first.as_ref().map_err(|error| anyhow!("{error}"))?)
+        Self::prepared("debian")
     }
 
-    /// Another disk with the same files, for a machine that is turned off.
+    /// A fresh Debian with what this recipe of `tests/prepare` has installed.
     ///
     /// # Errors
-    /// When the disk is full.
-    pub fn copy(&self) -> Result<Self> {
-        copy(self.dir.path())
+    /// As [`Root::new`].
+    pub fn prepared(recipe: &str) -> Result<Self> {
+        programs::require_root()?;
+        let from = prepared::directory(recipe)?;
+        // The machine's name, too. `tests/sweep` removes what is left when this process has ended.
+        let prefix = format!("weft-disk-{}-weft-t", std::process::id());
+        let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
+        let mut copy = Command::new("cp");
+        command::run(copy.args(["-a", "--reflink=auto"]).arg(from.join(".")).arg(dir.path()))?.ok()?;
+        Ok(Self { dir })
     }
 
     /// The file that the machine knows as `path`.
@@ -99,20 +93,6 @@ impl Root {
     /// # Errors
     /// When it cannot be started or does not end.
     pub fn run(&self, script: &str) -> Result<Output> {
-        self.run_within(command::DEFAULT_LIMIT, script)
-    }
-
-    /// Installs Debian packages.
-    ///
-    /// # Errors
-    /// When `apt-get` fails.
-    pub fn install(&self, packages: &str) -> Result<()> {
-        let script = format!("apt-get install -y --no-install-recommends {packages}");
-        self.run_within(DOWNLOAD_LIMIT, &script)?.ok()?;
-        Ok(())
-    }
-
-    pub(crate) fn run_within(&self, limit: Duration, script: &str) -> Result<Output> {
         let mut nspawn = Command::new(programs::tool("systemd-nspawn")?);
         nspawn.args(["--quiet", "--register=no", "--keep-unit", "--pipe", "--as-pid2", "--directory"]);
         nspawn.arg(self.dir.path()).args([
@@ -121,7 +101,7 @@ impl Root {
             "-ec",
             script,
         ]);
-        command::run_with(&mut nspawn, b"", limit)
+        command::run(&mut nspawn)
     }
 
     /// Boots the machine in `network`.
@@ -201,65 +181,4 @@ impl Machine {
         self.nspawn.wait_exit(BOOT_LIMIT)?;
         Ok(())
     }
-}
-
-fn copy(from: &Path) -> Result<Root> {
-    // The machine's name, too. `tests/sweep` removes what is left when this process has ended.
-    let dir =
-        tempfile::Builder::new().prefix(&format!("weft-disk-{}-weft-t", std::process::id())).tempdir()?;
-    let mut copy = Command::new("cp");
-    command::run(copy.args(["-a", "--reflink=auto"]).arg(from.join(".")).arg(dir.path()))?.ok()?;
-    Ok(Root { dir })
-}
-
-/// The directory with the Debian that disks are copies of. It stays for the next test program.
-fn debian() -> Result<PathBuf> {
-    programs::require_root()?;
-    let release = std::env::var("WEFT_DEBIAN");
-    let release = release.as_deref().unwrap_or(RELEASE);
-    let dir = programs::target_dir()?.join("debian");
-    std::fs::create_dir_all(&dir)?;
-    let lock = File::create(dir.join(format!("{release}.lock")))?;
-    let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
-    let place = dir.join(release);
-    let made = std::fs::metadata(dir.join(format!("{release}.made"))).and_then(|file| file.modified());
-    // Its list of packages names files that the archive may have replaced since.
-    if place.exists() && made.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < OLD)) {
-        return Ok(place);
-    }
-    let made = dir.join(format!("{release}.made"));
-    for remove in [std::fs::remove_file(&made), std::fs::remove_dir_all(&place)] {
-        // Neither is there the first time.
-        remove.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
-    }
-    debootstrap(release, &place)?;
-    File::create(made)?;
-    Ok(place)
-}
-
-fn debootstrap(release: &str, place: &Path) -> Result<()> {
-    let mut debootstrap = Command::new(programs::tool("debootstrap")?);
-    debootstrap.args(["--variant=minbase", &format!("--include={PACKAGES}"), release]);
-    let out = command::run_with(debootstrap.arg(place), b"", DOWNLOAD_LIMIT)?;
-    out.ok().context("a Debian to install the package on")?;
-    // No disk of a test outlives the machine that it is on.
-    std::fs::write(place.join("etc/dpkg/dpkg.cfg.d/quick"), "force-unsafe-io\n")?;
-    Ok(())
-}
-
-/// The Debian package and the tarball that `packaging/package` makes of the programs that are tested, in `out`.
-///
-/// # Errors
-/// When it fails.
-pub fn package(out: &Path) -> Result<(PathBuf, PathBuf)> {
-    let store = programs::ours("store")?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/package");
-    let mut package = Command::new(script);
-    package.arg(store.parent().context("directory of the programs")?).arg(out);
-    // Small files are not what is tested.
-    package.env("DPKG_DEB_COMPRESSOR_LEVEL", "0").env("XZ_OPT", "-0");
-    let done = command::run_with(&mut package, b"", Duration::from_secs(600))?;
-    let names: Vec<PathBuf> = done.ok()?.lines().map(PathBuf::from).collect();
-    let [deb, tarball] = &names[..] else { anyhow::bail!("packaging/package prints two names: {done}") };
-    Ok((deb.clone(), tarball.clone()))
 }

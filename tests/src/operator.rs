@@ -6,10 +6,9 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 
 use crate::command::{self, Output};
@@ -164,39 +163,18 @@ impl<'f> Operator<'f> {
     }
 }
 
-/// Disks with Docker, an image `busybox` to run, and a way in for the operator: as root, and as `ops`, who gets root's rights by `sudo` with
-/// the password `secret`.
+/// A disk for each of these recipes of `tests/prepare`, with a way in for the operator. Those of `debian-docker` have Docker, an image
+/// `busybox` to run, and a user `ops`, who gets root's rights by `sudo` with the password `secret`.
 ///
 /// # Errors
 /// When Debian's packages cannot be installed.
-pub fn host_disks<const N: usize>(operator: &Operator<'_>) -> Result<[Root; N]> {
-    static FIRST: Mutex<Option<Root>> = Mutex::new(None);
-    let mut first = FIRST.lock().unwrap_or_else(PoisonError::into_inner);
-    let first = match &mut *first {
-        Some(first) => first,
-        none => none.insert(disk_with_docker()?),
-    };
-    let mut disks = Vec::new();
-    for _ in 0..N {
-        let disk = first.copy()?;
+pub fn host_disks(operator: &Operator<'_>, recipes: &[&str]) -> Result<Vec<Root>> {
+    let disk = |recipe: &&str| {
+        let disk = Root::prepared(recipe)?;
         operator.may_enter(&disk)?;
-        disks.push(disk);
-    }
-    disks.try_into().map_err(|_| anyhow!("another number of disks"))
-}
-
-fn disk_with_docker() -> Result<Root> {
-    let disk = Root::new()?;
-    disk.install("openssh-server docker.io busybox-static sudo")?;
-    // A shell that greets people.
-    let user = "useradd --create-home --shell /bin/bash --groups sudo ops && echo ops:secret | chpasswd
-        sed -i '1i echo Welcome' /home/ops/.bashrc";
-    disk.run(user)?.ok()?;
-    let image = "mkdir -p /tmp/image/bin && cp /bin/busybox /tmp/image/bin
-        for applet in sh ping sleep hostname; do ln -s busybox /tmp/image/bin/$applet; done
-        tar -C /tmp/image -cf /root/busybox.tar bin";
-    disk.run(image)?.ok()?;
-    Ok(disk)
+        Ok(disk)
+    };
+    recipes.iter().map(disk).collect()
 }
 
 /// Boots these disks as the fabric's hosts, with names and identities of their own, `web1` first.

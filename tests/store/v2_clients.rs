@@ -7,15 +7,13 @@ use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::pki;
-use weft_tests::pypi::python;
+use weft_tests::prepared::python;
 
-/// The last release, with the newest of what it needs that it works with.
-const PYTHON_ETCD: &[&str] = &["python-etcd==0.4.5", "urllib3==1.26.20", "dnspython==2.9.2"];
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
 fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
-    let python = python("etcd", PYTHON_ETCD)?;
+    let python = python("etcd")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd_client.py");
     let (fabric, certs) = (Fabric::tutorial()?, tempfile::tempdir()?);
     let addresses: Vec<String> = fabric.hosts.iter().map(|host| host.address.to_string()).collect();

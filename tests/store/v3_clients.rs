@@ -15,14 +15,13 @@ use weft_tests::command;
 use weft_tests::fabric::{Fabric, Host};
 use weft_tests::ns::Namespace;
 use weft_tests::pki;
+use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::pypi::{PYTHON, python};
 use weft_tests::wait::wait_for;
 
-/// The last release, with the newest of what it needs that it works with.
-const ETCD3: &[&str] = &["etcd3==0.12.0", "protobuf==3.20.3", "tenacity==6.3.1"];
-const PATRONI: &[&str] = &["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
+/// Debian's, which every user may run.
+const PYTHON: &str = "/usr/bin/python3";
 const LIMIT: Duration = Duration::from_secs(300);
 /// How long anything but an installation may take.
 const SOON: Duration = Duration::from_secs(180);
@@ -31,7 +30,7 @@ const NOBODY: u32 = 65534;
 
 #[test]
 fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
-    let python = python("etcd3", ETCD3)?;
+    let python = python("etcd3")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd3_client.py");
     for server in [Server::Debian, Server::Weft] {
         let mut cluster = Cluster::on_loopback(server, 1)?;
@@ -54,7 +53,7 @@ impl Postgres {
     fn new(ca: &Path) -> Result<Self> {
         let everybody = fs::Permissions::from_mode(0o755);
         let dir = tempfile::Builder::new().prefix("weft-patroni-").permissions(everybody).tempdir()?;
-        let python = python("patroni", PATRONI)?;
+        let python = python("patroni")?;
         let packages =
             command::run(Command::new(python).args(["-c", "import site; print(site.getsitepackages()[0])"]))?;
         let mut copy = Command::new("cp");

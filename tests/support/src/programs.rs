@@ -86,17 +86,21 @@ pub fn require_root() -> Result<()> {
 /// # Errors
 /// When the build fails, or `WEFT_BIN_DIR` does not hold the program.
 pub fn ours(name: &str) -> Result<PathBuf> {
-    static DIR: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let dir =
-        DIR.get_or_init(|| bin_dir().map_err(|e| format!("{e:#}"))).as_ref().map_err(|e| anyhow!("{e}"))?;
+    let dir = directory()?;
     let path = dir.join(name);
     if !path.is_file() {
-        bail!(
-            "our program `{name}` is not in {}: run `cargo build --profile test --workspace --bins`",
-            dir.display()
-        );
+        bail!("our program `{name}` is not in {}: run `cargo build`", dir.display());
     }
     Ok(path)
+}
+
+/// The directory of our programs, which are built if they are not up to date.
+///
+/// # Errors
+/// When the build fails.
+pub fn directory() -> Result<&'static Path> {
+    static DIR: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    DIR.get_or_init(|| bin_dir().map_err(|e| format!("{e:#}"))).as_deref().map_err(|e| anyhow!("{e}"))
 }
 
 /// The target directory that holds the running test.
@@ -133,7 +137,7 @@ fn build(dir: &Path) -> Result<()> {
     // With the features that the tests are built with, or the dependencies would be built twice.
     cargo.current_dir(root).args(["build", "--quiet", "--workspace", "--bins"]);
     match dir.file_name().and_then(|n| n.to_str()) {
-        Some("debug") => cargo.args(["--profile", "test"]),
+        Some("debug") => cargo.args(["--profile", "dev"]),
         Some(profile) => cargo.args(["--profile", profile]),
         None => bail!("{}: not a cargo target directory", dir.display()),
     };
