@@ -27,7 +27,7 @@ reach() {
     until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s; do sleep 1; done
 }
 network() { # BACKEND KEYS
-    ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$2'}'
+    until ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$2'}'; do sleep 1; done
     rm -f /run/?/subnet.env
     start a; start b; reach
     echo "$1: $(ip -n a -o link show type $1)"
@@ -35,14 +35,18 @@ network() { # BACKEND KEYS
 
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
-# One takes a new key while the other sends.
-ip netns exec b busybox ping -i 0.25 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) >/echoes &
+# One takes a new key while the other sends. WireGuard holds 128 packets meanwhile, which is a minute of these.
+ip netns exec b busybox ping -q -i 0.5 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) &
 pings=$!
 kill $a; wait $a
 rm /run/a/overlayd.wgkey /run/a/subnet.env
 start a; reach
 kill -INT $pings; wait $pings
-awk -F seq= 'NF > 1 { answers++; if ($2 + 0 > last) last = $2 + 0 } END { print "of", last + 1, "echoes lost:", last + 1 - answers }' /echoes
+# The kernel counts them: the answers that have waited come all at once, and overflow the socket of ping.
+echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; }
+for _ in $(seq 20); do [ $(echoes InEchoReplies) = $(echoes OutEchos) ] && break; sleep 1; done
+test $(echoes OutEchos) -gt 0
+echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
