@@ -237,7 +237,8 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     ns.run("iptables", "-A INPUT -j ACCEPT")?.ok()?;
     node.process()?.wait_for_log(&line, SOON)?;
     ns.run("iptables-legacy", "-P FORWARD ACCEPT")?.ok()?;
-    node.process()?.wait_for_log(MENDED, SOON)?;
+    // The kernel does not announce this change. overlayd probes after 20 s, and 40 s later if a busy host has answered too late.
+    node.process()?.wait_for_log(MENDED, 2 * SOON)?;
     let times = node.process()?.log().matches(&line).count();
     ensure!(times == 1, "said {times} times: {}", node.process()?.log());
     Ok(())

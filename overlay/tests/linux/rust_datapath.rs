@@ -25,6 +25,7 @@ use overlay::datapath::status::{Kind, Report};
 use overlay::net::netlink::Netlink;
 use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
 use overlay::wire::handover::Handover;
+use weft_test_support::wait::eventually;
 
 use crate::namespace;
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};
@@ -236,6 +237,15 @@ async fn share_a_port(has_vxlan: bool) {
             half.sync(peers).await.unwrap();
         }
         for ((half, own, other, peer, _), [here, there, nobody]) in halves.iter().zip(UNDERLAY) {
+            // The kernel adds the local route of an IPv6 address a moment after the address, and drops its packets until then.
+            for address in [&own.to_string(), here] {
+                eventually("a local route", Duration::from_secs(30), || {
+                    sh(&format!("ip route get {address} || true"))
+                        .iter()
+                        .find(|line| line.starts_with("local"))
+                        .cloned()
+                });
+            }
             let inner = UdpSocket::bind((*own, 7000)).unwrap();
             inner.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
             let address = mac(&**half);
