@@ -39,6 +39,9 @@ pub enum CertificateRole {
     Server,
 }
 
+// Its name in an earlier release. A type alias would not do for `use Purpose::Client`.
+pub use CertificateRole as Purpose;
+
 impl CertificateRole {
     /// What a certificate names (RFC 5280 section 4.2.1.12).
     const fn id(self) -> KeyPurposeId<'static> {
