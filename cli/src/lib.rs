@@ -60,6 +60,18 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// The definitions of all command lines, each with a name. Unlike `--help` they show hidden commands, flags and aliases, so a test can
+/// check that none of a release is gone.
+pub fn definitions() -> [(&'static str, clap::Command); 5] {
+    [
+        ("cli", Cli::command()),
+        ("v2-users", keys::UsersLine::command()),
+        ("etcdctl3", v3::Etcdctl::command()),
+        ("etcdutl", v3::Etcdutl::command()),
+        ("txn-request", v3::TxnLine::command()),
+    ]
+}
+
 /// Runs a command line of `cli`, or of another program that its commands stand in for. Both APIs have users, with commands of the same
 /// names: `users` says which are meant.
 fn run(words: &[OsString], users: Api) -> ExitCode {

@@ -28,7 +28,7 @@ use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub(crate) use args::{KeyCommand, MemberArgs};
 pub(crate) use members::run_member;
 use print::print_key;
-pub(crate) use users::{is_users_command, run_users, understands_users};
+pub(crate) use users::{UsersLine, is_users_command, run_users, understands_users};
 
 /// Pause before the next request if the server ends a watch without a change; limits the load on a server that
 /// does so at once.

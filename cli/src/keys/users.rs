@@ -23,7 +23,7 @@ use crate::{
 #[derive(Debug, Parser)]
 #[command(max_term_width = 100)]
 #[command(about = "Lists and changes the users of the v2 API, and what they may do")]
-struct UsersLine {
+pub(crate) struct UsersLine {
     #[command(subcommand)]
     command: V2Command,
     #[command(flatten)]

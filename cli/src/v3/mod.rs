@@ -48,14 +48,15 @@ use crate::{
     output::say,
     store,
 };
-use args::{CheckCommand, Etcdctl, EtcdctlCommand, Etcdutl, EtcdutlCommand, KvCommand, SnapshotCommand};
+use args::{CheckCommand, EtcdctlCommand, EtcdutlCommand, KvCommand, SnapshotCommand};
 use error::V3CommandError;
 use options::{ClientOptions, ClientSettings};
 use print::{PrintAnswer, SnapshotStatus, Style};
 use refused::instead_of_etcdutl;
 
-pub(crate) use args::CliCommand;
+pub(crate) use args::{CliCommand, Etcdctl, Etcdutl};
 pub(crate) use member_args::MemberCommand;
+pub(crate) use txn::TxnLine;
 pub(crate) use users::ask_password;
 
 /// Runs etcdctl's own command line: the program's name, then options and a command in any order.

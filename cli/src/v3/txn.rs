@@ -34,7 +34,7 @@ use super::{
     infer_subcommands = true
 )]
 #[command(args_override_self = true)]
-struct TxnLine {
+pub(crate) struct TxnLine {
     #[command(subcommand)]
     request: TxnOperation,
 }

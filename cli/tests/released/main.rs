@@ -1,0 +1,170 @@
+//! What a release offered is still there: the public items of `store-client` and `pki`, and the flags and subcommands of the programs.
+//! If one of these tests fails or does not compile, bring the old name back, as an alias if it has a new one. It may be hidden.
+//!
+//! | list | has | for a new release |
+//! |---|---|---|
+//! | `items.rs` | the public items | run `record-items`, whose first lines say how |
+//! | `cli.txt` | what `cli` takes, also under its other names | when the tests have passed, copy `target/tmp/released-cli.txt` over it |
+//! | `daemons.txt` | what `store` and `overlayd` take | add the new rows of their tables of flags |
+//!
+//! In the two text files a paragraph has commands, a colon, and the words that each of these commands takes. `--flag=` takes a value.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+#[rustfmt::skip]
+mod items;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use overlay::config::UsageError;
+use weft_test_support::{command, programs::ours};
+
+/// The words that each command takes.
+type Words = BTreeMap<String, BTreeSet<String>>;
+
+fn read_list(text: &str) -> Words {
+    let mut list = Words::new();
+    for paragraph in text.split("\n\n") {
+        let (commands, words) = paragraph.split_once(':').unwrap();
+        for command in commands.split(',') {
+            let known = list.entry(command.trim().to_owned()).or_default();
+            known.extend(words.split_whitespace().map(str::to_owned));
+        }
+    }
+    list
+}
+
+/// Words that the same commands take share a paragraph, or the options for the store would be there a hundred times.
+fn write_list(list: &Words) -> String {
+    let mut commands_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (command, words) in list {
+        for word in words {
+            commands_of.entry(word).or_default().push(command);
+        }
+    }
+    let mut words_of: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
+    for (word, commands) in commands_of {
+        words_of.entry(commands).or_default().push(word);
+    }
+    let paragraphs = words_of.iter().map(|(commands, words)| (commands.join(", "), words.join(" ")));
+    paragraphs.map(|(commands, words)| commands + ":\n  " + &words + "\n").collect::<Vec<_>>().join("\n")
+}
+
+/// Adds the flags, fixed values and subcommands of a command in all spellings, and those of its subcommands.
+fn collect(path: &str, command: &clap::Command, list: &mut Words) {
+    let mut words = BTreeSet::new();
+    for arg in command.get_arguments() {
+        let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+        let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
+        let names = longs.map(|long| format!("--{long}")).chain(shorts.map(|short| format!("-{short}")));
+        let values = arg.get_possible_values();
+        let values = || values.iter().flat_map(clap::builder::PossibleValue::get_name_and_aliases);
+        if arg.is_positional() {
+            words.extend(values().map(str::to_owned));
+        }
+        for name in names {
+            // A switch takes `=true` and `=false` too, so a flag whose value is optional is the same to a user.
+            if arg.get_num_args().unwrap().min_values() == 0 {
+                words.insert(name);
+            } else {
+                words.extend(values().chain([""]).map(|value| format!("{name}={value}")));
+            }
+        }
+    }
+    for inner in command.get_subcommands() {
+        for name in inner.get_all_aliases().chain([inner.get_name()]) {
+            words.insert(name.to_owned());
+            // clap repeats all commands below `help`.
+            if name != "help" {
+                collect(&format!("{path} {name}"), inner, list);
+            }
+        }
+    }
+    list.insert(path.to_owned(), words);
+}
+
+/// Asks the definitions: starting `cli` for each of some thousand words would take minutes.
+#[test]
+fn cli_has_every_released_subcommand_and_flag() {
+    let mut offered = Words::new();
+    for (name, mut command) in cli::definitions() {
+        command.build();
+        collect(name, &command, &mut offered);
+    }
+    let mut gone = read_list(include_str!("cli.txt"));
+    for (command, words) in &mut gone {
+        words.retain(|word| !offered.get(command).is_some_and(|now| now.contains(word)));
+    }
+    assert!(gone.values().all(BTreeSet::is_empty), "released, and gone:\n\n{}", write_list(&gone));
+    let for_next_release = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-cli.txt");
+    // Whoever runs the test may not be allowed to write there.
+    std::fs::write(for_next_release, write_list(&offered)).ok();
+}
+
+#[test]
+fn the_programs_answer_to_their_released_names() {
+    for (program, api, line, answer) in [
+        ("cli", "", "cli --help", "ping-mesh"),
+        ("cli", "", "etcdctl --help", "mkdir"),
+        ("cli", "", "etcdctl role grant --help", "--readwrite"),
+        ("cli", "2", "cli role grant --help", "--readwrite"),
+        ("cli", "3", "etcdctl put --help", "--lease"),
+        ("cli", "", "etcdutl snapshot --help", "restore"),
+        ("cli", "", "cfssl gencert -h", "--initca"),
+        ("cli", "", "cfssljson -h", "--bare"),
+        ("cli", "", "cfssl-certinfo -h", "--cert"),
+        ("cli", "", "mk-docker-opts.sh -h", "docker-opts"),
+        ("cli", "", "flannel", "supportedVersions"),
+        ("cli", "", "weft", "supportedVersions"),
+        ("store", "", "store -h", "--data-dir"),
+        ("store", "", "store --help", "--data-dir"),
+        ("overlayd", "", "overlayd -h", "--iface"),
+        ("overlayd", "", "overlayd --help", "--iface"),
+    ] {
+        let mut words = line.split(' ');
+        let mut program = Command::new(ours(program).unwrap());
+        program.arg0(words.next().unwrap()).args(words);
+        let out = command::run(program.env_clear().env("ETCDCTL_API", api).env("CNI_COMMAND", "VERSION"));
+        let out = out.unwrap();
+        let has_answered = out.stdout.contains(answer) || out.stderr.contains(answer);
+        assert!(out.code == Some(0) && has_answered, "`{line}` does not print {answer}: {out}");
+    }
+}
+
+/// The programs complain of the first flag that they do not know. So if that is one behind all others they take these, and yet nothing
+/// is started. Each switch has a run of its own: if it has come to need a value, it swallows the first unknown flag.
+#[test]
+fn store_and_overlayd_take_every_released_subcommand_and_flag() {
+    for (line, flags) in read_list(include_str!("daemons.txt")) {
+        let (with_value, switches): (Vec<_>, Vec<_>) = flags.iter().partition(|flag| flag.ends_with('='));
+        let all_with_value = with_value.iter().flat_map(|flag| [flag.trim_end_matches('='), "1"]).collect();
+        for flags in switches.iter().map(|switch| vec![switch.as_str()]).chain([all_with_value]) {
+            let mut words = line.split(' ');
+            let mut program = Command::new(ours(words.next().unwrap()).unwrap());
+            program.env_clear().args(words).args(flags).args(["--first-unknown", "--second-unknown"]);
+            let out = command::run(&mut program).unwrap();
+            assert!(out.stderr.contains("-first-unknown"), "released, and gone: {out}");
+        }
+    }
+}
+
+/// overlayd knows some flags of flanneld only to refuse them.
+#[test]
+fn overlayd_refuses_no_released_flag() {
+    for flag in &read_list(include_str!("daemons.txt"))["overlayd"] {
+        let word = format!("{}=1", flag.trim_end_matches('='));
+        let parsed = overlay::config::parse(&[word], &|_| None);
+        assert!(!matches!(parsed, Err(UsageError::Refused { .. })), "released, and refused: {flag}");
+    }
+}
+
+/// Generic methods cannot be named without their types, so `record-items` leaves them to this place.
+const _: fn(&Path) = |path| {
+    use store_client::{FromFiles, Printable, pem::FileError};
+    let _ = FileError::new(path, "");
+    let _ = FromFiles::open(Vec::new(), || Ok::<u8, FileError>(0)).map(|files| files.current());
+    let _: [&dyn std::io::Write; 2] =
+        [&Printable::lines(Vec::<u8>::new()), &Printable::text(Vec::<u8>::new())];
+};
