@@ -18,10 +18,69 @@ pub enum Who {
     Oneself,
     /// Root of the API to which the request belongs.
     Root,
+    /// Root of the API to which the request belongs; while only the other API has users, root of that one. Root of either API is an
+    /// [`Operator`](Who::Operator), so whoever could make himself root of one would get the keys of the other.
+    UserManager,
     /// Root of either API, if one of them has users.
     Operator,
     /// Root of each API that has users.
     RootOfBoth,
+}
+
+/// One of etcd's two APIs. Each has its own users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Api {
+    V2,
+    V3,
+}
+
+/// Which APIs require users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UsersRequired {
+    pub v2: bool,
+    pub v3: bool,
+}
+
+/// Who a client must prove to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Proof {
+    /// Nobody in particular.
+    Nothing,
+    /// A user of the API to which the request belongs.
+    User,
+    /// Root of this API.
+    Root(Api),
+    /// Root of the v2 API, or of the v3 API.
+    EitherRoot,
+    /// Root of the v2 API, and of the v3 API.
+    BothRoots,
+}
+
+impl Who {
+    /// What a request to the API `asked` needs. The users of an API count only while it requires them: before that, anybody may have
+    /// made them.
+    pub fn proof(self, asked: Api, required: UsersRequired) -> Proof {
+        let has_users = match asked {
+            Api::V2 => required.v2,
+            Api::V3 => required.v3,
+        };
+        let roots = |of_both| match (required.v2, required.v3) {
+            (false, false) => Proof::Nothing,
+            (true, false) => Proof::Root(Api::V2),
+            (false, true) => Proof::Root(Api::V3),
+            (true, true) => of_both,
+        };
+        match self {
+            Who::User | Who::KeyUser | Who::Oneself if has_users => Proof::User,
+            Who::Root if has_users => Proof::Root(asked),
+            Who::Anybody | Who::Watcher | Who::User | Who::KeyUser | Who::Oneself | Who::Root => {
+                Proof::Nothing
+            }
+            Who::UserManager => roots(Proof::Root(asked)),
+            Who::Operator => roots(Proof::EitherRoot),
+            Who::RootOfBoth => roots(Proof::BothRoots),
+        }
+    }
 }
 
 /// An HTTP path, and who may use it.
@@ -92,9 +151,9 @@ pub static ROUTES: &[RouteAccess] = &[
     route("/v2/stats/self", "GET", Who::Anybody, Who::Anybody),
     route("/v2/stats/store", "GET", Who::Anybody, Who::Anybody),
     route("/v2/stats/leader", "GET", Who::Anybody, Who::Anybody),
-    route("/v2/auth/enable", "GET,PUT,DELETE", Who::Anybody, Who::Root),
-    route("/v2/auth/users", "GET,PUT,DELETE", Who::Root, Who::Root).with_all_below(),
-    route("/v2/auth/roles", "GET,PUT,DELETE", Who::Root, Who::Root).with_all_below(),
+    route("/v2/auth/enable", "GET,PUT,DELETE", Who::Anybody, Who::UserManager),
+    route("/v2/auth/users", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
+    route("/v2/auth/roles", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
 ];
 
 const fn unary(path: &'static str, json: &'static [&'static str], who: Who) -> Rpc {
@@ -138,21 +197,21 @@ pub static RPCS: &[Rpc] = &[
     stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], Who::RootOfBoth),
     unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Who::Anybody),
     unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], Who::Root),
-    unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], Who::Root),
-    unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], Who::Root),
-    unary("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], Who::Root),
+    unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], Who::UserManager),
+    unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], Who::UserManager),
+    unary("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], Who::UserManager),
     unary("/etcdserverpb.Auth/UserGet", &["/auth/user/get"], Who::Oneself),
     unary("/etcdserverpb.Auth/UserList", &["/auth/user/list"], Who::Root),
-    unary("/etcdserverpb.Auth/UserDelete", &["/auth/user/delete"], Who::Root),
-    unary("/etcdserverpb.Auth/UserChangePassword", &["/auth/user/changepw"], Who::Root),
-    unary("/etcdserverpb.Auth/UserGrantRole", &["/auth/user/grant"], Who::Root),
-    unary("/etcdserverpb.Auth/UserRevokeRole", &["/auth/user/revoke"], Who::Root),
-    unary("/etcdserverpb.Auth/RoleAdd", &["/auth/role/add"], Who::Root),
+    unary("/etcdserverpb.Auth/UserDelete", &["/auth/user/delete"], Who::UserManager),
+    unary("/etcdserverpb.Auth/UserChangePassword", &["/auth/user/changepw"], Who::UserManager),
+    unary("/etcdserverpb.Auth/UserGrantRole", &["/auth/user/grant"], Who::UserManager),
+    unary("/etcdserverpb.Auth/UserRevokeRole", &["/auth/user/revoke"], Who::UserManager),
+    unary("/etcdserverpb.Auth/RoleAdd", &["/auth/role/add"], Who::UserManager),
     unary("/etcdserverpb.Auth/RoleGet", &["/auth/role/get"], Who::Oneself),
     unary("/etcdserverpb.Auth/RoleList", &["/auth/role/list"], Who::Root),
-    unary("/etcdserverpb.Auth/RoleDelete", &["/auth/role/delete"], Who::Root),
-    unary("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], Who::Root),
-    unary("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], Who::Root),
+    unary("/etcdserverpb.Auth/RoleDelete", &["/auth/role/delete"], Who::UserManager),
+    unary("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], Who::UserManager),
+    unary("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], Who::UserManager),
     unary("/v3lockpb.Lock/Lock", &["/lock/lock"], Who::KeyUser),
     unary("/v3lockpb.Lock/Unlock", &["/lock/unlock"], Who::KeyUser),
     unary("/v3electionpb.Election/Campaign", &["/election/campaign"], Who::KeyUser),

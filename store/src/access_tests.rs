@@ -6,14 +6,15 @@ use prost_reflect::DescriptorPool;
 use super::*;
 
 /// What the manual says of each row, from the most open one on.
-const ORDER: [(Who, &str); 8] = [
+const ORDER: [(Who, &str); 9] = [
     (Who::Anybody, "whoever reaches the port"),
     (Who::Watcher, "a user, for each watch with a right on its keys"),
     (Who::User, "every user; raising and ending alarms: root of the same API"),
     (Who::KeyUser, "a user with a right on the keys"),
     (Who::Oneself, "root, and a user about itself and its roles"),
     (Who::Root, "root of the same API"),
-    (Who::Operator, "root of either API"),
+    (Who::UserManager, "root of the same API; while only the other API has users, its root"),
+    (Who::Operator, "root of either API that has users"),
     (Who::RootOfBoth, "root of each API that has users"),
 ];
 
@@ -86,4 +87,25 @@ fn a_path_has_the_row_of_what_it_is_below() {
         find_json_rpc("/kv/lease/leases").map(|call| call.path),
         Some("/etcdserverpb.Lease/LeaseLeases")
     );
+}
+
+#[test]
+fn only_root_of_an_api_with_users_changes_the_users_of_the_other() {
+    for (v2, v3, of_v2, of_v3) in [
+        (false, false, Proof::Nothing, Proof::Nothing),
+        (true, false, Proof::Root(Api::V2), Proof::Root(Api::V2)),
+        (false, true, Proof::Root(Api::V3), Proof::Root(Api::V3)),
+        (true, true, Proof::Root(Api::V2), Proof::Root(Api::V3)),
+    ] {
+        let required = UsersRequired { v2, v3 };
+        for route in ROUTES.iter().filter(|route| route.path.starts_with("/v2/auth/")) {
+            assert_eq!(route.write.proof(Api::V2, required), of_v2, "{} {required:?}", route.path);
+        }
+        let reads = ["Authenticate", "Status", "Get", "List"];
+        let changes =
+            |call: &&Rpc| call.path.contains(".Auth/") && !reads.iter().any(|end| call.path.ends_with(end));
+        for call in RPCS.iter().filter(changes) {
+            assert_eq!(call.who.proof(Api::V3, required), of_v3, "{} {required:?}", call.path);
+        }
+    }
 }

@@ -8,6 +8,8 @@
 //! ```
 
 use std::fmt::Write as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -16,14 +18,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use etcd_proto::etcdserverpb::RangeRequest;
 use prost_reflect::{DescriptorPool, DynamicMessage, prost::Message as _};
-use store::access::{ROUTES, RPCS, Rpc, Who};
+use store::access::{Api, ROUTES, RPCS, Rpc, Who};
 use store_client::{TlsFiles, v3};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, run_with};
+use weft_tests::http::{Reply, Request};
 use weft_tests::pki;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
+use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
 
 /// What every hidden name and value begins with: in the clear, and as JSON has it.
@@ -400,9 +404,9 @@ fn users(url: &str) -> Result<[String; 3]> {
         &["role", "grant", "--path", "/a/*", "--readwrite", "a"],
         &["user", "grant", "--roles", "a", "ann"],
         &["auth", "enable"],
-        &["-u", "root:secret", "role", "revoke", "--path", "/*", "--readwrite", "guest"],
+        &["role", "revoke", "--path", "/*", "--readwrite", "guest"],
     ] {
-        etcdctl("2", args)?;
+        etcdctl("2", &[&["-u", "root:secret"], args].concat())?;
     }
     let post = |path: &str, token: &str, json: &str| -> Result<serde_json::Value> {
         let header = format!("authorization: {token}");
@@ -420,4 +424,175 @@ fn users(url: &str) -> Result<[String; 3]> {
     post("/kv/put", &tokens[0], r#"{"key":"aGlkZGVu","value":"aGlkZGVu","lease":"7"}"#)?;
     post("/auth/user/delete", &tokens[0], r#"{"name":"gone"}"#)?;
     Ok(tokens)
+}
+
+/// A request by HTTP/1: method, path and JSON.
+type Step = (&'static str, &'static str, String);
+
+/// What gives an API a root with this password. The last step makes it require users.
+fn make_root(api: Api, password: &str) -> Vec<Step> {
+    let user = |field: &str| format!(r#"{{"{field}":"root","password":"{password}"}}"#);
+    match api {
+        Api::V2 => {
+            vec![("PUT", "/v2/auth/users/root", user("user")), ("PUT", "/v2/auth/enable", String::new())]
+        }
+        Api::V3 => vec![
+            ("POST", "/v3/auth/user/add", user("name")),
+            ("POST", "/v3/auth/user/changepw", user("name")),
+            ("POST", "/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#.to_owned()),
+            ("POST", "/v3/auth/enable", "{}".to_owned()),
+        ],
+    }
+}
+
+fn send(
+    member: &MemberEndpoint<'_>,
+    (method, target, json): &Step,
+    headers: &[(&str, &str)],
+) -> Result<Reply> {
+    member.send(&Request { method, target, body: Some(("application/json", json)), headers })
+}
+
+fn take_steps(member: &MemberEndpoint<'_>, steps: &[Step], headers: &[(&str, &str)]) -> Result<()> {
+    steps.iter().try_for_each(|step| {
+        let reply = send(member, step, headers)?;
+        ensure!(reply.status < 300, "{step:?}: {}", reply.text());
+        Ok(())
+    })
+}
+
+fn basic_login(login: &str) -> String {
+    format!("Basic {}", BASE64.encode(login))
+}
+
+fn lone_member() -> Result<Cluster<'static>> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.members[0].push_flag("--bcrypt-cost=4");
+    cluster.start()?;
+    Ok(cluster)
+}
+
+/// The requests of the table that a stranger is not refused. He calls himself root with the password `mine`, in both APIs.
+fn open_to_stranger(member: &MemberEndpoint<'_>, asked: &[AccessRequest], dir: &Path) -> Result<Vec<String>> {
+    let login = ("POST", "/v3/auth/authenticate", r#"{"name":"root","password":"mine"}"#.to_owned());
+    let token = send(member, &login, &[])?.json()?["token"].as_str().map(|token| format!("token: {token}"));
+    let headers = token.into_iter().chain([format!("authorization: {}", basic_login("root:mine"))]).collect();
+    let stranger =
+        AccessClient { name: "a stranger", url: format!("http://{}", member.address), headers, files: None };
+    let answers = asked.iter().zip(ask(&stranger, asked, dir)?);
+    let open = answers.filter(|(_, answer)| !REFUSALS.iter().any(|refusal| answer.contains(refusal)));
+    Ok(open.map(|(asked, _)| format!("{} {}", asked.method, asked.path)).collect())
+}
+
+/// One API has users. The stranger may have made a root in the other one before that.
+#[test]
+fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut asked = table(dir.path())?;
+    // Calls as JSON pass the same check as those of gRPC, and need no process each. A refusal of HEAD has no text.
+    asked.retain(|one| !matches!(one.body, Some((_, true))) && one.method != "HEAD");
+    asked.retain(|one| !one.is_stream || one.who == Who::RootOfBoth);
+    for (closed, open) in [(Api::V3, Api::V2), (Api::V2, Api::V3)] {
+        for is_prepared in [false, true] {
+            let cluster = lone_member()?;
+            let member = cluster.members[0].endpoint();
+            let steps = make_root(open, "mine");
+            take_steps(&member, &steps[..if is_prepared { steps.len() - 1 } else { 0 }], &[])?;
+            take_steps(&member, &make_root(closed, "secret"), &[])?;
+
+            // With this he has also done all that is open to him.
+            let before = open_to_stranger(&member, &asked, dir.path())?;
+            ensure!(before.iter().any(|open| open == "GET /version"), "{before:?}");
+            ensure!(!before.iter().any(|open| open == "POST /v2/members"), "{before:?}");
+            for step in &steps {
+                let reply = send(&member, step, &[("Authorization", &basic_login("root:mine"))])?;
+                let now = open_to_stranger(&member, &asked, dir.path())?;
+                let gained: Vec<_> = now.iter().filter(|open| !before.contains(open)).collect();
+                ensure!(gained.is_empty(), "{closed:?} has users, and {step:?} opens {gained:?}");
+                ensure!(
+                    reply.text().contains("API has users, so its root must ask"),
+                    "{step:?}: {}",
+                    reply.text()
+                );
+            }
+
+            // The real root may.
+            let steps = make_root(open, "another");
+            let skipped = usize::from(is_prepared && open == Api::V3);
+            take_steps(&member, &steps[skipped..], &[("Authorization", &basic_login("root:secret"))])?;
+        }
+    }
+    Ok(())
+}
+
+/// The head of a request comes while everybody may do everything, and its body after that has ended.
+#[test]
+fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
+    let member_at = |port: u16| format!(r#"{{"peerURLs":["http://127.0.0.1:{port}"]}}"#);
+    let [first, second] = free_addresses()?.map(|address| address.port());
+    let steps: [Step; 4] = [
+        ("PUT", "/v2/auth/users/late", r#"{"user":"late","password":"x","roles":["root"]}"#.to_owned()),
+        ("POST", "/v3/auth/user/add", r#"{"name":"late","password":"x"}"#.to_owned()),
+        ("POST", "/v2/members", member_at(first)),
+        ("POST", "/v3/cluster/member/add", member_at(second)),
+    ];
+    for closed in [Api::V2, Api::V3] {
+        let cluster = lone_member()?;
+        let member = cluster.members[0].endpoint();
+        let begin = |(method, path, json): &Step| -> Result<TcpStream> {
+            let mut stream = TcpStream::connect(member.address)?;
+            stream.set_read_timeout(Some(command::DEFAULT_LIMIT))?;
+            let headers = "Host: localhost\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Type: application/json";
+            write!(
+                stream,
+                "{method} {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n",
+                json.len()
+            )?;
+            // The member asks for the body once the request has passed the first check.
+            let mut go_on = *b"HTTP/1.1 100 Continue\r\n\r\n";
+            stream.read_exact(&mut go_on)?;
+            ensure!(go_on.starts_with(b"HTTP/1.1 100"), "{path}: {}", String::from_utf8_lossy(&go_on));
+            Ok(stream)
+        };
+        let begun = steps.iter().map(begin).collect::<Result<Vec<_>>>()?;
+        take_steps(&member, &make_root(closed, "secret"), &[])?;
+        for (mut stream, (_, path, json)) in begun.into_iter().zip(&steps) {
+            stream.write_all(json.as_bytes())?;
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer)?;
+            ensure!(REFUSALS.iter().any(|refusal| answer.contains(refusal)), "{closed:?}: {path}: {answer}");
+        }
+    }
+    Ok(())
+}
+
+/// As in etcd, the slash at the end decides.
+#[test]
+fn a_right_on_all_below_a_directory_lets_a_user_list_it() -> Result<()> {
+    let cluster = lone_member()?;
+    let member = cluster.members[0].endpoint();
+    member.set("/foo/a", "1")?;
+    let put = |path, json: &str| ("PUT", path, json.to_owned());
+    let steps = [
+        put("/v2/auth/roles/guest", r#"{"role":"guest"}"#),
+        put("/v2/auth/roles/foo", r#"{"role":"foo","permissions":{"kv":{"read":["/foo/*"]}}}"#),
+        put("/v2/auth/users/ann", r#"{"user":"ann","password":"x","roles":["foo"]}"#),
+    ];
+    take_steps(&member, &[&steps[..], &make_root(Api::V2, "secret")].concat(), &[])?;
+    for (target, status) in [
+        ("/v2/keys/foo/", 200),
+        ("/v2/keys/foo/?recursive=true", 200),
+        ("/v2/keys/foo/?quorum=true&sorted=true", 200),
+        ("/v2/keys/foo", 401),
+        ("/v2/keys/", 401),
+    ] {
+        let reply =
+            send(&member, &("GET", target, String::new()), &[("Authorization", &basic_login("ann:x"))])?;
+        ensure!(
+            reply.status == status && reply.text().contains("/foo/a") == (status == 200),
+            "{target}: {}",
+            reply.text()
+        );
+    }
+    Ok(())
 }

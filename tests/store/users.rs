@@ -79,11 +79,11 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         &["role", "grant", "--path", "/own/*", "--readwrite", "own"],
         &["user", "grant", "--roles", "own", "etcd"],
         &["auth", "enable"],
-        &["-u", "root:secret", "role", "revoke", "--path", "/*", "--readwrite", "guest"],
-        &["set", "/own/a", "1"],
+        &["role", "revoke", "--path", "/*", "--readwrite", "guest"],
     ] {
-        ask_v2(args)?.ok()?;
+        ask_v2(&[&["-u", "root:secret"], args].concat())?.ok()?;
     }
+    ask_v2(&["set", "/own/a", "1"])?.ok()?;
     let refused = ask_v2(&["set", "/other", "1"])?;
     ensure!(refused.stderr.contains("Insufficient credentials"), "{refused}");
     ask_v2(&["-u", "root:secret", "auth", "disable"])?.ok()?;
@@ -147,8 +147,13 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     command::run(cli.arg("--username=root:secret"))?.ok()?;
 
     // Now root of both is needed, and each may have a password of its own.
-    etcdctl("3", &["user", "add", "root:another"])?.ok()?;
-    etcdctl("3", &["auth", "enable"])?.ok()?;
+    for args in [["user", "add", "root:another"].as_slice(), &["auth", "enable"]] {
+        let refused = etcdctl("3", args)?;
+        ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
+        let mut cli = std::process::Command::new(programs::ours("cli")?);
+        cli.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &format!("http://{endpoint}")]);
+        command::run(cli.arg("--user=root:secret"))?.ok()?;
+    }
     for args in [&["--username=root:another"][..], &["--v2-username=root:secret"]] {
         let refused = save(args)?;
         ensure!(refused.ok().is_err(), "{args:?}: {refused}");

@@ -215,8 +215,8 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
     // Where both have users there is nothing to warn of.
     assert!(run(&cli(), &by_cli, &["auth", "enable"]).takes_warning("v3"));
     by_cli.api = "3";
-    assert_eq!(run(&cli(), &by_cli, &["user", "add", "root:secret"]).code, 0);
-    let both = run(&cli(), &by_cli, &["auth", "enable"]);
+    assert_eq!(run(&cli(), &by_cli, &["--user", "root:secret", "user", "add", "root:secret"]).code, 0);
+    let both = run(&cli(), &by_cli, &["--user", "root:secret", "auth", "enable"]);
     assert_eq!((both.stdout.as_str(), both.stderr.as_str()), ("Authentication Enabled\n", ""));
 }
 
@@ -252,8 +252,8 @@ fn every_command_asks_for_a_missing_password() {
         v3("user add root:secret"),
         v3("user grant-role root root"),
         v3("auth enable"),
-        format!("ETCDCTL_API=2 {}", v2("user add root:secret")),
-        format!("ETCDCTL_API=2 {}", v2("auth enable")),
+        format!("ETCDCTL_API=2 {}", v2("-u root:secret user add root:secret")),
+        format!("ETCDCTL_API=2 {}", v2("-u root:secret auth enable")),
         format!("ETCDCTL_API=2 {}", v2("-u root:secret role revoke --path '/*' --readwrite guest")),
     ] {
         let done = run_program("sh", &["-c", &line], "");

@@ -142,6 +142,11 @@ impl Users {
         self.revision + u32::from(!self.is_enabled)
     }
 
+    /// The names of the users with the role that may do everything.
+    pub fn roots(&self) -> Vec<String> {
+        self.users.keys().filter(|name| self.is_root(name)).cloned().collect()
+    }
+
     /// Whether the user has the role that may do everything.
     pub fn is_root(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.roles.iter().any(|role| role == ROOT))

@@ -186,6 +186,13 @@ impl V2Users<'_> {
         self.names("/2/users")
     }
 
+    /// The names of the users with the role that may do everything.
+    pub fn roots(self) -> Vec<String> {
+        let mut names = self.user_names();
+        names.retain(|name| self.user(name).is_ok_and(|user| user.is_root()));
+        names
+    }
+
     /// The names of all roles.
     pub fn role_names(self) -> Vec<String> {
         let mut names = self.names("/2/roles");
@@ -346,6 +353,11 @@ impl V2Users<'_> {
 }
 
 impl V2User {
+    /// Whether it has the role that may do everything.
+    pub fn is_root(&self) -> bool {
+        self.roles.as_ref().is_some_and(|roles| roles.contains(ROOT))
+    }
+
     fn changed(&self, asked: &V2User) -> Result<V2User, V2UserRefusal> {
         let mut roles = self.roles.clone().unwrap_or_default();
         for role in &asked.grant {

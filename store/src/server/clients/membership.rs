@@ -7,6 +7,8 @@ use crate::config::Url;
 use crate::machine::{MemberChange, MemberRefusal};
 use crate::membership::{ClusterApi, Member, joining_id};
 use crate::server::clients::api::ApiContext;
+use crate::server::clients::permit::{NotConfirmed, Permit};
+use crate::server::clients::v3::status::GrpcStatus;
 use crate::server::clock::now_ns;
 use crate::server::shared::MemberView;
 use crate::wire::v2::ApiError;
@@ -25,6 +27,8 @@ pub(super) enum MembershipError {
     NoMajority,
     /// The list of members does not allow it.
     Change(MemberRefusal),
+    /// The client may not change the members.
+    Denied(GrpcStatus),
     /// It was not replicated in time.
     Failed(ApiError),
 }
@@ -32,6 +36,15 @@ pub(super) enum MembershipError {
 impl From<ApiError> for MembershipError {
     fn from(error: ApiError) -> MembershipError {
         MembershipError::Failed(error)
+    }
+}
+
+impl From<NotConfirmed> for MembershipError {
+    fn from(why: NotConfirmed) -> MembershipError {
+        match why {
+            NotConfirmed::Denied(status) => MembershipError::Denied(status),
+            NotConfirmed::Failed(error) => MembershipError::Failed(error),
+        }
     }
 }
 
@@ -44,6 +57,7 @@ impl From<MemberRefusal> for MembershipError {
 /// Adds a member, which is to vote unless it `stays_learner`. Returns it is in the list.
 pub(super) async fn add(
     api: &ApiContext,
+    permit: Permit<'_>,
     peer_urls: &[String],
     stays_learner: bool,
 ) -> Result<Member, MembershipError> {
@@ -51,17 +65,17 @@ pub(super) async fn add(
     let unix_s = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
     let id = joining_id(&peer_urls, unix_s);
     let member = Member { id, name: String::new(), peer_urls: peer_urls.clone(), client_urls: Vec::new() };
-    change(api, MemberChange::Add { id, peer_urls, stays_learner }).await?;
+    change(api, permit, MemberChange::Add { id, peer_urls, stays_learner }).await?;
     settle(api, |view| view.voters.has(id)).await?;
     Ok(member)
 }
 
 /// Removes a member for ever.
-pub(super) async fn remove(api: &ApiContext, id: u64) -> Result<(), MembershipError> {
+pub(super) async fn remove(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
     if api.strict_reconfig && !leaves_majority(api, id) {
         return Err(MembershipError::NoMajority);
     }
-    change(api, MemberChange::Remove { id }).await?;
+    change(api, permit, MemberChange::Remove { id }).await?;
     let is_listed = |view: &MemberView| view.members.iter().any(|member| member.id == id);
     // The leader withdraws a removal for which it finds no majority.
     settle(api, |view| !is_listed(view) || !view.leaving.contains(&id)).await?;
@@ -72,21 +86,27 @@ pub(super) async fn remove(api: &ApiContext, id: u64) -> Result<(), MembershipEr
 }
 
 /// Gives a member other peer URLs.
-pub(super) async fn update(api: &ApiContext, id: u64, peer_urls: &[String]) -> Result<(), MembershipError> {
+pub(super) async fn update(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    id: u64,
+    peer_urls: &[String],
+) -> Result<(), MembershipError> {
     let peer_urls = check_urls(peer_urls)?;
-    change(api, MemberChange::Update { id, peer_urls }).await
+    change(api, permit, MemberChange::Update { id, peer_urls }).await
 }
 
 /// Lets a learner vote.
-pub(super) async fn promote(api: &ApiContext, id: u64) -> Result<(), MembershipError> {
-    change(api, MemberChange::Promote { id }).await?;
+pub(super) async fn promote(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
+    change(api, permit, MemberChange::Promote { id }).await?;
     settle(api, |view| view.voters.voters.contains(&id)).await
 }
 
-async fn change(api: &ApiContext, change: MemberChange) -> Result<(), MembershipError> {
+async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> Result<(), MembershipError> {
     if api.handle.shared().api() != ClusterApi::V3 {
         return Err(MembershipError::NotCapable);
     }
+    permit.confirm(api).await?;
     Ok(api.handle.change_members(change).await??)
 }
 

@@ -1,7 +1,8 @@
 //! Refuses what a client may not ask for, by the table of [`crate::access`], before a handler runs.
 //!
 //! Rights on single keys depend on the state in which a request is carried out, so they are checked there once more, under its
-//! lock ([`crate::users::permission`]).
+//! lock ([`crate::users::permission`]). Changes of users and members are checked once more before they are proposed
+//! ([`Permit::confirm`]).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,11 +13,11 @@ use hyper::http::request::Parts;
 use super::api::ApiContext;
 use super::identity::{Credentials, V2Client};
 use super::v3::status::{GrpcCode, GrpcStatus};
-use crate::access::{RouteAccess, Who};
+use crate::access::{Api, Proof, Who};
 use crate::tree::{Tree, path};
 use crate::users::v2::{self, Use};
-use crate::users::{ROOT, UserRefusal, Users};
-use crate::wire::v2::full_path;
+use crate::users::{UserRefusal, Users};
+use crate::wire::v2::{ApiError, full_path};
 use crate::wire::v2_request;
 
 /// How long a refusal waits for news of the other members, which may have given the right just now.
@@ -30,39 +31,116 @@ const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot 
                              ask: run `cli backup save` with --username or --v2-username root:PASSWORD, or with a certificate whose \
                              common name is root";
 
-/// Checks that a client may make a call of the v3 API; `user` is its name there.
-///
-/// # Errors
-/// [`GrpcStatus`], with etcd's words.
-pub(super) async fn call(
-    api: &ApiContext,
-    shown: &Credentials,
-    user: &str,
-    who: Who,
-) -> Result<(), GrpcStatus> {
-    let shared = api.handle.shared();
-    match who {
-        Who::Anybody | Who::Watcher => Ok(()),
-        Who::User | Who::KeyUser | Who::Oneself => Ok(v3(api, user, Users::check_user).await?),
-        Who::Root => Ok(v3(api, user, Users::check_root).await?),
-        Who::Operator if !shared.requires_users() && !shared.requires_v2_users() => Ok(()),
-        Who::Operator => {
-            let refused = if shared.requires_users() {
-                let Err(refusal) = v3(api, user, Users::check_root).await else { return Ok(()) };
-                refusal.into()
-            } else {
-                GrpcStatus::new(GrpcCode::PermissionDenied, NEEDS_V2_ROOT)
-            };
-            if is_v2_root(api, shown).await { Ok(()) } else { Err(refused) }
-        }
-        Who::RootOfBoth => {
-            v3(api, user, Users::check_root).await?;
-            if !shared.requires_v2_users() || is_v2_root(api, shown).await {
-                return Ok(());
-            }
-            Err(GrpcStatus::new(GrpcCode::PermissionDenied, SNAPSHOT_NEEDS_V2_ROOT))
+/// What only root of the v3 API may do, where that alone has users.
+const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root must ask: give its name and password (--username root:PASSWORD), or come \
+                             with the certificate of a user who has the role root there";
+
+/// A client, and the row of the table for what it asks.
+#[derive(Clone, Copy)]
+pub(super) struct Permit<'a> {
+    pub(super) shown: &'a Credentials,
+    /// The API to which the request belongs.
+    pub(super) asked: Api,
+    pub(super) who: Who,
+}
+
+/// Why a change is not proposed.
+#[derive(Debug)]
+pub(super) enum NotConfirmed {
+    /// The client may not make it.
+    Denied(GrpcStatus),
+    /// No quorum has answered in time.
+    Failed(ApiError),
+}
+
+impl From<NotConfirmed> for GrpcStatus {
+    fn from(why: NotConfirmed) -> GrpcStatus {
+        match why {
+            NotConfirmed::Denied(status) => status,
+            NotConfirmed::Failed(error) => error.into(),
         }
     }
+}
+
+impl Permit<'_> {
+    /// Checks the client against all that the cluster has acknowledged. The first check is not enough for a change that gives rights: the
+    /// client may have held back its body until users were required, and this member may have been behind.
+    ///
+    /// It cannot be checked where it is applied: members of earlier releases carry out whatever is in the log, and would differ.
+    ///
+    /// # Errors
+    /// [`NotConfirmed`].
+    pub(super) async fn confirm(self, api: &ApiContext) -> Result<(), NotConfirmed> {
+        api.handle.linearize(None).await.map_err(NotConfirmed::Failed)?;
+        let user = match self.asked {
+            Api::V2 => Ok(String::new()),
+            Api::V3 => api.identities.v3_user(api.handle.shared(), self.shown),
+        };
+        let user = user.map_err(|refusal| NotConfirmed::Denied(refusal.into()))?;
+        self.check(api, &user).await.map_err(NotConfirmed::Denied)
+    }
+
+    /// Checks the client against the state of this member. `user` is its name in a call of the v3 API.
+    ///
+    /// # Errors
+    /// [`GrpcStatus`], with etcd's words.
+    pub(super) async fn check(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
+        let proof = || self.who.proof(self.asked, api.handle.shared().users_required());
+        loop {
+            let needed = proof();
+            let checked = self.prove(api, user, needed).await;
+            // An API whose users were switched off meanwhile has let the client pass, though the other one may still have some.
+            if proof() == needed {
+                return checked;
+            }
+        }
+    }
+
+    async fn prove(self, api: &ApiContext, user: &str, proof: Proof) -> Result<(), GrpcStatus> {
+        match proof {
+            Proof::Nothing => Ok(()),
+            Proof::User if self.asked == Api::V3 => Ok(v3(api, user, Users::check_user).await?),
+            // Users of the v2 API have rights on keys only: see `reach_of_key`.
+            Proof::User => Err(UserRefusal::Denied.into()),
+            Proof::Root(Api::V2) => self.v2_root(api).await,
+            Proof::Root(Api::V3) => self.v3_root(api, user).await,
+            // The API that is asked comes first, because a password that is wrong for the other takes a while.
+            Proof::EitherRoot if self.asked == Api::V2 && is_v2_root(api, self.shown).await => Ok(()),
+            Proof::EitherRoot => match self.v3_root(api, user).await {
+                Err(_) if self.asked == Api::V3 && is_v2_root(api, self.shown).await => Ok(()),
+                checked => checked,
+            },
+            Proof::BothRoots => {
+                self.v3_root(api, user).await?;
+                self.v2_root(api).await
+            }
+        }
+    }
+
+    async fn v2_root(self, api: &ApiContext) -> Result<(), GrpcStatus> {
+        if is_v2_root(api, self.shown).await {
+            return Ok(());
+        }
+        let why = if self.who == Who::RootOfBoth { SNAPSHOT_NEEDS_V2_ROOT } else { NEEDS_V2_ROOT };
+        Err(GrpcStatus::new(GrpcCode::PermissionDenied, why))
+    }
+
+    async fn v3_root(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
+        match self.asked {
+            Api::V3 => Ok(v3(api, user, Users::check_root).await?),
+            Api::V2 if is_v3_root(api, self.shown).await => Ok(()),
+            Api::V2 => Err(UserRefusal::Denied.into()),
+        }
+    }
+}
+
+/// What a client of the v2 API is told who may not do what is for `who`.
+pub(super) fn v2_refusal(api: &ApiContext, who: Who) -> String {
+    let refusal = ApiError::no_credentials().cause;
+    if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Root(Api::V3) {
+        return format!("{refusal}: {NEEDS_V3_ROOT}");
+    }
+    refusal
 }
 
 /// Asks the users of the v3 API; before it refuses, once more with what other members have acknowledged.
@@ -84,7 +162,7 @@ async fn is_v2_root(api: &ApiContext, shown: &Credentials) -> bool {
         return false;
     }
     match api.identities.v2_client(api.handle.shared(), shown).await {
-        V2Client::User(user) => user.roles.iter().flatten().any(|role| role == ROOT),
+        V2Client::User(user) => user.is_root(),
         V2Client::Guest | V2Client::Impostor => false,
     }
 }
@@ -115,17 +193,10 @@ pub(super) enum Reach {
 pub(super) async fn route(
     api: &ApiContext,
     from: SocketAddr,
-    (route, key): (&RouteAccess, &str),
+    (who, key): (Who, &str),
     parts: &Parts,
 ) -> Option<Reach> {
-    let shared = api.handle.shared();
-    let who = route.who(matches!(parts.method, Method::GET | Method::HEAD));
-    let needs_user = match who {
-        Who::Anybody => false,
-        Who::Operator => shared.requires_v2_users() || shared.requires_users(),
-        _ => shared.requires_v2_users(),
-    };
-    if !needs_user {
+    if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Nothing {
         return Some(Reach::All);
     }
     // In memory of its own, so that a store without users need not carry its state.
@@ -133,15 +204,10 @@ pub(super) async fn route(
 }
 
 async fn reach(api: &ApiContext, shown: &Credentials, who: Who, key: &str, parts: &Parts) -> Option<Reach> {
-    let may = match who {
-        Who::Anybody => true,
-        Who::KeyUser => return reach_of_key(api, shown, key, parts).await,
-        Who::Root => is_v2_root(api, shown).await,
-        Who::Operator => is_v2_root(api, shown).await || is_v3_root(api, shown).await,
-        // These are for calls of gRPC.
-        Who::Watcher | Who::User | Who::Oneself | Who::RootOfBoth => false,
-    };
-    may.then_some(Reach::All)
+    if who == Who::KeyUser {
+        return reach_of_key(api, shown, key, parts).await;
+    }
+    Permit { shown, asked: Api::V2, who }.check(api, "").await.ok().map(|()| Reach::All)
 }
 
 async fn reach_of_key(api: &ApiContext, shown: &Credentials, key: &str, parts: &Parts) -> Option<Reach> {

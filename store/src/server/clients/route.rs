@@ -14,7 +14,7 @@ use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
 use super::{debug, health, permit};
-use crate::access::{RouteAccess, find_route};
+use crate::access::{RouteAccess, Who, find_route};
 use crate::client::escape_path;
 use crate::tree::path;
 use crate::wire::v2::ApiError;
@@ -97,10 +97,11 @@ async fn answer(
         return not_allowed(found.methods);
     }
     let below = &path[found.path.len()..];
-    let Some(reach) = permit::route(api, from, (found, below), parts).await else {
+    let who = found.who(matches!(parts.method, Method::GET | Method::HEAD));
+    let Some(reach) = permit::route(api, from, (who, below), parts).await else {
         // A client that still sends would not see the answer.
         discard(body).await;
-        return no_credentials(api, from, found);
+        return no_credentials(api, from, found, who);
     };
     match found.path {
         KEYS => keys::answer(api, from, (below, reach), parts, body).await,
@@ -110,24 +111,28 @@ async fn answer(
         "/debug/vars" => debug::vars(api),
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
         "/v2/machines" => members::machines(api),
-        "/v2/members" => Box::pin(members::answer(api, from, below, parts, body)).await,
+        "/v2/members" => Box::pin(members::answer(api, from, (who, below), parts, body)).await,
         "/v2/stats/self" => stats::own(api),
         "/v2/stats/store" => stats::store(api),
         "/v2/stats/leader" => stats::leader(api),
         _ => match path.strip_prefix("/v2/auth/") {
-            Some(path) => Box::pin(users::answer(api, from, path, &parts.method, body)).await,
+            Some(path) => Box::pin(users::answer(api, from, (who, path), parts, body)).await,
             None => not_found(),
         },
     }
 }
 
 /// The answer to a client that may not use a path.
-fn no_credentials(api: &ApiContext, from: SocketAddr, route: &RouteAccess) -> Response<ResponseBody> {
-    let refusal = ApiError::no_credentials();
+fn no_credentials(
+    api: &ApiContext,
+    from: SocketAddr,
+    route: &RouteAccess,
+    who: Who,
+) -> Response<ResponseBody> {
     if route.path == KEYS {
-        return keys::api_error(api, from, &refusal);
+        return keys::api_error(api, from, &ApiError::no_credentials());
     }
-    message(StatusCode::UNAUTHORIZED, &refusal.cause)
+    message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who))
 }
 
 /// Whether a `%` stands for nothing.

@@ -26,6 +26,7 @@ use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
 use super::clock::{now, now_ns, wall_clock};
 use super::metrics::Metrics;
+use crate::access::UsersRequired;
 use crate::archive::{self, ArchiveSize, DiskArchive};
 use crate::log::progress::AppendProgress;
 use crate::machine::{AlarmKind, CommandAnswer, Machine};
@@ -273,6 +274,11 @@ impl SharedState {
     /// Whether clients of the v2 API that give no name are only guests.
     pub fn requires_v2_users(&self) -> bool {
         self.requires_v2_users.load(Ordering::Acquire)
+    }
+
+    /// Which APIs require users.
+    pub fn users_required(&self) -> UsersRequired {
+        UsersRequired { v2: self.requires_v2_users(), v3: self.requires_users() }
     }
 
     /// When the next key expires, in nanoseconds of Unix time, if any does.

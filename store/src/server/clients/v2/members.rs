@@ -8,25 +8,30 @@ use hyper::{Method, Response, StatusCode};
 use serde::Deserialize;
 
 use super::keys::read_json;
+use crate::access::{Api, Who};
 use crate::machine::MemberRefusal;
 use crate::membership::Member;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
+use crate::server::clients::identity::Credentials;
 use crate::server::clients::membership::{self, MembershipError, NOT_CAPABLE};
+use crate::server::clients::permit::Permit;
 use crate::server::clients::response::{cluster_id, empty, json, message, not_allowed, text};
+use crate::wire::v2::ApiError;
 
 /// Answers `/v2/members` with what is `below` it.
 pub(in crate::server::clients) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
-    below: &str,
+    (who, below): (Who, &str),
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
+    let permit = Permit { shown: &Credentials::new(from, parts), asked: Api::V2, who };
     let mut response = match below.trim_start_matches('/') {
-        "" => members(api, from, parts, body).await,
+        "" => members(api, from, permit, parts, body).await,
         "leader" if parts.method == Method::GET => leader(api),
-        id => member(api, from, parts, id, body).await,
+        id => member(api, from, permit, parts, id, body).await,
     };
     cluster_id(&api.handle, response.headers_mut());
     response
@@ -36,6 +41,7 @@ pub(in crate::server::clients) async fn answer(
 async fn member(
     api: &ApiContext,
     from: SocketAddr,
+    permit: Permit<'_>,
     parts: &Parts,
     id: &str,
     body: RequestBody,
@@ -46,12 +52,12 @@ async fn member(
             Err(_) => message(StatusCode::NOT_FOUND, &format!("No such member: {id}")),
             Ok(number) => {
                 let changed = if parts.method == Method::DELETE {
-                    membership::remove(api, number).await.map_err(|why| refusal(&why, id))
+                    membership::remove(api, permit, number).await.map_err(|why| refusal(&why, id))
                 } else {
                     match peer_urls(api, from, parts, body).await {
-                        Ok(urls) => {
-                            membership::update(api, number, &urls).await.map_err(|why| refusal(&why, id))
-                        }
+                        Ok(urls) => membership::update(api, permit, number, &urls)
+                            .await
+                            .map_err(|why| refusal(&why, id)),
                         Err(response) => Err(response),
                     }
                 };
@@ -106,6 +112,7 @@ fn refusal(why: &MembershipError, id: &str) -> Response<ResponseBody> {
             message(StatusCode::GONE, &format!("Member permanently removed: {id}"))
         }
         MembershipError::Change(other) => message(StatusCode::PRECONDITION_FAILED, &other.to_string()),
+        MembershipError::Denied(_) => message(StatusCode::UNAUTHORIZED, &ApiError::no_credentials().cause),
         MembershipError::Failed(error) => message(StatusCode::INTERNAL_SERVER_ERROR, &error.cause),
     }
 }
@@ -120,6 +127,7 @@ pub(in crate::server::clients) fn machines(api: &ApiContext) -> Response<Respons
 async fn members(
     api: &ApiContext,
     from: SocketAddr,
+    permit: Permit<'_>,
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
@@ -127,7 +135,7 @@ async fn members(
         Method::GET => list(api),
         Method::POST => match peer_urls(api, from, parts, body).await {
             Err(response) => response,
-            Ok(urls) => match membership::add(api, &urls, false).await {
+            Ok(urls) => match membership::add(api, permit, &urls, false).await {
                 Ok(member) => one(StatusCode::CREATED, &member),
                 Err(why) => refusal(&why, ""),
             },

@@ -2,13 +2,17 @@
 
 use std::net::SocketAddr;
 
+use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::json;
 
 use super::keys::read_json;
+use crate::access::{Api, Who};
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
+use crate::server::clients::identity::Credentials;
+use crate::server::clients::permit::{NotConfirmed, Permit, v2_refusal};
 use crate::server::clients::response::{cluster_id, json, json_type, message, not_allowed, not_found};
 use crate::tree::TreeOp;
 use crate::users::v2::{V2Role, V2User, V2UserRefusal, V2Users};
@@ -22,10 +26,12 @@ const TRIES: usize = 5;
 pub(in crate::server::clients) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
-    path: &str,
-    method: &Method,
+    (who, path): (Who, &str),
+    parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
+    let method = &parts.method;
+    let permit = Permit { shown: &Credentials::new(from, parts), asked: Api::V2, who };
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     let allowed: &[Method] = match (kind, name) {
         ("users" | "roles", "") => &[Method::GET],
@@ -39,9 +45,9 @@ pub(in crate::server::clients) async fn answer(
         return message(StatusCode::BAD_REQUEST, "Invalid path");
     }
     let answered = match kind {
-        "enable" => enable(api, method).await,
-        "users" => user(api, from, name, method, body).await,
-        _ => role(api, from, name, method, body).await,
+        "enable" => enable(api, permit, method).await,
+        "users" => user(api, from, permit, name, method, body).await,
+        _ => role(api, from, permit, name, method, body).await,
     };
     let mut response = answered.unwrap_or_else(|refusal| {
         message(StatusCode::from_u16(refusal.status).unwrap_or(StatusCode::BAD_REQUEST), &refusal.why)
@@ -68,11 +74,15 @@ fn look<T>(api: &ApiContext, look: impl FnOnce(V2Users<'_>) -> T) -> T {
 /// Makes a change out of the users as they are now, and carries it out; again if somebody else has changed them meanwhile.
 async fn change<T>(
     api: &ApiContext,
+    permit: Permit<'_>,
     make: impl Fn(V2Users<'_>) -> Result<(Vec<TreeOp>, T), V2UserRefusal>,
 ) -> Result<T, V2UserRefusal> {
     let failed = |why: String| V2UserRefusal { status: 500, why };
     for _ in 0..TRIES {
-        api.handle.linearize(None).await.map_err(|error| failed(error.cause))?;
+        permit.confirm(api).await.map_err(|why| match why {
+            NotConfirmed::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, permit.who) },
+            NotConfirmed::Failed(error) => failed(error.cause),
+        })?;
         let (ops, changed) = look(api, &make)?;
         match carry_out(api, ops).await {
             Ok(()) => return Ok(changed),
@@ -91,21 +101,27 @@ async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn enable(api: &ApiContext, method: &Method) -> Result<Response<ResponseBody>, V2UserRefusal> {
+async fn enable(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    method: &Method,
+) -> Result<Response<ResponseBody>, V2UserRefusal> {
     match *method {
         Method::GET => {
             let enabled = api.handle.shared().requires_v2_users();
             return Ok(show(StatusCode::OK, &json!({ "enabled": enabled })));
         }
         Method::PUT => {
-            change(api, |users| Ok((users.enable()?, ()))).await?;
+            change(api, permit, |users| Ok((users.enable()?, ()))).await?;
+            let roots = V2Users(&api.handle.shared().machine.read().tree).roots();
+            tracing::info!(?roots, "the v2 API requires users; these have the role root");
             if !api.handle.shared().requires_users() {
                 tracing::warn!(
                     "the v2 API has users now, and the v3 API has none: everybody still reads and writes its keys; see docs/users.md"
                 );
             }
         }
-        _ => change(api, |users| Ok((users.disable()?, ()))).await?,
+        _ => change(api, permit, |users| Ok((users.disable()?, ()))).await?,
     }
     Ok(done())
 }
@@ -138,6 +154,7 @@ struct AllRoles {
 async fn user(
     api: &ApiContext,
     from: SocketAddr,
+    permit: Permit<'_>,
     name: &str,
     method: &Method,
     body: RequestBody,
@@ -167,12 +184,12 @@ async fn user(
             let make = |users: V2Users<'_>| {
                 users.put_user(&asked).map(|(op, user, is_new)| (vec![op], (user, is_new)))
             };
-            let (user, is_new) = change(api, make).await?;
+            let (user, is_new) = change(api, permit, make).await?;
             let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
             Ok(show(status, &V2User { password: String::new(), ..user }))
         }
         _ => {
-            change(api, |users| Ok((vec![users.delete_user(name)?], ()))).await?;
+            change(api, permit, |users| Ok((vec![users.delete_user(name)?], ()))).await?;
             Ok(done())
         }
     }
@@ -181,6 +198,7 @@ async fn user(
 async fn role(
     api: &ApiContext,
     from: SocketAddr,
+    permit: Permit<'_>,
     name: &str,
     method: &Method,
     body: RequestBody,
@@ -201,11 +219,11 @@ async fn role(
             let make = |users: V2Users<'_>| {
                 users.put_role(&asked).map(|(op, role, is_new)| (vec![op], (role, is_new)))
             };
-            let (role, is_new) = change(api, make).await?;
+            let (role, is_new) = change(api, permit, make).await?;
             Ok(show(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &role))
         }
         _ => {
-            change(api, |users| Ok((vec![users.delete_role(name)?], ()))).await?;
+            change(api, permit, |users| Ok((vec![users.delete_role(name)?], ()))).await?;
             Ok(done())
         }
     }

@@ -22,6 +22,7 @@ use crate::users::{ROOT, UserRefusal, Users};
 
 /// Replicates a change, which only root may make once users are required.
 async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<ResponseHeader>, GrpcStatus> {
+    caller.permit().confirm(&caller.api).await?;
     caller.propose(V3Op::Users(UserChange { kind: Some(kind) })).await?;
     Ok(caller.header_now())
 }
@@ -49,6 +50,8 @@ pub(super) async fn enable(
 ) -> Result<AuthEnableResponse, GrpcStatus> {
     let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec();
     let header = change(caller, UserChangeKind::Enable(secret)).await?;
+    let roots = caller.shared().machine.read().keyspace.users().roots();
+    tracing::info!(?roots, "the v3 API requires users; these have the role root");
     if !caller.shared().requires_v2_users() {
         tracing::warn!(
             "the v3 API has users now, and the v2 API has none: everybody still reads and writes its keys; see docs/users.md"

@@ -18,14 +18,14 @@ use tokio::time::timeout;
 use super::large::make_apart;
 use super::messages::{EncodedAnswers, encode, to_json};
 use super::status::{GrpcCode, GrpcStatus};
-use crate::access::{Rpc, Who};
+use crate::access::{Api, Rpc, Who};
 use crate::machine::OVER_QUOTA;
 use crate::membership::ClusterApi;
 use crate::mvcc::request::{V3Answer, V3Op};
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::identity::Credentials;
 use crate::server::clients::memory::{Reservation, holding_memory};
-use crate::server::clients::permit;
+use crate::server::clients::permit::Permit;
 use crate::server::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
 use crate::server::shared::SharedState;
 use crate::users::UserRefusal;
@@ -39,6 +39,8 @@ pub(super) struct Caller {
     pub(super) shown: Credentials,
     /// As which user it acts; empty if it gives no name, or none is needed. Each watch asks anew: [`Caller::user_now`].
     pub(super) user: String,
+    /// Who may make this call.
+    pub(super) who: Who,
     /// It wants to be told when this member knows of no leader.
     pub(super) needs_leader: bool,
     /// It takes its answer as JSON: the kind of that.
@@ -62,7 +64,8 @@ impl Caller {
         let user =
             if is_open { String::new() } else { api.identities.v3_user(api.handle.shared(), &shown)? };
         let needs_leader = parts.headers.get("hasleader").is_some_and(|value| value == "true");
-        let caller = Caller { api: Arc::clone(api), from, shown, user, needs_leader, json: None };
+        let caller =
+            Caller { api: Arc::clone(api), from, shown, user, who: rpc.who, needs_leader, json: None };
         caller.check_may(rpc.who).await?;
         if needs_leader && caller.shared().leadership.borrow().0.leader == 0 {
             return Err(GrpcStatus::no_leader());
@@ -170,7 +173,7 @@ impl Caller {
             return Ok(());
         }
         // In memory of its own, so that a store without users need not carry its state.
-        let checked = Box::pin(permit::call(&self.api, &self.shown, &self.user, who)).await;
+        let checked = Box::pin(Permit { who, ..self.permit() }.check(&self.api, &self.user)).await;
         // Our clients give their password only to whoever asks for it.
         if checked.is_err() && (!self.user.is_empty() || self.shown.has_password()) {
             self.api.admission.log_refused_user(self.from, &self.user);
@@ -178,12 +181,25 @@ impl Caller {
         checked
     }
 
+    /// The client, and the row of the table for its call.
+    pub(super) fn permit(&self) -> Permit<'_> {
+        Permit { shown: &self.shown, asked: Api::V3, who: self.who }
+    }
+
     /// A client that shows nothing of itself.
     #[cfg(test)]
     pub(super) fn anonymous(api: ApiContext, from: SocketAddr) -> Caller {
         let (parts, ()) = hyper::Request::new(()).into_parts();
         let shown = Credentials::new(from, &parts);
-        Caller { api: Arc::new(api), from, shown, user: String::new(), needs_leader: false, json: None }
+        Caller {
+            api: Arc::new(api),
+            from,
+            shown,
+            user: String::new(),
+            who: Who::Anybody,
+            needs_leader: false,
+            json: None,
+        }
     }
 
     /// Memory for what the client has sent.

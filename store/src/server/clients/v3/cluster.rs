@@ -25,7 +25,8 @@ pub(super) async fn member_list(
 }
 
 pub(super) async fn add(caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, GrpcStatus> {
-    let added = membership::add(&caller.api, &request.peer_ur_ls, request.is_learner).await?;
+    let added =
+        membership::add(&caller.api, caller.permit(), &request.peer_ur_ls, request.is_learner).await?;
     let member = Shown { is_learner: request.is_learner, ..shown(&Voters::default(), &added) };
     Ok(MemberAddResponse { header: caller.header(0), member: Some(member), members: members(caller) })
 }
@@ -34,7 +35,7 @@ pub(super) async fn remove(
     caller: &Caller,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, GrpcStatus> {
-    membership::remove(&caller.api, request.id).await?;
+    membership::remove(&caller.api, caller.permit(), request.id).await?;
     Ok(MemberRemoveResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -43,7 +44,7 @@ pub(super) async fn update(
     caller: &Caller,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, GrpcStatus> {
-    membership::update(&caller.api, request.id, &request.peer_ur_ls).await?;
+    membership::update(&caller.api, caller.permit(), request.id, &request.peer_ur_ls).await?;
     Ok(MemberUpdateResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -52,7 +53,7 @@ pub(super) async fn promote(
     caller: &Caller,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, GrpcStatus> {
-    membership::promote(&caller.api, request.id).await?;
+    membership::promote(&caller.api, caller.permit(), request.id).await?;
     Ok(MemberPromoteResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -87,6 +88,7 @@ impl From<MembershipError> for GrpcStatus {
             MembershipError::Change(refusal) => {
                 GrpcStatus::new(GrpcCode::FailedPrecondition, refusal.to_string())
             }
+            MembershipError::Denied(status) => status,
             MembershipError::Failed(error) => error.into(),
         }
     }
