@@ -25,6 +25,7 @@ use super::activity::Timeout;
 use super::api::ApiContext;
 use super::body::{ActiveRequest, RequestBody, TrackedBody};
 use super::first_line::FirstLine;
+use super::http2::Http2Stream;
 use super::identity::CertificateName;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
 use super::route;
@@ -46,6 +47,10 @@ pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 /// What a client sees that talks plain HTTP to a TLS port; the words are Go's.
 const PLAIN_ON_TLS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+
+/// For the log, when a request or a whole connection is reset for its form.
+const MALFORMED: &str =
+    "reset a client that breaks the rules of HTTP/2; --log-level=info,h2=debug shows which rule";
 
 /// An answer that is being made; or the stream is reset.
 type AnswerFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
@@ -219,6 +224,10 @@ impl ClientConnection {
             .max_header_list_size(u32::try_from(HEAD_BYTES).unwrap_or(u32::MAX))
             .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
             .max_send_buf_size(SEND_BUFFER);
+        let (admission, from) = (Arc::clone(&self.api.admission), self.from);
+        let stream = Http2Stream::new(stream, move |code| {
+            admission.log_client_error(from, MALFORMED, &format!("{code:?}: {code}"));
+        });
         let mut connection =
             pin!(builder.serve_connection(TokioIo::new(stream), service_fn(self.service(None))));
         match self.supervise(&mut connection).await {

@@ -2,12 +2,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::log_capture::LogCapture;
 use crate::server::clients::activity::Activity;
 use crate::server::clients::testing;
 
 /// Bytes that a client may send on any connection before it is told more (RFC 9113 section 6.9.2).
 const FIRST_WINDOW_BYTES: u32 = 65_535;
 const FRAME_HEAD_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
@@ -31,18 +34,31 @@ impl Http2 {
         Http2 { stream: client, _end: end }
     }
 
-    /// How much it may send before that is read.
-    async fn window(&mut self) -> u32 {
+    /// The kind and the payload of the next frame that is of one of these kinds.
+    async fn next_of(&mut self, kinds: &[u8]) -> (u8, Vec<u8>) {
         loop {
             let mut head = [0; FRAME_HEAD_BYTES];
             self.stream.read_exact(&mut head).await.unwrap();
             let [a, b, c, kind, ..] = head;
             let mut body = vec![0; usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap()];
             self.stream.read_exact(&mut body).await.unwrap();
-            if kind == WINDOW_UPDATE {
-                return FIRST_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap());
+            if kinds.contains(&kind) {
+                return (kind, body);
             }
         }
+    }
+
+    /// How much it may send before that is read.
+    async fn window(&mut self) -> u32 {
+        let (_, body) = self.next_of(&[WINDOW_UPDATE]).await;
+        FIRST_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap())
+    }
+
+    /// Whether a request with these fields and without a body is answered, and not reset.
+    async fn is_answered(&mut self, stream: u8, fields: &[u8]) -> bool {
+        let head = [0, 0, u8::try_from(fields.len()).unwrap(), HEADERS, 5, 0, 0, 0, stream];
+        self.stream.write_all(&[&head, fields].concat()).await.unwrap();
+        self.next_of(&[HEADERS, RST_STREAM]).await.0 == HEADERS
     }
 }
 
@@ -58,4 +74,33 @@ async fn only_so_many_clients_may_send_much_before_it_is_read() {
     assert_eq!(Http2::connect(&api).await.window().await, NARROW_WINDOW_BYTES);
     drop(others);
     assert_eq!(Http2::connect(&api).await.window().await, WINDOW_BYTES.1);
+}
+
+/// GET, http, `/version`
+const GET_VERSION: &[u8] = b"\x82\x86\x04\x08/version";
+
+#[tokio::test]
+async fn a_client_may_call_the_server_anything() {
+    let (api, _queue) = testing::member(testing::machine());
+    let mut client = Http2::connect(&Arc::new(api)).await;
+    let names =
+        ["a:1", "#initially=[https://a:1;b:1]", "a:1,b:1", "a:1%2Cb:1", "http://a:1", "/run/a b", "ü", ""];
+    for (name, stream) in names.into_iter().zip((1..).step_by(4)) {
+        let authority = [&[0x41, u8::try_from(name.len()).unwrap()], name.as_bytes()].concat();
+        assert!(client.is_answered(stream, &[GET_VERSION, &authority].concat()).await, "{name}");
+        // The next request refers to the newest entry of the table.
+        assert!(client.is_answered(stream + 2, &[GET_VERSION, &[0xbe]].concat()).await, "{name} again");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_reset_for_its_form_is_logged() {
+    let log = LogCapture::start();
+    let (api, _queue) = testing::member(testing::machine());
+    let mut client = Http2::connect(&Arc::new(api)).await;
+    assert!(client.is_answered(1, GET_VERSION).await);
+    assert_eq!(log.times(MALFORMED), 0);
+    let without_method = &GET_VERSION[1..];
+    assert!(!client.is_answered(3, without_method).await);
+    assert!(log.times(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
 }

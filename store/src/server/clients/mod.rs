@@ -5,6 +5,7 @@
 //! | [`listen`] | accepts connections; at the limit, closes the one that was idle longest |
 //! | `connection` | speaks TLS, HTTP/1 and HTTP/2; ends connections that time out |
 //! | `first_line` | escapes what is sent unescaped |
+//! | `http2` | takes any `:authority`; finds the requests that are reset for their form |
 //! | `route` | finds what answers a request, by the table of [`crate::access`] |
 //! | `browser` | keeps web pages out that have no business here |
 //! | `permit` | refuses what a client may not ask for, by the same table |
@@ -30,12 +31,12 @@ mod debug;
 mod first_line;
 mod health;
 mod host_shares;
+mod http2;
 pub mod identity;
 pub mod listen;
 mod membership;
 mod memory;
 mod metrics;
-mod opening;
 mod parked;
 mod permit;
 mod response;

@@ -12,7 +12,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::opening::Opening;
 use super::slots::ConnectionState;
 use crate::server::clock::now;
 use crate::server::limits::{ACK_TIMEOUT, KEEPALIVE};
@@ -21,7 +20,7 @@ use crate::server::limits::{ACK_TIMEOUT, KEEPALIVE};
 /// connection that is closed while something is unread is reset, and the answer may be lost with it.
 const LINGER: Duration = Duration::from_secs(1);
 /// What an HTTP/2 client says first (RFC 9113 section 3.4).
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Writes a last message, closes our side and waits a moment for the client to close.
 pub(in crate::server) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>(
@@ -56,8 +55,6 @@ pub(super) struct ClientStream {
     state: Arc<ConnectionState>,
     /// Bytes that were read already, and are read again.
     replay: Vec<u8>,
-    /// What comes before the first request of HTTP/2 is complete.
-    opening: Option<Opening>,
     is_blocked: bool,
     /// Runs once our side is closed.
     linger: Option<Pin<Box<Sleep>>>,
@@ -66,7 +63,7 @@ pub(super) struct ClientStream {
 impl ClientStream {
     /// The connection that `state` describes.
     pub(super) fn new(tcp: TcpStream, state: Arc<ConnectionState>) -> ClientStream {
-        ClientStream { tcp, state, replay: Vec::new(), opening: None, is_blocked: false, linger: None }
+        ClientStream { tcp, state, replay: Vec::new(), is_blocked: false, linger: None }
     }
 
     /// Whether the client begins with the preface of HTTP/2. Reads no more than it needs to know.
@@ -83,7 +80,6 @@ impl ClientStream {
         }
         let is_http2 = seen == PREFACE;
         self.replay = seen;
-        self.opening = is_http2.then(Opening::default);
         Ok(is_http2)
     }
 
@@ -105,21 +101,11 @@ impl ClientStream {
 impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        loop {
-            if !this.replay.is_empty() {
-                let length = this.replay.len().min(buf.remaining());
-                buf.put_slice(&this.replay[..length]);
-                this.replay.drain(..length);
-                return Poll::Ready(Ok(()));
-            }
-            let Some(opening) = this.opening.as_mut().filter(|opening| !opening.is_over()) else { break };
-            let mut bytes = [0; 4096];
-            let mut come = ReadBuf::new(&mut bytes);
-            ready!(Pin::new(&mut this.tcp).poll_read(cx, &mut come))?;
-            if !come.filled().is_empty() {
-                this.state.activity.lock().note_received(now());
-            }
-            this.replay = opening.pass(come.filled());
+        if !this.replay.is_empty() {
+            let length = this.replay.len().min(buf.remaining());
+            buf.put_slice(&this.replay[..length]);
+            this.replay.drain(..length);
+            return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
         let polled = Pin::new(&mut this.tcp).poll_read(cx, buf);

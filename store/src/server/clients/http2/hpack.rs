@@ -1,0 +1,184 @@
+//! Replaces an `:authority` that is not a host with a port in a header block (HPACK, RFC 7541).
+//!
+//! The client and the library each keep a table of the fields that were sent, whose entries are numbered from the newest one. The
+//! replacement is never longer than a name that it replaces, so the library drops no entry that the client still refers to. Only the
+//! empty name grows, by one byte.
+
+use std::ops::Range;
+
+use hyper::http::uri::Authority;
+
+const NAME: &[u8] = b":authority";
+/// Its index in the static table, and the first index of the dynamic table (appendix A).
+const STATIC_INDEX: usize = 1;
+const FIRST_DYNAMIC: usize = 62;
+/// The string `x` with its length before it.
+const REPLACEMENT: [u8; 2] = [1, b'x'];
+
+/// The Huffman code (appendix B) for all characters that an authority may have. The code is canonical, so it is enough to list the
+/// characters in order by the length of their codes, from 1 bit on.
+const HUFFMAN: [&[u8]; 13] = [
+    b"",
+    b"",
+    b"",
+    b"",
+    b"012aceiost",
+    b" %-./3456789=A_bdfghlmnpru",
+    b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
+    b"&*,;XZ",
+    b"",
+    b"!\"()?",
+    b"'+|",
+    b"#>",
+    b"\0$@[]~",
+];
+
+/// Follows the header blocks of one connection.
+#[derive(Default)]
+pub(super) struct HeaderBlocks {
+    /// A bit for each entry of the dynamic table, from the newest one: whether it is an `:authority`. An entry takes at least 32 of the
+    /// table's 4096 bytes.
+    authorities: u128,
+}
+
+impl HeaderBlocks {
+    /// Takes the next block, and returns the one to use instead. `None` if it is fine, or so broken that the library has to refuse it.
+    pub(super) fn repair(&mut self, block: &[u8]) -> Option<Vec<u8>> {
+        let (mut at, mut repaired, mut copied) = (0, Vec::new(), 0);
+        while let Some(&first) = block.get(at) {
+            // Section 6: an index, a field for the table, a new size of the table, a field that is not for the table.
+            let (bits, is_literal) = match first {
+                0x80.. => (7, false),
+                0x40.. => (6, true),
+                0x20.. => (5, false),
+                _ => (4, true),
+            };
+            let index = integer(block, &mut at, bits)?;
+            if !is_literal {
+                continue;
+            }
+            let is_authority = match index {
+                0 => HpackString::read(block, &mut at)?.is(|name| name == NAME),
+                FIRST_DYNAMIC.. => {
+                    index - FIRST_DYNAMIC < 128 && (self.authorities >> (index - FIRST_DYNAMIC)) & 1 == 1
+                }
+                _ => index == STATIC_INDEX,
+            };
+            if first >= 0x40 {
+                self.authorities = (self.authorities << 1) | u128::from(is_authority);
+            }
+            let value = HpackString::read(block, &mut at)?;
+            if is_authority && !value.is(|name| Authority::try_from(name).is_ok()) {
+                repaired.extend_from_slice(&block[copied..value.place.start]);
+                repaired.extend(REPLACEMENT);
+                copied = value.place.end;
+            }
+        }
+        (copied > 0).then(|| [&repaired, &block[copied..]].concat())
+    }
+}
+
+/// A string in a block (section 5.2).
+struct HpackString<'a> {
+    /// Where it is, with its length.
+    place: Range<usize>,
+    bytes: &'a [u8],
+    is_huffman: bool,
+}
+
+impl<'a> HpackString<'a> {
+    fn read(block: &'a [u8], at: &mut usize) -> Option<HpackString<'a>> {
+        let start = *at;
+        let length = integer(block, at, 7)?;
+        let bytes = block.get(*at..*at + length)?;
+        *at += length;
+        Some(HpackString { place: start..*at, bytes, is_huffman: block[start] >= 0x80 })
+    }
+
+    /// Whether its text passes a test. None does that has characters beyond [`HUFFMAN`].
+    fn is(&self, test: impl FnOnce(&[u8]) -> bool) -> bool {
+        if self.is_huffman { decode(self.bytes).is_some_and(|text| test(&text)) } else { test(self.bytes) }
+    }
+}
+
+/// The text of a string in the Huffman code, if it has only the characters of [`HUFFMAN`].
+fn decode(coded: &[u8]) -> Option<Vec<u8>> {
+    let mut text = Vec::new();
+    // The bits of the current character, and how far they are beyond the first code of their length.
+    let (mut bits, mut offset) = (0, 0);
+    for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
+        let characters = HUFFMAN.get(bits)?;
+        offset = 2 * offset + usize::from(bit);
+        (bits, offset) = match characters.get(offset) {
+            Some(&character) => {
+                text.push(character);
+                (0, 0)
+            }
+            None => (bits + 1, offset - characters.len()),
+        };
+    }
+    // What is left fills the last byte.
+    (bits < 8).then_some(text)
+}
+
+/// Reads an integer that begins with the low `bits` of a byte (section 5.1), of at most five bytes, as the library does.
+fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
+    let most = (1 << bits) - 1;
+    let mut value = usize::from(*block.get(*at)?) & most;
+    *at += 1;
+    if value < most {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = usize::from(*block.get(*at)?);
+        *at += 1;
+        value += (byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `www.example.com` (appendix C.4.1)
+    const EXAMPLE: &[u8] = &[0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
+    /// `http://127.0.0.1:2379`, as etcd's Go client 3.4 sends it.
+    const URL: &[u8] =
+        &[0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x4e, 0xae, 0x05, 0xc0, 0xb8, 0x6e, 0x09, 0x97, 0x5f];
+
+    #[test]
+    fn the_huffman_code_is_that_of_the_rfc() {
+        for (coded, text) in [
+            (EXAMPLE, Some(&b"www.example.com"[..])),
+            (URL, Some(b"http://127.0.0.1:2379")),
+            // 0x1ffb and 0x1ffc in 13 bits each.
+            (&[0xff, 0xdf, 0xff, 0x3f], Some(b"[]")),
+            // `^`
+            (&[0xff, 0xf3], None),
+        ] {
+            assert_eq!(decode(coded).as_deref(), text);
+        }
+    }
+
+    #[test]
+    fn only_an_authority_that_is_no_host_is_replaced() {
+        let mut blocks = HeaderBlocks::default();
+        let coded = |text: &[u8], length: u8| [&[0x83, 0x41, 0x80 | length], text, &[0x86]].concat();
+        assert_eq!(blocks.repair(&coded(EXAMPLE, 12)), None);
+        assert_eq!(blocks.repair(&coded(URL, 15)).as_deref(), Some(&b"\x83\x41\x01x\x86"[..]));
+        // The name is spelled out, as by gRPC's C library.
+        assert_eq!(
+            blocks.repair(b"\x00\x0a:authority\x07a:1,b:1").as_deref(),
+            Some(&b"\x00\x0a:authority\x01x"[..])
+        );
+        assert_eq!(blocks.repair(b"\x40\x01a\x01#"), None);
+        // The name is that of the newest entry of the table, and then that of the one before.
+        assert_eq!(blocks.repair(b"\x0f\x2f\x01#"), None);
+        assert_eq!(blocks.repair(b"\x0f\x30\x01#").as_deref(), Some(&b"\x0f\x30\x01x"[..]));
+        assert_eq!(blocks.repair(b"\x01\x00").as_deref(), Some(&b"\x01\x01x"[..]));
+    }
+}

@@ -1,0 +1,138 @@
+//! What an HTTP/2 connection passes between TLS, or the socket, and our HTTP/2 library.
+//!
+//! The library resets every request whose `:authority` is not a host with a port, and tells its caller nothing of requests that it
+//! resets. etcd does not look at that field, and its clients put all sorts of text there: `#initially=[ENDPOINTS]`, a URL, a list of
+//! addresses.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`requests`] | finds the header blocks in what the client sends |
+//! | [`hpack`] | replaces an `:authority` in them that the library would refuse |
+//! | [`resets`] | finds the protocol errors in what the library answers, for the log |
+
+mod hpack;
+mod requests;
+mod resets;
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use h2::Reason;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use self::requests::RequestFrames;
+use self::resets::Resets;
+
+/// Bytes before the payload of a frame (RFC 9113 section 4.1).
+const FRAME_HEAD: usize = 9;
+
+#[derive(Clone, Copy)]
+struct FrameHead {
+    /// Bytes of the payload.
+    length: usize,
+    kind: u8,
+    flags: u8,
+    stream: [u8; 4],
+}
+
+impl FrameHead {
+    /// The head with which `bytes` begin, if it is complete.
+    fn read(bytes: &[u8]) -> Option<FrameHead> {
+        let &[high, middle, low, kind, flags, ref stream @ ..] = bytes.first_chunk::<FRAME_HEAD>()?;
+        let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+        Some(FrameHead { length, kind, flags, stream: *stream })
+    }
+
+    fn write(self, out: &mut Vec<u8>) {
+        let [.., high, middle, low] = self.length.to_be_bytes();
+        out.extend([high, middle, low, self.kind, self.flags]);
+        out.extend(self.stream);
+    }
+}
+
+/// A connection that speaks HTTP/2, from its preface on.
+pub(super) struct Http2Stream<S, F> {
+    stream: S,
+    requests: RequestFrames,
+    /// What was passed on and is not read yet.
+    unread: Bytes,
+    resets: Resets,
+    on_error: F,
+}
+
+impl<S, F: Fn(Reason)> Http2Stream<S, F> {
+    /// `on_error` is called whenever the client is told that it has broken the protocol.
+    pub(super) fn new(stream: S, on_error: F) -> Self {
+        Http2Stream {
+            stream,
+            requests: RequestFrames::new(),
+            unread: Bytes::new(),
+            resets: Resets::default(),
+            on_error,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin, F: Unpin> AsyncRead for Http2Stream<S, F> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while this.unread.is_empty() {
+            let before = buf.filled().len();
+            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+            let come = &buf.filled()[before..];
+            if come.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            let Some(instead) = this.requests.pass(come) else { return Poll::Ready(Ok(())) };
+            buf.set_filled(before);
+            this.unread = instead.into();
+        }
+        let length = this.unread.len().min(buf.remaining());
+        buf.put_slice(&this.unread[..length]);
+        this.unread.advance(length);
+        if this.unread.is_empty() {
+            // Frees the buffer: connections stay for long.
+            this.unread = Bytes::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin, F: Fn(Reason) + Unpin> AsyncWrite for Http2Stream<S, F> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(&mut this.stream).poll_write(cx, bytes))?;
+        this.resets.scan(&bytes[..written], &this.on_error);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?;
+        let mut left = written;
+        for slice in slices {
+            let length = slice.len().min(left);
+            this.resets.scan(&slice[..length], &this.on_error);
+            left -= length;
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}

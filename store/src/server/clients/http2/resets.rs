@@ -1,0 +1,76 @@
+//! Finds the frames by which our HTTP/2 library tells a client that it has broken the protocol.
+
+use h2::Reason;
+
+use super::{FRAME_HEAD, FrameHead};
+
+const RST_STREAM: u8 = 3;
+const GOAWAY: u8 = 7;
+/// Bytes of a `GOAWAY` up to the end of its error code (RFC 9113 section 6.8).
+const LONGEST_START: usize = FRAME_HEAD + 8;
+/// The error codes that blame the form of what a client has sent.
+const MALFORMED: [Reason; 5] = [
+    Reason::PROTOCOL_ERROR,
+    Reason::FLOW_CONTROL_ERROR,
+    Reason::FRAME_SIZE_ERROR,
+    Reason::COMPRESSION_ERROR,
+    Reason::ENHANCE_YOUR_CALM,
+];
+
+/// Follows the frames that are sent to a client.
+#[derive(Default)]
+pub(super) struct Resets {
+    /// The first bytes of the current frame, and how many of them there are.
+    start: ([u8; LONGEST_START], usize),
+    /// Bytes up to the next frame, once the start of this one is read.
+    skip: usize,
+}
+
+impl Resets {
+    /// Takes the next bytes that were sent, and reports each error in them.
+    pub(super) fn scan(&mut self, mut bytes: &[u8], mut report: impl FnMut(Reason)) {
+        loop {
+            let skipped = self.skip.min(bytes.len());
+            self.skip -= skipped;
+            let Some((&byte, rest)) = bytes[skipped..].split_first() else { return };
+            bytes = rest;
+            let (start, length) = &mut self.start;
+            start[*length] = byte;
+            *length += 1;
+            let Some(head) = FrameHead::read(&start[..*length]) else { continue };
+            let code_end = match head.kind {
+                RST_STREAM => 4,
+                GOAWAY => 8,
+                _ => 0,
+            };
+            let payload = &start[FRAME_HEAD..*length];
+            if payload.len() < head.length.min(code_end) {
+                continue;
+            }
+            let code = payload.last_chunk().map(|code| Reason::from(u32::from_be_bytes(*code)));
+            if let Some(code) = code.filter(|code| MALFORMED.contains(code)) {
+                report(code);
+            }
+            (self.skip, *length) = (head.length - payload.len(), 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_form_are_reported_however_the_bytes_leave() {
+        let reset = |code: u8| [0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, code];
+        let data_that_looks_like_one = [&[0, 0, 13, 0, 0, 0, 0, 0, 1][..], &reset(1)].concat();
+        let settings = [0, 0, 0, 4, 1, 0, 0, 0, 0];
+        let go_away = [0, 0, 10, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 9, b'n', b'o'];
+        let sent = [&settings[..], &data_that_looks_like_one, &reset(8), &go_away, &reset(1)].concat();
+        for size in 1..=sent.len() {
+            let (mut resets, mut reported) = (Resets::default(), Vec::new());
+            sent.chunks(size).for_each(|bytes| resets.scan(bytes, |code| reported.push(code)));
+            assert_eq!(reported, [Reason::COMPRESSION_ERROR, Reason::PROTOCOL_ERROR], "{size} at a time");
+        }
+    }
+}
