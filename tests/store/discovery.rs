@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::http::Request;
 use weft_tests::ns::Namespace;
+use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
@@ -73,6 +75,71 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     let reader = reader.members[0].endpoint();
     ensure!(reader.value("/a", false)? == "1");
     ensure!(put(&reader, "/v2/keys/a")? == 501);
+    Ok(())
+}
+
+#[test]
+fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> {
+    let mut elsewhere = Cluster::on_loopback(Server::Weft, 1)?;
+    elsewhere.start()?;
+    let registry = elsewhere.members[0].endpoint();
+    let size =
+        format!(r#"{{"key":"{}","value":"{}"}}"#, encoded("/_etcd/registry/t/_config/size"), encoded("3"));
+    for (path, body) in [
+        ("/v3/kv/put", &*size),
+        ("/v3/auth/user/add", r#"{"name":"root","password":"secret"}"#),
+        ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("/v3/auth/enable", "{}"),
+    ] {
+        ensure!(registry.send(&post(path, body))?.status == 200, "{path}");
+    }
+    let members = |count: usize, token: &str, login: &str| -> Result<Cluster<'static>> {
+        let mut cluster = Cluster::on_loopback(Server::Weft, count)?;
+        for member in &mut cluster.members {
+            member.set_flag("initial-cluster", "")?;
+            member.push_flag(&format!("--discovery-token={token}"));
+            member.push_flag(&format!("--discovery-endpoints={}", registry.address));
+            member.push_flag(&format!("--discovery-user={login}"));
+            member.push_flag("--max-learners=1");
+        }
+        Ok(cluster)
+    };
+    let mut cluster = members(3, "t", "root:secret")?;
+    cluster.start()?;
+    for member in &cluster.members {
+        let listed = member.endpoint().get("/v2/members")?.json()?;
+        ensure!(listed["members"].as_array().is_some_and(|members| members.len() == 3), "{listed}");
+    }
+    let vars = cluster.members[0].endpoint().get("/debug/vars")?.text();
+    ensure!(vars.contains("--discovery-user=***") && !vars.contains("secret"), "{vars}");
+
+    // None of these becomes a cluster of its own.
+    for (token, login, says) in [
+        ("t", "root:secret", "already has all its members"),
+        ("other", "root:secret", "no v3 key /_etcd/registry/other/_config/size"),
+        ("t", "root:wrong", "--discovery-password"),
+        ("t", "", "--discovery-user"),
+    ] {
+        let mut late = members(1, token, login)?;
+        late.members[0].start()?;
+        wait_for(says, SOON, || {
+            let log = late.members[0].process()?.log();
+            ensure!(log.lines().any(|line| line.contains("ERROR") && line.contains(says)), "{log}");
+            Ok(())
+        })?;
+    }
+
+    // A member with data needs the other store no longer.
+    elsewhere.members[0].kill9()?;
+    cluster.members[0].kill9()?;
+    cluster.members[0].start()?;
+    cluster.wait_healthy()?;
+
+    for (address, says) in free_addresses::<2>()?.into_iter().zip(["isLearner", "too many learner members"]) {
+        let learner = format!(r#"{{"peerURLs":["http://{address}"],"isLearner":true}}"#);
+        let answer = cluster.members[1].endpoint().send(&post("/v3/cluster/member/add", &learner))?.text();
+        ensure!(answer.contains(says), "{answer}");
+    }
     Ok(())
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use super::registry::{Registry, registry};
 use super::{ConfigError, Note, Url, value};
 use crate::flags::Parsed;
 
 /// Where the first members are found that no flag names.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum Discovery {
     /// In a directory of another store, by its URL.
     Directory {
@@ -14,6 +15,8 @@ pub enum Discovery {
         /// An HTTP proxy that leads there.
         proxy: Option<String>,
     },
+    /// In the v3 keys of another store.
+    Registry(Box<Registry>),
     /// By SRV records.
     Domain {
         name: String,
@@ -22,14 +25,16 @@ pub enum Discovery {
     },
 }
 
-/// Reads `--discovery` and `--discovery-srv`, one of which may stand in the place of `--initial-cluster`.
+/// Reads `--discovery`, `--discovery-endpoints` and `--discovery-srv`, one of which may stand in the place of `--initial-cluster`.
 pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option<Discovery>, ConfigError> {
     let given = |name| parsed.value(name).map(str::to_owned);
     let (directory, domain) = (given("discovery"), given("discovery-srv"));
-    if [&directory, &domain, &given("initial-cluster")].into_iter().flatten().count() > 1 {
+    let sources = [&directory, &domain, &given("initial-cluster")].into_iter().flatten().count();
+    let registry = registry(parsed, sources > 0, notes)?;
+    if sources + usize::from(registry.is_some()) > 1 {
         return Err(ConfigError::Conflict(
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\" or \
-             \"discovery-srv\""
+            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\", \
+             \"discovery-endpoints\" or \"discovery-srv\""
                 .to_owned(),
         ));
     }
@@ -41,7 +46,8 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
         notes.push(Note::Warn("--discovery-proxy has no effect without --discovery".to_owned()));
     }
     let directory = directory.map(|url| Discovery::Directory { url, proxy });
-    Ok(directory.or_else(|| domain.map(|name| Discovery::Domain { name, service })))
+    let registry = registry.map(|registry| Discovery::Registry(Box::new(registry)));
+    Ok(directory.or(registry).or_else(|| domain.map(|name| Discovery::Domain { name, service })))
 }
 
 /// Reads the value of `--initial-cluster`: names with their URLs.
@@ -78,15 +84,19 @@ mod tests {
                 &mut Vec::new(),
             )
         };
-        assert_eq!(read(&[]).unwrap(), None);
-        let directory = |proxy: Option<&str>| {
-            Some(Discovery::Directory { url: "http://a/t".to_owned(), proxy: proxy.map(str::to_owned) })
+        assert!(read(&[]).unwrap().is_none());
+        let directory = |args: &[&str]| match read(args).unwrap() {
+            Some(Discovery::Directory { url, proxy }) if url == "http://a/t" => proxy,
+            other => panic!("{other:?}"),
         };
-        assert_eq!(read(&["--discovery=http://a/t"]).unwrap(), directory(None));
-        let through = read(&["--discovery=http://a/t", "--discovery-proxy=p:3128"]).unwrap();
-        assert_eq!(through, directory(Some("http://p:3128")));
-        let domain = Discovery::Domain { name: "a.example".to_owned(), service: Some("x".to_owned()) };
-        assert_eq!(read(&["--discovery-srv=a.example", "--discovery-srv-name=x"]).unwrap(), Some(domain));
+        assert_eq!(directory(&["--discovery=http://a/t"]), None);
+        assert_eq!(directory(&["--discovery=http://a/t", "--discovery-token=t"]), None);
+        let through = directory(&["--discovery=http://a/t", "--discovery-proxy=p:3128"]);
+        assert_eq!(through.as_deref(), Some("http://p:3128"));
+        let domain = read(&["--discovery-srv=a.example", "--discovery-srv-name=x"]).unwrap();
+        assert!(
+            matches!(domain, Some(Discovery::Domain { name, service: Some(service) }) if name == "a.example" && service == "x")
+        );
         let error = read(&["--discovery-srv=a", "--initial-cluster=a=http://a:1"]).unwrap_err();
         assert!(error.to_string().contains("Choose one of"), "{error}");
     }

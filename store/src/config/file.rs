@@ -1,6 +1,7 @@
 //! `--config-file`: etcd's settings in YAML. Its keys are the flags, and those of certificates are in two groups.
 //!
-//! As in etcd, all other flags and the environment are ignored then.
+//! As in etcd, all other flags and the environment are ignored then. But one that decides membership or access stops the start
+//! if the file leaves that setting out: the member would begin a cluster of its own, or let everybody in.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +9,7 @@ use std::fs;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::{Config, ConfigError, Invocation, Note, table, value};
-use crate::flags::{self, text};
+use crate::flags::{self, FlagError, Parsed, text};
 
 const NAME: &str = "config-file";
 /// The groups, and what goes before the names of their flags; also where these say who is allowed.
@@ -17,7 +18,7 @@ const GROUPS: [(&str, [&str; 2]); 3] = [
     ("peer-transport-security", ["peer-", "peer-cert-"]),
     ("socket-options", ["socket-", "socket-"]),
 ];
-/// A group for which a member would wait for the others. Without it, it would begin a cluster of its own.
+/// The group of v3 discovery. It has groups inside, and the name of each setting is found at any depth.
 const DISCOVERY: &str = "discovery-config";
 /// Of `--proxy`. Without quotes it is no text in YAML.
 const OFF: (&str, &str) = ("proxy", "off");
@@ -27,14 +28,17 @@ const OFF: (&str, &str) = ("proxy", "off");
 /// # Errors
 /// The first thing that is wrong.
 pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
-    let (known, _) = table::without_ignored(args);
-    let parsed = flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned());
-    let path = parsed.as_ref().ok().and_then(|parsed| parsed.value(NAME));
-    let Some(path) = path else { return Config::read(args, env) };
+    let Ok(outside) = parse(args, env) else { return Config::read(args, env) };
+    let Some(path) = outside.value(NAME) else { return Config::read(args, env) };
     let wrong = |why: &dyn std::fmt::Display| value(NAME, format!("{path}: {why}"));
     let bytes = fs::read(path).map_err(|error| wrong(&error))?;
     let content = text::decode(&bytes).map_err(|_| wrong(&text::NOT_UTF8))?;
     let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| wrong(&why))?;
+    if let Some(name) = table::lost_decision(&outside, &parse(&args, &BTreeMap::new())?) {
+        return Err(wrong(&format_args!(
+            "--{name} is set by a flag or variable, but only this file counts: set it in the file, or remove it"
+        )));
+    }
     Ok(match Config::read(&args, &BTreeMap::new())? {
         Invocation::Run(mut config) => {
             config.notes.extend(
@@ -51,6 +55,11 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
     })
 }
 
+fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, FlagError> {
+    let ((known, _), env) = (table::without_ignored(args), table::with_settled_variables(env));
+    flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
+}
+
 /// What is in a file.
 #[derive(Default)]
 struct FileSettings {
@@ -65,8 +74,9 @@ impl FileSettings {
         let documents = YamlLoader::load_from_str(content).map_err(|error| error.to_string())?;
         let mut read = FileSettings::default();
         for (name, value) in documents.first().map(settings).transpose()?.unwrap_or_default() {
-            if name == DISCOVERY && !settings(value)?.is_empty() {
-                return Err(format!("{DISCOVERY} is not supported: use discovery, or initial-cluster"));
+            if name == DISCOVERY {
+                read.add_discovery(name, value)?;
+                continue;
             }
             match GROUPS.iter().find(|(group, _)| *group == name) {
                 Some((_, [all, allowed])) => {
@@ -81,15 +91,37 @@ impl FileSettings {
         Ok(read)
     }
 
+    /// Adds the settings of [`DISCOVERY`], or of a group inside it.
+    fn add_discovery(&mut self, group: &str, yaml: &Yaml) -> Result<(), String> {
+        for (name, value) in settings(yaml)? {
+            let shown = format!("{group}.{name}");
+            match (name, value) {
+                (_, Yaml::Hash(_)) => self.add_discovery(&shown, value)?,
+                ("username", _) => self.add("discovery-user", &shown, value)?,
+                _ => self.add(&format!("discovery-{name}"), &shown, value)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the setting of a flag. `shown` is what the file calls it.
     fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> Result<(), String> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
+        } else if is_decisive(flag) && !matches!(argument(flag, value), Ok(None)) {
+            return Err(format!(
+                "{shown} is not supported, and ignoring it could change who is let in: correct its name, or remove it"
+            ));
         } else {
             self.unknown.push(shown.to_owned());
         }
         Ok(())
     }
+}
+
+/// Whether a setting that the store does not have is meant to say who is a member or a client.
+fn is_decisive(flag: &str) -> bool {
+    flag.starts_with("discovery-") || flag.starts_with("initial-cluster") || flag.contains("-allowed-")
 }
 
 fn settings(yaml: &Yaml) -> Result<Vec<(&str, &Yaml)>, String> {
@@ -134,6 +166,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::config::Discovery;
 
     /// As people take it from etcd's sample, with what it says of each setting left out.
     const SAMPLE: &str = "\
@@ -238,9 +271,61 @@ next-years-setting: {a: [b]}
     }
 
     #[test]
+    fn v3_discovery_is_read_from_its_groups() {
+        let content = "\
+discovery-config:
+  token: t
+  client:
+    endpoints: [a:1, b:1]
+    dial-timeout: 3000000000
+    secure: {cacert: ca.pem, server-name: ''}
+    auth: {username: ann, password: secret}
+";
+        let found = load_file(content.as_bytes()).unwrap().discovery;
+        let Some(Discovery::Registry(registry)) = found else { panic!("{found:?}") };
+        assert_eq!(registry.client.endpoints, ["https://a:1", "https://b:1"]);
+        assert_eq!((&*registry.token, registry.client.dial_timeout.as_secs()), ("t", 3));
+        assert_eq!(registry.client.username.as_deref(), Some("ann"));
+    }
+
+    #[test]
+    fn a_variable_that_decides_membership_or_access_is_not_lost_beside_a_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(
+            file.path(),
+            "initial-cluster-token: t\nclient-transport-security: {client-cert-auth: false}",
+        )
+        .unwrap();
+        let with = |name: &str, value: &str| {
+            let env = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+            load(&[format!("--config-file={}", file.path().display())], &env)
+                .map_err(|error| error.to_string())
+        };
+        assert!(with("ETCD_CLIENT_CERT_AUTH", "true").unwrap_err().contains("--client-cert-auth is set by"));
+        assert!(
+            with("ETCD_INITIAL_CLUSTER", "a=http://a:1").unwrap_err().contains("--initial-cluster is set by")
+        );
+        for (name, value) in [
+            ("ETCD_INITIAL_CLUSTER_TOKEN", "other"),
+            ("ETCD_INITIAL_CLUSTER_STATE", "new"),
+            ("ETCD_NAME", "a"),
+        ] {
+            with(name, value).unwrap();
+        }
+    }
+
+    #[test]
     fn what_is_wrong_is_named_with_the_file() {
         for (content, says) in [
-            ("discovery-config: {token: t}", "discovery-config is not supported"),
+            ("discovery-config: {token: t}", "both --discovery-token and --discovery-endpoints"),
+            (
+                "discovery-config: {client: {secure: {server-name: a}}}",
+                "client.secure.server-name is not supported",
+            ),
+            (
+                "client-transport-security: {allowed-cn: [a]}",
+                "client-transport-security.allowed-cn is not supported",
+            ),
             ("name: {a: b}", "name should be one value"),
             ("- a", "lines such as"),
             ("name: 'x", "quote"),

@@ -1,13 +1,15 @@
 //! Turns etcd's flags and `ETCD_*` variables into a checked [`Config`].
 //!
 //! It opens no file and binds no socket. Where etcd reports the same error, the text is etcd's. A flag that is not
-//! supported is refused by name; a flag that is accepted without effect is named in the log.
+//! supported is refused by name; a flag that is accepted without effect is named in the log. A flag that decides who is
+//! a member or who has access is never of the second kind.
 
 mod cluster;
 pub mod file;
 mod jwt;
 mod ports;
 mod proxy;
+mod registry;
 mod table;
 mod tls;
 mod url;
@@ -19,7 +21,8 @@ use std::time::Duration;
 pub use self::cluster::{Discovery, parse_cluster};
 pub use self::jwt::Jwt;
 pub use self::proxy::ProxySettings;
-pub(crate) use self::table::takes_value;
+pub use self::registry::Registry;
+pub(crate) use self::table::{takes_value, without_secrets};
 pub use self::tls::Tls;
 use self::tls::{both_tls, check_peer_ca, check_scheme, open_doors};
 pub use self::url::{Scheme, Url, UrlError};
@@ -146,6 +149,8 @@ pub struct Config {
     pub origins: Vec<String>,
     /// Whether no member may be removed when too few of the others are connected.
     pub strict_reconfig: bool,
+    /// The most members that may wait to be promoted; any number if `None`.
+    pub max_learners: Option<usize>,
     /// TLS towards clients.
     pub client_tls: Tls,
     /// TLS between members.
@@ -216,6 +221,41 @@ fn log_format(parsed: &Parsed) -> Result<LogFormat, ConfigError> {
     }
 }
 
+fn v3(parsed: &Parsed) -> Result<V3, ConfigError> {
+    Ok(V3 {
+        gateway: parsed.bool("enable-grpc-gateway"),
+        progress: duration(parsed, "experimental-watch-progress-notify-interval")?.max(LEAST_PROGRESS),
+        max_request_bytes: size(parsed, "max-request-bytes")?,
+        max_txn_ops: size(parsed, "max-txn-ops")?,
+        quota_bytes: quota(parsed)?,
+        retention: retention(parsed)?,
+        bcrypt_cost: bcrypt_cost(parsed)?,
+        token_ttl: Duration::from_secs(number(parsed, "auth-token-ttl")?.max(1)),
+    })
+}
+
+/// As in etcd, every stage of `--v2-deprecation` but the first has no v2 API.
+fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
+    let is_enabled = parsed.bool("enable-v2");
+    match parsed.value("v2-deprecation").unwrap_or("not-yet") {
+        "not-yet" if is_enabled => Ok(V2Support::Served),
+        stage @ ("write-only" | "write-only-drop-data" | "write-only-skip-check" | "gone") => {
+            if is_enabled && parsed.given("enable-v2").is_some() {
+                return Err(ConfigError::Conflict(format!(
+                    "--enable-v2 and --v2-deprecation={stage} are mutually exclusive: remove one of them"
+                )));
+            }
+            Ok(V2Support::Off)
+        }
+        "not-yet" => Ok(V2Support::Off),
+        other => Err(value(
+            "v2-deprecation",
+            format!("\"{other}\" is not one of not-yet, write-only, write-only-drop-data, gone"),
+        )),
+    }
+}
+
+const LEARNERS: &str = "experimental-max-learners";
 const LOCAL_CLIENTS: &str = "--advertise-client-urls is not set: if this becomes a member, others tell clients to reach it at \
                              http://localhost:2379";
 
@@ -226,7 +266,7 @@ impl Config {
     /// The first thing that is wrong.
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
-        let flags = table::flags();
+        let (flags, env) = (table::flags(), &table::with_settled_variables(env));
         let parsed = match flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
             Ok(parsed) => parsed,
             Err(FlagError::Help) => return Ok(Invocation::Help),
@@ -264,7 +304,8 @@ impl Config {
         let advertise_peer = urls(parsed, "initial-advertise-peer-urls")?;
         let (proxy, discovery) = (proxy::proxy(parsed)?, cluster::discovery(parsed, &mut notes)?);
         // As in etcd: a proxy has none, and with a directory it may turn out to be one.
-        let may_be_proxy = proxy.is_on || proxy.is_fallback && parsed.value("discovery").is_some();
+        let may_be_full = matches!(discovery, Some(Discovery::Directory { .. } | Discovery::Registry(_)));
+        let may_be_proxy = proxy.is_on || proxy.is_fallback && may_be_full;
         if parsed.given("listen-client-urls").is_some() && parsed.given("advertise-client-urls").is_none() {
             if !may_be_proxy {
                 return Err(ConfigError::Conflict(
@@ -331,24 +372,15 @@ impl Config {
             snapshot_count,
             check_period: Some(duration(parsed, "experimental-corrupt-check-time")?)
                 .filter(|period| !period.is_zero()),
-            v2: if parsed.bool("enable-v2") { V2Support::Served } else { V2Support::Off },
-            v3: V3 {
-                gateway: parsed.bool("enable-grpc-gateway"),
-                progress: duration(parsed, "experimental-watch-progress-notify-interval")?
-                    .max(LEAST_PROGRESS),
-                max_request_bytes: size(parsed, "max-request-bytes")?,
-                max_txn_ops: size(parsed, "max-txn-ops")?,
-                quota_bytes: quota(parsed)?,
-                retention: retention(parsed)?,
-                bcrypt_cost: bcrypt_cost(parsed)?,
-                token_ttl: Duration::from_secs(number(parsed, "auth-token-ttl")?.max(1)),
-            },
+            v2: v2_support(parsed)?,
+            v3: v3(parsed)?,
             mirror: mirror(parsed)?,
             hosts: list(parsed, "host-whitelist").chain(advertised).collect(),
             origins: list(parsed, "cors").collect(),
             client_tls,
             peer_tls,
             strict_reconfig: parsed.bool("strict-reconfig-check"),
+            max_learners: parsed.value(LEARNERS).map(|_| size(parsed, LEARNERS)).transpose()?,
             jwt: jwt::parse(&text("auth-token")).map_err(|why| value("auth-token", why))?,
             log_level: if parsed.bool("debug") { "debug".to_owned() } else { text("log-level") },
             log_format: log_format(parsed)?,
@@ -568,9 +600,9 @@ fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<Stri
             Some(flag) if parsed.given(flag.name).is_none() && !value.is_empty() => {
                 Note::Warn(format!("unrecognized environment variable {name}"))
             }
-            Some(_) => Note::Info(format!(
+            Some(flag) => Note::Info(format!(
                 "recognized and used environment variable {name}={}",
-                crate::client::without_login(value)
+                table::shown(flag.name, value)
             )),
         });
     }

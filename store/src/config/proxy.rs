@@ -24,7 +24,10 @@ pub struct ProxySettings {
 
 pub(super) fn proxy(parsed: &Parsed) -> Result<ProxySettings, ConfigError> {
     let is_fallback = match parsed.value("discovery-fallback").unwrap_or_default() {
-        "proxy" => true,
+        // etcd has no proxy for v3 discovery, so there it has to be asked for.
+        "proxy" => {
+            parsed.value("discovery-endpoints").is_none() || parsed.given("discovery-fallback").is_some()
+        }
         "exit" => false,
         other => return Err(value("discovery-fallback", format!("\"{other}\" is neither exit nor proxy"))),
     };

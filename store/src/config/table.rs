@@ -1,6 +1,9 @@
-//! The table of all flags of etcd 3.2 to 3.4: default, meaning, and whether this store supports them.
+//! The table of all flags of etcd 3.2 to 3.6: default, meaning, and whether this store supports them.
+
+use std::collections::BTreeMap;
 
 use super::{ConfigError, Note};
+use crate::client::without_login;
 use crate::flags::{Flag, Kind, Parsed};
 
 /// What the store makes of a flag.
@@ -20,6 +23,8 @@ use Support::{Full, NoEffect, Only, Unless};
 
 const PINGS: Support =
     NoEffect("this store never ends a connection for its pings, and finds lost clients by TCP's");
+
+const POLLS: Support = NoEffect("discovery asks every second, within --discovery-request-timeout");
 
 /// Name, kind, default, support, help.
 pub(super) type FlagRow = (&'static str, Kind, &'static str, Support, &'static str);
@@ -41,6 +46,16 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("discovery-fallback", Kind::Value, "proxy", Full, "If the cluster is already full: run as a 'proxy', or 'exit'."),
     ("discovery-srv", Kind::Value, "", Full, "Domain whose SRV records name the first members."),
     ("discovery-srv-name", Kind::Value, "", Full, "Suffix of the services in those records."),
+    ("discovery-token", Kind::Value, "", Full, "Token under which the first members find each other in the v3 keys of another store."),
+    ("discovery-endpoints", Kind::Value, "", Full, "Comma list of that store's client URLs."),
+    ("discovery-cacert", Kind::Value, "", Full, "CA that signs its certificates, PEM."),
+    ("discovery-cert", Kind::Value, "", Full, "Certificate shown to it, PEM."),
+    ("discovery-key", Kind::Value, "", Full, "Its key, PEM."),
+    ("discovery-insecure-transport", Kind::Bool, "true", Full, "Use http for endpoints without a scheme, unless a certificate or CA is given."),
+    ("discovery-user", Kind::Value, "", Full, "User in that store: NAME or NAME:PASSWORD."),
+    ("discovery-password", Kind::Value, "", Full, "Password of that user."),
+    ("discovery-dial-timeout", Kind::Value, "2s", Full, "Time for a connection to that store."),
+    ("discovery-request-timeout", Kind::Value, "5s", Full, "Time for each of its answers."),
     ("proxy", Kind::Value, "off", Full, "'on' or 'readonly': be no member, and pass clients on to the members that --initial-cluster names."),
     ("proxy-dial-timeout", Kind::Value, "1000", Full, "Milliseconds for a proxy's connection to a member."),
     ("proxy-failure-wait", Kind::Value, "5000", Full, "Milliseconds for which a proxy avoids a member that it could not reach."),
@@ -57,6 +72,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which a user's token ends that is not used."),
     ("max-txn-ops", Kind::Value, "128", Full, "Operations of a transaction of the v3 API."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
+    ("v2-deprecation", Kind::Value, "not-yet", Full, "'not-yet'; 'write-only', 'write-only-drop-data' and 'gone' mean --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),
     ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "How often watches of the v3 API that ask for it are told that nothing has happened."),
     ("mirror-overlay", Kind::Value, "", Full, "Prefix of a flannel network whose keys are kept equal in the v2 and the v3 keyspace."),
@@ -94,6 +110,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("max-snapshots", Kind::Value, "5", NoEffect("this store keeps one image of its state and no older ones"), "Accepted without effect."),
     ("max-wals", Kind::Value, "5", NoEffect("the raft log recycles its files by itself"), "Accepted without effect."),
     ("strict-reconfig-check", Kind::Bool, "true", Full, "Refuse to remove a member when too few of the others are connected to go on."),
+    ("experimental-max-learners", Kind::Value, "", Full, "Most members that may wait to be promoted; no limit if empty."),
     ("pre-vote", Kind::Bool, "true", NoEffect("pre-vote is always on"), "Always on."),
     ("initial-election-tick-advance", Kind::Bool, "true", NoEffect("elections start as raft draws them"), "Accepted without effect."),
     ("metrics", Kind::Value, "basic", NoEffect("all metrics are always served"), "Accepted without effect."),
@@ -106,7 +123,10 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, "Accepted without effect."),
     ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, "Accepted without effect."),
     ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, "Accepted without effect."),
+    ("discovery-keepalive-time", Kind::Value, "2s", POLLS, "Accepted without effect."),
+    ("discovery-keepalive-timeout", Kind::Value, "6s", POLLS, "Accepted without effect."),
 
+    ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Only("false", "name the CA of --discovery-endpoints in --discovery-cacert"), "Must be false."),
     ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has keys of its own"), "Not supported."),
     ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Only("false", "members' certificates must name their hosts: 'cli pki init' makes such"), "Must be false."),
     ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), "Accepted without effect."),
@@ -159,7 +179,6 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("initial-corrupt-check", false),
     ("log-rotation-config-json", true),
     ("max-concurrent-streams", true),
-    ("max-learners", true),
     ("memory-mlock", false),
     ("raft-read-timeout", true),
     ("raft-write-timeout", true),
@@ -169,7 +188,6 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("stop-grpc-service-on-defrag", false),
     ("txn-mode-write-with-shared-buffer", false),
     ("unsafe-no-fsync", false),
-    ("v2-deprecation", true),
     ("wait-cluster-ready-timeout", true),
     ("warning-apply-duration", true),
     ("warning-unary-request-duration", true),
@@ -177,14 +195,94 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
 /// What new flags of etcd are called before they are settled.
 const NEW: &str = "experimental-";
 /// Flags of ours that have lost that in etcd 3.6.
-const SETTLED: [&str; 3] =
-    ["corrupt-check-time", "peer-skip-client-san-verification", "watch-progress-notify-interval"];
+const SETTLED: [&str; 4] = [
+    "corrupt-check-time",
+    "max-learners",
+    "peer-skip-client-san-verification",
+    "watch-progress-notify-interval",
+];
 
 /// Flags whose value is a duration.
-const DURATIONS: [&str; 2] = ["corrupt-check-time", "watch-progress-notify-interval"];
+const DURATIONS: [&str; 6] = [
+    "corrupt-check-time",
+    "discovery-dial-timeout",
+    "discovery-keepalive-time",
+    "discovery-keepalive-timeout",
+    "discovery-request-timeout",
+    "watch-progress-notify-interval",
+];
+
+/// Flags whose value may be a password.
+const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
+
+/// How the names of the flags begin that decide who is a member, or that restrict access.
+const DECISIVE: [&str; 20] = [
+    "auth-token",
+    "ca-file",
+    "cipher-suites",
+    "client-cert-allowed-",
+    "client-cert-auth",
+    "client-crl-file",
+    "discovery",
+    "enable-grpc-gateway",
+    "enable-v2",
+    "force-new-cluster",
+    "initial-cluster",
+    "max-learners",
+    "peer-ca-file",
+    "peer-cert-allowed-",
+    "peer-client-cert-auth",
+    "peer-crl-file",
+    "tls-max-version",
+    "tls-min-version",
+    "trusted-ca-file",
+    "v2-deprecation",
+];
 
 fn settled(name: &str) -> &str {
     name.strip_prefix(NEW).unwrap_or(name)
+}
+
+/// The value of a flag as others may see it.
+pub(super) fn shown(name: &str, value: &str) -> String {
+    if SECRETS.contains(&name) { "***".to_owned() } else { without_login(value) }
+}
+
+/// A command line as others may see it: without passwords.
+pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
+    let mut previous = String::new();
+    let hide = |word: String| {
+        let flag = std::mem::replace(&mut previous, word.trim_start_matches('-').to_owned());
+        match word.split_once('=') {
+            Some((name, value)) if name.starts_with('-') && !SECRETS.contains(&&*flag) => {
+                format!("{name}={}", shown(name.trim_start_matches('-'), value))
+            }
+            _ => shown(&flag, &word),
+        }
+    };
+    words.map(hide).collect()
+}
+
+/// The first flag that decides membership or access, and that `wanted` changes while `used` leaves it at its default.
+pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed) -> Option<&'static str> {
+    let is_decisive =
+        |name: &str| name == "proxy" || DECISIVE.iter().any(|start| settled(name).starts_with(start));
+    let is_lost = |&&(name, _, default, ..): &&FlagRow| {
+        let is_changed = |parsed: &Parsed| parsed.value(name).is_some_and(|value| !same(value, default));
+        is_decisive(name) && is_changed(wanted) && !is_changed(used)
+    };
+    FLAGS.iter().find(is_lost).map(|(name, ..)| *name)
+}
+
+/// The environment, with the variables of [`SETTLED`] under the names that the table has. If both are set, the newer name counts.
+pub(super) fn with_settled_variables(env: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut env = env.clone();
+    for name in SETTLED.map(|name| name.to_uppercase().replace('-', "_")) {
+        if let Some(value) = env.remove(&format!("ETCD_{name}")).filter(|value| !value.is_empty()) {
+            env.insert(format!("ETCD_EXPERIMENTAL_{name}"), value);
+        }
+    }
+    env
 }
 
 /// Whether there is such a flag, also one without effect.

@@ -296,6 +296,45 @@ fn passwords_are_not_logged() {
 }
 
 #[test]
+fn the_password_for_discovery_is_shown_nowhere() {
+    let registry = [("ETCD_DISCOVERY_TOKEN", "t"), ("ETCD_DISCOVERY_ENDPOINTS", "a:1")];
+    for login in [
+        &[("ETCD_DISCOVERY_USER", "ann:hunter2")][..],
+        &[("ETCD_DISCOVERY_USER", "ann"), ("ETCD_DISCOVERY_PASSWORD", "hunter2")],
+    ] {
+        let config = read(&[], &[&registry, login].concat()).unwrap();
+        assert!(!format!("{config:?}").contains("hunter2"), "{config:?}");
+        let Some(Discovery::Registry(registry)) = config.discovery else { panic!("{config:?}") };
+        assert_eq!(registry.client.password.as_deref(), Some("hunter2"));
+        assert_eq!(registry.client.endpoints, ["http://a:1"]);
+    }
+    let line = "store --discovery-password -a=b -discovery-user=a:b --name a --discovery=http://a:b@c";
+    let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+    assert_eq!(shown, "store --discovery-password *** -discovery-user=*** --name a --discovery=http://***@c");
+}
+
+#[test]
+fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
+    let (token, endpoints) = (("ETCD_DISCOVERY_TOKEN", "t"), ("ETCD_DISCOVERY_ENDPOINTS", "a:1"));
+    for (env, says) in [
+        (&[token][..], "both --discovery-token and --discovery-endpoints"),
+        (&[endpoints], "both --discovery-token and --discovery-endpoints"),
+        (&[token, endpoints, ("ETCD_INITIAL_CLUSTER", "a=http://a:1")], "Choose one of"),
+        (&[token, endpoints, ("ETCD_DISCOVERY_USER", "ann")], "--discovery-user: has no password"),
+        (&[token, endpoints, ("ETCD_DISCOVERY_INSECURE_SKIP_TLS_VERIFY", "true")], "--discovery-cacert"),
+        (&[("ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true")], "not supported"),
+        (&[("ETCD_V2_DEPRECATION", "gone"), ("ETCD_ENABLE_V2", "true")], "mutually exclusive"),
+    ] {
+        let error = read(&[], env).unwrap_err().to_string();
+        assert!(error.contains(says), "{env:?}: {error}");
+    }
+    assert_eq!(read(&["--v2-deprecation=write-only"], &[]).unwrap().v2, V2Support::Off);
+    assert_eq!(read(&["--v2-deprecation=not-yet"], &[]).unwrap().v2, V2Support::Served);
+    assert_eq!(read(&[], &[("ETCD_MAX_LEARNERS", "2")]).unwrap().max_learners, Some(2));
+    assert_eq!(read(&["--max-learners", "2"], &[]).unwrap().max_learners, Some(2));
+}
+
+#[test]
 fn open_doors_are_pointed_out() {
     let warned = |args: &[&str], flag: &str| {
         let notes = read(args, &[]).unwrap().notes;

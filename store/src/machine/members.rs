@@ -35,6 +35,9 @@ pub enum MemberRefusal {
     /// The member to be promoted votes already.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
+    /// There are `--max-learners` already. Only the member that is asked checks this.
+    #[error("etcdserver: too many learner members in cluster")]
+    TooManyLearners,
     /// It has never started.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     NotReady,

@@ -42,6 +42,8 @@ pub struct ApiContext {
     pub peer_certificate: Option<PathBuf>,
     /// Whether no member may be removed when too few of the others are connected.
     pub strict_reconfig: bool,
+    /// The most members that may wait to be promoted; any number if `None`.
+    pub max_learners: Option<usize>,
     /// What the v3 API takes.
     pub v3: V3Limits,
     /// What web pages may ask for.

@@ -11,7 +11,7 @@ use super::api::ApiContext;
 use super::body::{RequestBody, ResponseBody};
 use super::response::{empty, json, message};
 use super::v2::keys::read_json;
-use crate::client::without_login;
+use crate::config::without_secrets;
 use crate::log_level;
 
 /// What etcd shows there, without the memory of a Go program.
@@ -20,8 +20,8 @@ pub(super) fn vars(api: &ApiContext) -> Response<ResponseBody> {
     let leadership = shared.leadership.borrow().0;
     let applied = shared.applied.load(std::sync::atomic::Ordering::Acquire);
     let vars = json!({
-        // Every client may look, so without the passwords in URLs.
-        "cmdline": std::env::args().map(|word| without_login(&word)).collect::<Vec<_>>(),
+        // Every client may look.
+        "cmdline": without_secrets(std::env::args()),
         "file_descriptor_limit": getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft),
         "raft.status": {
             "id": format!("{:x}", shared.member_id),

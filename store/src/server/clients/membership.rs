@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::config::Url;
 use crate::machine::{MemberChange, MemberRefusal};
-use crate::membership::{ClusterApi, Member, joining_id};
+use crate::membership::{ClusterApi, Member, Standing, joining_id};
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::permit::{NotConfirmed, Permit};
 use crate::server::clients::v3::status::GrpcStatus;
@@ -107,7 +107,22 @@ async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> R
         return Err(MembershipError::NotCapable);
     }
     permit.confirm(api).await?;
+    if matches!(change, MemberChange::Add { stays_learner: true, .. })
+        && api.max_learners.is_some_and(|most| learners(api) >= most)
+    {
+        return Err(MemberRefusal::TooManyLearners.into());
+    }
     Ok(api.handle.change_members(change).await??)
+}
+
+/// How many members wait to be promoted.
+fn learners(api: &ApiContext) -> usize {
+    let machine = api.handle.shared().machine.read();
+    machine
+        .membership
+        .members()
+        .filter(|member| machine.standing(member.id) == Some(Standing::Learner))
+        .count()
 }
 
 /// Waits until raft's configuration is as the list asks for.

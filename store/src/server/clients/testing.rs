@@ -41,6 +41,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         admission: Arc::new(Admission::new(16)),
         peer_certificate: None,
         strict_reconfig: true,
+        max_learners: None,
         v3,
         serves_v2: true,
         is_for_metrics: false,

@@ -1,12 +1,13 @@
 //! Finds the first members of a new cluster where `--initial-cluster` does not name them: by SRV records, or by a directory in
 //! another store, in which every new member writes its name and waits until all are there (etcd's discovery protocol).
+//! [`registry`] does the same by the v3 API.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::dns;
+use super::{dns, registry};
 use crate::client::{self, Client, ClientError, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url, parse_cluster};
 use crate::flags::url::{self, HostPort};
@@ -15,7 +16,7 @@ use crate::membership::Member;
 use crate::server::news::news;
 
 /// Time between two looks at the directory.
-const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// Before it is asked again after a failure.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// For one answer, which a proxy may have to fetch from afar.
@@ -52,10 +53,17 @@ pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<D
             config.initial_cluster = members;
             Ok(found)
         }
+        Some(Discovery::Registry(registry)) => {
+            config.token.clone_from(&registry.token);
+            let (found, members) =
+                registry::members(config, &registry).await.context("--discovery-endpoints")?;
+            config.initial_cluster = members;
+            Ok(found)
+        }
     }
 }
 
-type InitialMembers = BTreeMap<String, Vec<Url>>;
+pub(super) type InitialMembers = BTreeMap<String, Vec<Url>>;
 
 async fn by_name(config: &Config, domain: &str, service: Option<&str>) -> anyhow::Result<InitialMembers> {
     let (me, mine) = (&config.name, &config.advertise_peer);
@@ -159,7 +167,7 @@ fn first(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
     nodes
 }
 
-async fn wait(url: &str, error: &ClientError) {
+pub(super) async fn wait(url: &str, error: &ClientError) {
     if let Some(Admitted { held_back }) = news(&error.to_string()) {
         tracing::warn!(url, %error, held_back, "the directory of members does not answer; trying again");
     }

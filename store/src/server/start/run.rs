@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use super::bind::{bind, bind_shared};
 use super::discovery::{self, Discovered};
 use super::signals::Signals;
-use crate::config::{Config, Note, Url, V2Support};
+use crate::config::{Config, Discovery, Note, Url, V2Support};
 use crate::log::LogStore as _;
 use crate::log::engine::EngineLog;
 use crate::log::queued::QueuedLog;
@@ -223,7 +223,9 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
     match discovery::complete(config).await? {
         Discovered::Member if !config.proxy.is_on => return Ok(()),
         Discovered::Full if !config.proxy.is_on && !config.proxy.is_fallback => {
-            bail!("--discovery: the cluster already has all its members")
+            let is_v3 = matches!(config.discovery, Some(Discovery::Registry(_)));
+            let flag = if is_v3 { "--discovery-token" } else { "--discovery" };
+            bail!("{flag}: the cluster already has all its members; add this one with `cli member add`")
         }
         Discovered::Member | Discovered::Full => {}
     }
@@ -277,6 +279,7 @@ fn new_api(
         identities: Arc::new(identities),
         peer_certificate: config.peer_tls.cert.clone(),
         strict_reconfig: config.strict_reconfig,
+        max_learners: config.max_learners,
         v3: V3Limits {
             takes_json: config.v3.gateway,
             max_request_bytes: config.v3.max_request_bytes,

@@ -1,0 +1,76 @@
+//! `--discovery-token` and the flags that go with it: the first members find each other in the v3 keys of another store, as in etcd 3.6.
+
+use std::path::PathBuf;
+
+use super::{ConfigError, Note, duration, list, value};
+use crate::client::{self, TlsFiles};
+use crate::flags::Parsed;
+
+/// The flags that say who this member is to the other store.
+const CREDENTIALS: [&str; 5] =
+    ["discovery-cacert", "discovery-cert", "discovery-key", "discovery-user", "discovery-password"];
+
+/// Another store in which the first members register.
+#[derive(Debug, Clone)]
+pub struct Registry {
+    /// Tells this cluster from the others that register there.
+    pub token: String,
+    /// How to reach it.
+    pub client: client::Config,
+}
+
+/// Reads the flags. `has_other_source` says whether another flag names the first members.
+pub(super) fn registry(
+    parsed: &Parsed,
+    has_other_source: bool,
+    notes: &mut Vec<Note>,
+) -> Result<Option<Registry>, ConfigError> {
+    let token = match (parsed.value("discovery-token"), parsed.value("discovery-endpoints")) {
+        (Some(token), Some(_)) => token.to_owned(),
+        // Some scripts keep the token of `--discovery` in this variable.
+        (token, None) if token.is_none() || has_other_source => {
+            let given = CREDENTIALS
+                .into_iter()
+                .chain(["discovery-token"])
+                .filter(|name| parsed.value(name).is_some());
+            notes.extend(
+                given.map(|name| Note::Warn(format!("--{name} has no effect without --discovery-endpoints"))),
+            );
+            return Ok(None);
+        }
+        _ => {
+            return Err(ConfigError::Conflict(
+                "both --discovery-token and --discovery-endpoints must be set".to_owned(),
+            ));
+        }
+    };
+    let path = |name| parsed.value(name).map(PathBuf::from);
+    let tls =
+        TlsFiles { ca: path("discovery-cacert"), cert: path("discovery-cert"), key: path("discovery-key") };
+    let is_tls = tls.ca.is_some() || tls.cert.is_some() || !parsed.bool("discovery-insecure-transport");
+    let scheme = if is_tls { "https" } else { "http" };
+    let url = |text: String| if text.contains("://") { text } else { format!("{scheme}://{text}") };
+    let (username, password) = login(parsed)?.unzip();
+    let dial_timeout = duration(parsed, "discovery-dial-timeout")?;
+    // The client's limit is for the connection and the answer together, and etcd's for the answer alone.
+    let request_timeout = Some(dial_timeout.saturating_add(duration(parsed, "discovery-request-timeout")?));
+    let endpoints = list(parsed, "discovery-endpoints").map(url).collect();
+    let client = client::Config { endpoints, tls, username, password, dial_timeout, request_timeout };
+    Ok(Some(Registry { token, client }))
+}
+
+/// The name and the password, if there is a user.
+fn login(parsed: &Parsed) -> Result<Option<(String, String)>, ConfigError> {
+    let (name, password) = match (parsed.value("discovery-user"), parsed.value("discovery-password")) {
+        (None, None) => return Ok(None),
+        (None, Some(_)) => return Err(value("discovery-password", "needs --discovery-user too".to_owned())),
+        (Some(name), Some(password)) => (name, password),
+        (Some(both), None) => both.split_once(':').ok_or_else(|| {
+            value(
+                "discovery-user",
+                "has no password: write NAME:PASSWORD, or set --discovery-password".to_owned(),
+            )
+        })?,
+    };
+    Ok(Some((name.to_owned(), password.to_owned())))
+}

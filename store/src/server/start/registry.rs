@@ -1,0 +1,116 @@
+//! etcd's v3 discovery: each new member writes its name into the v3 keys of another store, and waits until all are there.
+//!
+//! ```text
+//! /_etcd/registry/TOKEN/_config/size    3
+//! /_etcd/registry/TOKEN/members/ID      NAME=URL,NAME=URL
+//! ```
+
+use anyhow::{Context, bail};
+use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
+use etcd_proto::mvccpb::KeyValue;
+
+use super::discovery::{Discovered, InitialMembers, PAUSE, wait};
+use crate::client::ClientError;
+use crate::client::v3::{Client, Code, end_of_prefix};
+use crate::config::{Config, Registry, parse_cluster};
+use crate::membership::Member;
+use crate::tree::path;
+
+/// Registers this member, unless it is a proxy or the cluster is full, and returns the first members once all have come.
+///
+/// # Errors
+/// The other store has no size for this token, or refuses this member. One that does not answer is waited for.
+pub(super) async fn members(
+    config: &Config,
+    registry: &Registry,
+) -> anyhow::Result<(Discovered, InitialMembers)> {
+    let store = Client::new(registry.client.clone())?;
+    let directory = path::clean(&format!("/_etcd/registry/{}", registry.token)).into_owned();
+    let size = size(&store, &format!("{directory}/_config/size")).await?;
+    let prefix = format!("{directory}/members/");
+    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
+    let key = format!("{prefix}{:x}", Member::bootstrap(&config.name, &own, &registry.token).id);
+    let value = own.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+    let range_end = end_of_prefix(prefix.as_bytes()).into();
+    let list = RangeRequest { key: prefix.clone().into(), range_end, ..RangeRequest::default() };
+    let mut counted = 0;
+    loop {
+        let members = first(ask(&store, || store.range(list.clone())).await?.kvs, size);
+        let own_entry = members.iter().find(|member| member.key == key.as_bytes());
+        if members.len() == size {
+            let names: Vec<_> = members.iter().map(|member| String::from_utf8_lossy(&member.value)).collect();
+            let cluster =
+                parse_cluster(&names.join(",")).with_context(|| format!("the keys below {prefix}"))?;
+            return Ok((if own_entry.is_some() { Discovered::Member } else { Discovered::Full }, cluster));
+        }
+        if own_entry.is_none() && !config.proxy.is_on {
+            let put =
+                PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
+            ask(&store, || store.put(put.clone())).await?;
+            continue;
+        }
+        if members.len() != counted {
+            counted = members.len();
+            tracing::info!(key = prefix, found = counted, size, "waiting for the other members");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// How many members the cluster is to have.
+async fn size(store: &Client, key: &str) -> anyhow::Result<usize> {
+    let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+    let Some(found) = ask(store, || store.range(request.clone())).await?.kvs.pop() else {
+        bail!(
+            "there is no v3 key {key}: write there how many members the cluster is to have, or correct --discovery-token"
+        );
+    };
+    let size = String::from_utf8_lossy(&found.value).trim().parse().ok().filter(|size| *size > 0);
+    size.with_context(|| format!("the value of {key} is not a number of members"))
+}
+
+/// The members that came first, in this order. As in etcd, a key whose value names no member takes no place.
+fn first(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
+    keys.retain(|key| key.value.contains(&b'='));
+    keys.sort_by_key(|key| key.create_revision);
+    keys.truncate(size);
+    keys
+}
+
+/// Repeats a call until it is answered, or refused for who this member is.
+async fn ask<T, F>(store: &Client, call: impl Fn() -> F) -> anyhow::Result<T>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    loop {
+        match call().await {
+            Ok(answer) => return Ok(answer),
+            Err(error)
+                if matches!(error.rpc_code(), Some(Code::PermissionDenied | Code::InvalidArgument)) =>
+            {
+                bail!(
+                    "{error}; --discovery-user and --discovery-password, or --discovery-cert, must name a user who may read and write there"
+                );
+            }
+            Err(error) => wait(&store.endpoints().join(","), &error).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whoever_registered_first_is_a_member() {
+        let key = |value: &'static str, create_revision, mod_revision| KeyValue {
+            value: value.into(),
+            create_revision,
+            mod_revision,
+            ..KeyValue::default()
+        };
+        let keys = vec![key("c=url", 9, 9), key("stray", 1, 1), key("a=url", 7, 7), key("b=url", 5, 12)];
+        let values: Vec<_> = first(keys, 2).into_iter().map(|key| key.value).collect();
+        assert_eq!(values, ["b=url", "a=url"]);
+    }
+}
