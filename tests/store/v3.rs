@@ -461,6 +461,12 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     let member = &cluster.members[0];
     let value = "v".repeat(100_000);
     let put = || run(member, "put a", &value);
+    // Without a pause between the two requests: the alarm is there as soon as a write is refused.
+    let fill = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
+    let send = |path, body| member.endpoint().send(&post(path, body));
+    ensure!((0..100).any(|_| send("/v3/kv/put", &fill).is_ok_and(|put| put.status != 200)));
+    let listed = send("/v3/maintenance/alarm", "{}")?.text();
+    ensure!(listed.contains("NOSPACE"), "{listed}");
     let refused = wait_for("a refusal", LIMIT, || {
         let put = put()?;
         ensure!(put.code != Some(0), "there is room");

@@ -153,14 +153,27 @@ impl Caller {
     ///
     /// # Errors
     /// It takes as much of a member's disk as it may.
-    pub(super) fn check_quota(&self) -> Result<(), GrpcStatus> {
-        let is_over = |quota: u64| self.shared().keyspace_usage().size > quota;
-        // The alarm comes within a second.
-        if !self.api.v3.quota_bytes.is_some_and(is_over) && !self.shared().is_over_quota() {
-            return Ok(());
+    pub(super) async fn check_quota(&self) -> Result<(), GrpcStatus> {
+        if !self.shared().is_over_quota() {
+            if self.api.v3.quota_bytes.is_none_or(|quota| self.shared().keyspace_usage().size <= quota) {
+                return Ok(());
+            }
+            // In memory of its own, so that writes need not carry its state.
+            Box::pin(self.raise_quota_alarm()).await;
         }
         self.api.admission.log_limit(self.from, OVER_QUOTA);
         Err(GrpcStatus::no_space())
+    }
+
+    /// Raises the alarm now, and not at the next measurement: whoever is refused lists the alarms next.
+    async fn raise_quota_alarm(&self) {
+        let shared = self.shared();
+        shared.disk.set_over_quota(true);
+        let alarm = shared.disk.pending_alarm(shared.member_id, &shared.machine.read().alarms);
+        if let Some(alarm) = alarm {
+            // The write is refused in any case, and the member proposes the alarm again until it is raised.
+            let _ = self.api.handle.propose(alarm, None).await;
+        }
     }
 
     /// Checks that the client is one of those who may do something.

@@ -56,7 +56,7 @@ async fn answer<M: Message + Clone + 'static>(
 
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
-    caller.check_quota()?;
+    caller.check_quota().await?;
     let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else { return Err(odd()) };
     caller.complete(&mut answer.header);
     Ok(answer)
@@ -103,7 +103,7 @@ pub(super) async fn txn(caller: &Caller, request: TxnRequest) -> Result<Bytes, G
 pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<TxnResponse, GrpcStatus> {
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if check::puts(&request) {
-        caller.check_quota()?;
+        caller.check_quota().await?;
     }
     let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else { return Err(odd()) };
     caller.complete(&mut answer.header);

@@ -27,7 +27,7 @@ pub(super) async fn grant(
     caller: &Caller,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, GrpcStatus> {
-    caller.check_quota()?;
+    caller.check_quota().await?;
     let drawn = || (rand::random::<i64>() & i64::MAX).max(1);
     let id = if request.id == 0 { drawn() } else { request.id };
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);

@@ -23,6 +23,8 @@ use crate::wire::command::Command;
 const COMPACTED_SOON: Duration = Duration::from_secs(3);
 /// How often it looks.
 const LOOK: Duration = Duration::from_millis(50);
+/// How long a list of alarms waits for those that other members have raised.
+const NEWS_WAIT: Duration = Duration::from_millis(500);
 
 /// How this member is.
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
@@ -56,6 +58,8 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
     if request.action() != AlarmAction::Get {
         caller.check_may(Who::Root).await?;
     }
+    // Another member may have raised one just now. Without a majority, this member still tells what it knows.
+    let _ = caller.api.handle.linearize(Some(NEWS_WAIT)).await;
     let AlarmRequest { member_id, alarm, .. } = request;
     let unknown = || GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: unknown alarm");
     let kind = match AlarmType::try_from(alarm) {
