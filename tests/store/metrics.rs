@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::ports::free_addresses;
 use weft_tests::v2::MemberEndpoint;
@@ -30,12 +31,20 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     for n in 0..10 {
         endpoint.set(&format!("/{n}"), "x")?;
     }
+    for (request, status) in [(r#"{"key":"YQ=="}"#, 200), (r#"{"key":"YQ==","revision":"99"}"#, 400)] {
+        ensure!(endpoint.send(&post("/v3/kv/range", request))?.status == status, "{request}");
+    }
     let found = metrics(&endpoint)?;
     let value = |name: &str| found.get(name).copied().with_context(|| format!("{name} in {found:#?}"));
     ensure!(value("etcd_server_has_leader")? >= 1.0);
     ensure!(value("etcd_server_proposals_applied_total")? >= 10.0);
     ensure!(value("etcd_server_proposals_committed_total")? >= value("etcd_server_proposals_applied_total")?);
     ensure!(value("etcd_disk_wal_fsync_duration_seconds_count")? >= 1.0);
+    ensure!(value("etcd_disk_wal_write_duration_seconds_sum")? > 0.0);
+    for success in [true, false] {
+        ensure!(value(&format!("etcd_server_range_duration_seconds_count{{success=\"{success}\"}}"))? >= 1.0);
+    }
+    ensure!(found.keys().filter(|name| name.starts_with("etcd_network_known_peers{Local=")).count() == 3);
     ensure!(value("etcd_debugging_store_writes_total{action=\"set\"}")? >= 10.0);
     ensure!(value("etcd_http_received_total{method=\"PUT\"}")? >= 10.0);
     ensure!(value("etcd_http_successful_duration_seconds_count{method=\"PUT\"}")? >= 10.0);

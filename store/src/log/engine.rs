@@ -20,8 +20,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use prometheus::{Histogram, HistogramOpts};
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
@@ -30,6 +31,18 @@ use super::files::{APPEND, LogFiles};
 use super::scan::{self, ScanReport};
 use super::{LogError, LogStore};
 use crate::machine::Position;
+
+/// How long writes take without their syncs. Like raft-engine's own metrics it belongs to the process, and has etcd's buckets.
+pub(crate) static WRITE_TIMES: LazyLock<Histogram> = LazyLock::new(|| {
+    let options = HistogramOpts::new(
+        "etcd_disk_wal_write_duration_seconds",
+        "Time of writes to the raft log, without their syncs.",
+    );
+    let buckets = prometheus::exponential_buckets(0.001, 2.0, 14);
+    buckets
+        .and_then(|buckets| Histogram::with_opts(options.buckets(buckets)))
+        .expect("the name and the buckets are valid")
+});
 
 const KEY_HARD: &[u8] = b"hard";
 const KEY_TRUNCATED: &[u8] = b"trunc";
@@ -278,6 +291,7 @@ impl<D: Disk> EngineLog<D> {
             self.stale.drop(self.generation, &mut batch);
             fill(&mut batch).map_err(fail(&self.dir))?;
             let written = self.engine.write(&mut batch, true);
+            WRITE_TIMES.observe(raft_engine::take_perf_context().log_write_duration.as_secs_f64());
             self.check_synced()?;
             match written {
                 Ok(_) => {

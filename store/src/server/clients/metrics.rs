@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 
 use super::api::{ApiContext, ETCD_VERSION};
+use crate::membership::Member;
 use crate::server::clock::unix_seconds;
 use crate::server::metrics::Metrics;
 use crate::server::shared::SharedState;
@@ -77,6 +78,10 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
     add(text, "etcd_server_version", "The version of etcd whose API is served.", [(labels, 1)]);
     let labels = format!("{{server_id=\"{:x}\"}}", shared.member_id);
     add(text, "etcd_server_id", "This member.", [(labels, 1)]);
+    let pair =
+        |member: &Member| (format!("{{Local=\"{:x}\",Remote=\"{:x}\"}}", shared.member_id, member.id), 1);
+    let known: Vec<_> = shared.members.borrow().members.iter().map(pair).collect();
+    add(text, "etcd_network_known_peers", "The members that this one knows, itself too.", known);
     // Not there before the members have agreed on it.
     let version = shared.machine.read().membership.version.clone();
     let version = version.rsplit_once('.').map(|(shown, _)| format!("{{cluster_version=\"{shown}\"}}"));

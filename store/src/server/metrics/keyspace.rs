@@ -1,5 +1,7 @@
 //! Counts what is done with the v3 keyspace and its leases.
 
+use std::time::Duration;
+
 use etcd_proto::etcdserverpb::TxnResponse;
 use etcd_proto::etcdserverpb::response_op::Response;
 use prometheus::{Histogram, IntCounter};
@@ -12,6 +14,8 @@ use crate::mvcc::request::{V3Answer, V3Change};
 #[derive(Debug)]
 pub struct KeyspaceCounts {
     ranges: IntCounter,
+    /// Of calls of `Range` that have failed, and of those that have succeeded.
+    range_times: [Histogram; 2],
     puts: IntCounter,
     deletes: IntCounter,
     txns: IntCounter,
@@ -33,7 +37,14 @@ struct Operations {
 
 impl KeyspaceCounts {
     pub(super) fn new(make: &Maker) -> KeyspaceCounts {
+        let range_times = make.histograms(
+            "etcd_server_range_duration_seconds",
+            "Time in which ranges were read, without the wait for a quorum.",
+            &["success"],
+            Some((0.0001, 20)),
+        );
         KeyspaceCounts {
+            range_times: ["false", "true"].map(|success| range_times.with_label_values(&[success])),
             ranges: make.counter("etcd_mvcc_range_total", "Ranges of the v3 keyspace that were read."),
             puts: make.counter("etcd_mvcc_put_total", "Puts, also those within transactions."),
             deletes: make.counter("etcd_mvcc_delete_total", "Deletes, also those within transactions."),
@@ -63,6 +74,11 @@ impl KeyspaceCounts {
     /// A range was read.
     pub fn read(&self) {
         self.ranges.inc();
+    }
+
+    /// A call of `Range` has taken so long.
+    pub fn time_range(&self, is_success: bool, took: Duration) {
+        self.range_times[usize::from(is_success)].observe(took.as_secs_f64());
     }
 
     /// A transaction was carried out that only reads so many ranges.

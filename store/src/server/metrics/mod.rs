@@ -10,6 +10,7 @@ pub mod work;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, TextEncoder};
 
@@ -18,6 +19,7 @@ use self::keyspace::KeyspaceCounts;
 use self::make::{Buckets, Maker};
 use self::transfers::Transfers;
 use self::work::{ApplyTimes, DiskWork};
+use crate::log::engine::WRITE_TIMES;
 use crate::mvcc;
 
 /// What raft-engine calls the time of its syncs, and etcd's name for it.
@@ -160,6 +162,7 @@ impl Metrics {
             family.set_name(family.get_name().replacen("etcd_", "etcd_debugging_", 1));
             family
         }));
+        families.extend(WRITE_TIMES.collect());
         let mut written = 0.0;
         for mut family in prometheus::gather() {
             if family.get_name() == WRITTEN {

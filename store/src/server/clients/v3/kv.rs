@@ -13,6 +13,7 @@ use super::status::{GrpcCode, GrpcStatus};
 use crate::mvcc::check;
 use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
+use crate::server::clock::now;
 use crate::server::limits::INLINE_GET_BYTES;
 use crate::users::permission::KeyAccess;
 
@@ -25,6 +26,13 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Byte
     if !request.serializable {
         caller.linearize().await?;
     }
+    let begun = now();
+    let answer = read_range(caller, request).await;
+    caller.shared().metrics.keyspace.time_range(answer.is_ok(), now() - begun);
+    answer
+}
+
+async fn read_range(caller: &Caller, request: RangeRequest) -> Result<Bytes, GrpcStatus> {
     let selection = {
         let machine = caller.shared().machine.read();
         let users = machine.keyspace.users();
