@@ -504,17 +504,17 @@ fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
             let before = open_to_stranger(&member, &asked, dir.path())?;
             ensure!(before.iter().any(|open| open == "GET /version"), "{before:?}");
             ensure!(!before.iter().any(|open| open == "POST /v2/members"), "{before:?}");
+            let mut replies = Vec::new();
             for step in &steps {
-                let reply = send(&member, step, &[("Authorization", &basic_login("root:mine"))])?;
+                replies.push(send(&member, step, &[("Authorization", &basic_login("root:mine"))])?.text());
                 let now = open_to_stranger(&member, &asked, dir.path())?;
                 let gained: Vec<_> = now.iter().filter(|open| !before.contains(open)).collect();
                 ensure!(gained.is_empty(), "{closed:?} has users, and {step:?} opens {gained:?}");
-                ensure!(
-                    reply.text().contains("API has users, so its root must ask"),
-                    "{step:?}: {}",
-                    reply.text()
-                );
             }
+            ensure!(
+                replies.iter().all(|reply| reply.contains("API has users, so its root must ask")),
+                "{replies:?}"
+            );
 
             // The real root may.
             let steps = make_root(open, "another");
