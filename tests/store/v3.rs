@@ -558,3 +558,38 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
     }
     Ok(())
 }
+
+/// kubeadm wants 3.5.24 or later. From such a version an API server concludes that a progress request is answered with the current
+/// revision, after all events up to it, and also on a watch that has had no event.
+#[test]
+fn the_store_does_what_kubernetes_concludes_from_its_version() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    let status = endpoint.send(&post("/v3/maintenance/status", "{}"))?.json()?;
+    ensure!(endpoint.get("/version")?.json()?["etcdserver"] == status["version"], "{status}");
+    let version = status["version"].as_str().context("a version")?.split('.').map(str::parse);
+    ensure!(version.collect::<Result<Vec<u32>, _>>()? >= vec![3, 5, 24], "{status}");
+
+    // `a` at the revisions 2 and 3, and `b` at 4.
+    for key in ["YQ==", "YQ==", "Yg=="] {
+        ensure!(endpoint.send(&post("/v3/kv/put", &json!({ "key": key }).to_string()))?.status == 200);
+    }
+    for (start, expected) in [(2, 2), (3, 1), (4, 0)] {
+        let create = json!({ "create_request": { "key": "YQ==", "start_revision": start } });
+        let requests = format!("{create}{}", json!({ "progress_request": {} }));
+        let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), LIMIT)?;
+        let (mut events, mut seen) = (0, 0);
+        let progress = loop {
+            let answer: Value = serde_json::from_str(&watch.wait_lines(seen, LIMIT)?[seen])?;
+            if answer["result"]["watch_id"] == "-1" {
+                break answer;
+            }
+            events += answer["result"]["events"].as_array().map_or(0, Vec::len);
+            seen += 1;
+        };
+        ensure!(events == expected, "from {start}: {events} events before {progress}");
+        ensure!(progress["result"]["header"]["revision"] == "4", "from {start}: {progress}");
+    }
+    Ok(())
+}

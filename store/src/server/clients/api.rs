@@ -9,8 +9,9 @@ use super::identity::Identities;
 use crate::server::handle::MemberHandle;
 use crate::server::peers::PeerTable;
 
-/// The version of etcd whose API this store serves; clients parse it.
-pub const ETCD_VERSION: &str = "3.5.21";
+/// The version of etcd whose API this store serves; clients parse it. kubeadm refuses an external etcd before 3.5.24. From 3.5.13
+/// on, Kubernetes serves consistent reads from its cache, and relies on the answers to progress requests of watches for that.
+pub const ETCD_VERSION: &str = "3.5.30";
 /// The cluster version that goes with it.
 pub const CLUSTER_VERSION: &str = "3.5.0";
 
