@@ -6,7 +6,7 @@
 //! see [`weft_tests::faults`]. The short form runs with the other tests; the long one is
 //!
 //! ```sh
-//! WEFT_FAULT_ROUNDS=100 cargo test -p weft-tests --test linear -- --nocapture
+//! WEFT_FAULT_ROUNDS=100 tests/run --test store linear:: --no-capture
 //! ```
 //!
 //! `WEFT_FAULT_SEED` repeats a schedule. It does not repeat a run: threads, disks and the network take their own time.

@@ -1,7 +1,7 @@
 //! A v3 keyspace of two million keys and 2 GB: how long a start takes to read it, and how much memory it needs. Alone in its
 //! process, so that resident memory shows it.
 //!
-//! `cargo test --release -p store --test keyspace_size -- --ignored --nocapture`
+//! `cargo test --release -p store --test library keyspace_size -- --ignored --nocapture`
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a measurement")]
 
