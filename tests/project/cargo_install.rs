@@ -7,14 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::{command, prepared, programs};
 
-/// Nothing but the commit is there for `cargo install`, so what is not committed is not tested.
+/// `cargo install` takes the manifests and the programs' `main.rs` from the last commit, and the libraries that are built already.
 #[test]
 fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     programs::require_root()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("workspace root")?;
     let prefix = tempfile::tempdir()?;
     let mut install = prepared::online(programs::tool("cargo")?)?;
-    // Its dependencies have been built for the other tests with this profile.
     install.args(["install", "--locked", "--debug", "--git"]).arg(format!("file://{}", root.display()));
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
     command::run_with(&mut install, b"", Duration::from_secs(1800))?.ok()?;

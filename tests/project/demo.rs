@@ -151,7 +151,6 @@ fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
     // Nor is a name in its way whose record is lost.
-    fs::create_dir_all("/run/netns")?;
     fs::write("/run/netns/weft-demo-host1", "")?;
     let mut kept = scene.keep()?;
     scene.kill_stage()?;

@@ -52,6 +52,8 @@ impl DemoScene {
     /// # Errors
     /// When the kernel's lists cannot be read or no directory can be made.
     pub fn new() -> Result<Self> {
+        // All programs that name namespaces share this directory, so none removes it.
+        fs::create_dir_all("/run/netns")?;
         Ok(Self {
             namespaces: ns::names(),
             links: links()?,

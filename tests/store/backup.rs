@@ -289,7 +289,8 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     let ask = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
-        etcdctl.env("ETCDCTL_API", api).arg(endpoint).args(args);
+        // Its 2 s for a connection include the check of the password.
+        etcdctl.env("ETCDCTL_API", api).env("ETCDCTL_DIAL_TIMEOUT", "30s").arg(endpoint).args(args);
         command::run_with(&mut etcdctl, input.as_bytes(), SOON)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");
