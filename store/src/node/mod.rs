@@ -8,6 +8,10 @@
 //! 2. entries and hard state are given to the log, which may take its time,
 //! 3. once they are durable, the messages leave that depend on them.
 //!
+//! Every message with a term depends on that term. The crate lets a leader send at once, because it has saved its term before it
+//! asked for votes. A lone voter asks nobody, though: if it told a learner of an unsaved term and crashed, it would lead that term
+//! again, with other entries at the same indexes.
+//!
 //! A snapshot from the leader takes the same way: the caller replaces the applied state by it, the log begins anew after it, and
 //! this member tells the leader that it has it once both are durable.
 //!
@@ -118,8 +122,6 @@ struct Unsaved {
     ready: u64,
     /// How many appends must be durable.
     appends: u64,
-    /// The term that is durable then.
-    term: u64,
     /// What may leave then.
     messages: Vec<Message>,
 }
@@ -129,8 +131,8 @@ pub struct Core<L: LogStore> {
     raw: RawNode<RaftStorage<L>>,
     warnings: Arc<Warnings>,
     unsaved: VecDeque<Unsaved>,
-    /// The term in the durable hard state.
-    saved_term: u64,
+    /// The number of the last ready that must be durable before any message with a term leaves.
+    messages_wait_for: u64,
     /// Index of the last committed entry that was handed on.
     handed_on: u64,
     /// How far the state is applied. Raft is not told of what the log has not saved.
@@ -175,15 +177,20 @@ impl<L: LogStore> Core<L> {
         let storage = RaftStorage::new(log, change::to_conf_state(&voters.into()), applied);
         let warnings = Arc::new(Warnings::default());
         let raw = RawNode::new(&raft_config, storage, &logger::to_tracing(config.id, &warnings))?;
-        let (saved_term, index) = (raw.raft.term, applied.index);
-        Ok(Core { raw, warnings, unsaved: VecDeque::new(), saved_term, handed_on: index, applied: index })
+        Ok(Core {
+            raw,
+            warnings,
+            unsaved: VecDeque::new(),
+            messages_wait_for: 0,
+            handed_on: applied.index,
+            applied: applied.index,
+        })
     }
 
     /// Advances raft's clock by one tick.
     pub fn tick(&mut self) {
         self.warnings.tick();
-        // A candidate must have saved its log, and could not save its vote now.
-        if self.is_saved() || self.leadership().leads {
+        if self.can_campaign() || self.leadership().leads {
             self.raw.tick();
         }
         let in_use =
@@ -207,9 +214,13 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Whether the log has all entries after the applied one, which an election reads: not while a snapshot is being saved.
+    /// Whether this member may start an election.
+    ///
+    /// Its whole log must be durable, including what raft has not handed to the log yet: a lone voter leads at once, and the crate
+    /// panics on a new leader with unsaved entries. The log must also have all entries after the applied one, which an election reads.
     fn can_campaign(&self) -> bool {
-        self.raw.raft.raft_log.applied >= self.log().truncated().index
+        let is_durable = self.is_saved() && self.saved() == self.last_index();
+        is_durable && self.raw.raft.raft_log.applied >= self.log().truncated().index
     }
 
     /// Whether a correct member can have sent this message.
@@ -298,9 +309,11 @@ impl<L: LogStore> Core<L> {
         self.raw.read_index(context);
     }
 
-    /// Starts an election now.
+    /// Starts an election now, unless this member waits for its disk.
     pub fn campaign(&mut self) {
-        if let Err(error) = self.raw.campaign() {
+        if self.can_campaign()
+            && let Err(error) = self.raw.campaign()
+        {
             tracing::debug!(%error, "cannot start an election");
         }
     }
@@ -446,8 +459,10 @@ impl<L: LogStore> Core<L> {
     /// committed entries that raft has at hand: those that are in this member's log on disk.
     fn write(&mut self, effects: &mut Effects) -> Result<(), CoreError> {
         let mut ready = self.raw.ready();
-        self.add_messages(&mut effects.messages, ready.take_messages());
         let (entries, hard_state) = (ready.take_entries(), ready.hs().cloned());
+        if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
+            self.messages_wait_for = ready.number();
+        }
         if *ready.snapshot() != Snapshot::default() {
             let snapshot = ready.snapshot().clone();
             let meta = snapshot.get_metadata();
@@ -460,28 +475,31 @@ impl<L: LogStore> Core<L> {
         if !entries.is_empty() || hard_state.is_some() {
             log.append(entries, hard_state.as_ref(), ready.must_sync())?;
         }
-        let appends = log.begun();
-        let (at_once, messages) =
-            ready.take_persisted_messages().into_iter().partition(|message| self.claims_nothing(message));
-        self.add_messages(&mut effects.messages, at_once);
-        self.unsaved.push_back(Unsaved {
-            ready: ready.number(),
-            appends,
-            term: self.raw.raft.term,
-            messages,
-        });
+        let number = ready.number();
+        self.unsaved.push_back(Unsaved { ready: number, appends: log.begun(), messages: Vec::new() });
+        for message in ready.take_messages() {
+            self.send_after(self.messages_wait_for, message, &mut effects.messages);
+        }
+        for message in ready.take_persisted_messages() {
+            // Questions to the leader and answers to heartbeats say nothing about the log. So a slow disk keeps nobody from reading.
+            let after = match message.get_msg_type() {
+                MessageType::MsgPropose | MessageType::MsgReadIndex => 0,
+                MessageType::MsgHeartbeatResponse => self.messages_wait_for,
+                _ => number,
+            };
+            self.send_after(after, message, &mut effects.messages);
+        }
         (effects.reads, effects.committed) = (ready.take_read_states(), ready.take_committed_entries());
         self.raw.advance_append_async(ready);
         Ok(())
     }
 
-    /// Whether a follower's message is true whatever its log has saved: a question to the leader, or the answer to a heartbeat in a
-    /// term that is saved. So a slow disk keeps nobody from reading.
-    fn claims_nothing(&self, message: &Message) -> bool {
-        match message.get_msg_type() {
-            MessageType::MsgPropose | MessageType::MsgReadIndex => true,
-            MessageType::MsgHeartbeatResponse => message.term <= self.saved_term,
-            _ => false,
+    /// Holds a message until the ready with this number is durable. If it is already, adds the message to `at_once`.
+    fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
+        self.fix_append_start(&mut message);
+        match self.unsaved.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
+            Ok(at) => self.unsaved[at].messages.push(message),
+            Err(_) => at_once.push(message),
         }
     }
 
@@ -493,9 +511,8 @@ impl<L: LogStore> Core<L> {
         while self.unsaved.front().is_some_and(|unsaved| unsaved.appends <= saved) {
             let Some(unsaved) = self.unsaved.pop_front() else { break };
             is_any = true;
-            self.saved_term = unsaved.term;
             self.raw.on_persist_ready(unsaved.ready);
-            self.add_messages(messages, unsaved.messages);
+            messages.extend(unsaved.messages);
         }
         if is_any {
             self.tell_applied();
@@ -558,13 +575,6 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    fn add_messages(&self, to: &mut Vec<Message>, messages: Vec<Message>) {
-        to.extend(messages.into_iter().map(|mut message| {
-            self.fix_append_start(&mut message);
-            message
-        }));
-    }
-
     /// Corrects the position before the first entry of an append message. The raft crate may add entries to
     /// an append message that has not been sent. If that message had no entries, the crate does not check
     /// that the new ones follow its position. The follower would store them under the wrong position and
@@ -573,8 +583,12 @@ impl<L: LogStore> Core<L> {
         let Some(first) = message.entries.first().map(|entry| entry.index) else { return };
         if message.get_msg_type() == MessageType::MsgAppend && first != message.index + 1 {
             let before = first.saturating_sub(1);
+            // In a later term, another leader may have replaced the entry before them.
+            let is_current = message.term == self.raw.raft.term;
             match self.raw.raft.raft_log.term(before) {
-                Ok(term) if term > 0 || before == 0 => (message.index, message.log_term) = (before, term),
+                Ok(term) if is_current && (term > 0 || before == 0) => {
+                    (message.index, message.log_term) = (before, term);
+                }
                 // The term before the first entry is unknown. Without entries the message is a valid probe.
                 _ => message.entries.clear(),
             }

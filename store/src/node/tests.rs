@@ -450,6 +450,90 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     assert_eq!((processed(core).1, core.saved()), (None, last + 1), "once is enough");
 }
 
+/// Member 1, with the given configuration and a new log.
+fn first_of(voters: Voters) -> Core<MemLog> {
+    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    Core::new(&config, voters, START, MemLog::default()).unwrap()
+}
+
+/// A message to member 1.
+fn message_from(from: u64, kind: MessageType, term: u64) -> Message {
+    let mut message = Message { from, to: 1, term, ..Message::default() };
+    message.set_msg_type(kind);
+    message
+}
+
+#[test]
+fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
+    let mut core = first_of(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
+    core.log_mut().stall(true);
+    core.campaign();
+    assert!(core.leadership().leads);
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.tick();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.log_mut().stall(false);
+    let held = [(MessageType::MsgAppend, START.index), (MessageType::MsgHeartbeat, 0)];
+    assert_eq!(processed(&mut core), (held.to_vec(), Some(START.index + 1)));
+    // From now on the learner writes while the leader does.
+    let answer = message_from(2, MessageType::MsgAppendResponse, core.leadership().term);
+    core.step(Message { index: START.index + 1, ..answer }).unwrap();
+    sent(&mut core);
+    core.log_mut().stall(true);
+    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    assert_eq!(processed(&mut core), (vec![(MessageType::MsgAppend, START.index + 1)], None));
+}
+
+#[test]
+fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
+    let mut core = first_of(vec![1, 2, 3].into());
+    core.log_mut().stall(true);
+    for _ in 0..2 {
+        core.step(message_from(2, MessageType::MsgHeartbeat, 5)).unwrap();
+        assert_eq!(sent(&mut core), []);
+    }
+    core.log_mut().stall(false);
+    assert_eq!(processed(&mut core).0, [(MessageType::MsgHeartbeatResponse, 0); 2]);
+}
+
+/// The last voter may still get messages of the leader that has left.
+#[test]
+fn a_lone_voter_is_not_elected_with_unsaved_entries() {
+    for is_with_the_log in [false, true] {
+        let mut core = first_of(vec![1].into());
+        core.step(message_from(2, MessageType::MsgHeartbeat, 2)).unwrap();
+        sent(&mut core);
+        core.log_mut().stall(true);
+        let entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
+        let append = message_from(2, MessageType::MsgAppend, 2);
+        core.step(Message { index: START.index, log_term: START.term, entries, ..append }).unwrap();
+        if is_with_the_log {
+            sent(&mut core);
+        }
+        core.step(message_from(2, MessageType::MsgTimeoutNow, 2)).unwrap();
+        core.campaign();
+        assert!(!core.leadership().leads);
+        core.log_mut().stall(false);
+        sent(&mut core);
+        (0..11).for_each(|_| core.tick());
+        assert!(core.leadership().leads);
+    }
+}
+
+#[test]
+fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
+    let mut core = first_of(vec![1, 2, 3].into());
+    let theirs = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
+    let append =
+        Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
+    core.step(Message { entries: theirs, ..append.clone() }).unwrap();
+    // What raft had batched when this member led term 3, and had an entry of that term before this one.
+    let entries = vec![Entry { index: START.index + 2, term: 3, ..Entry::default() }].into();
+    let mut batched = Message { from: 1, to: 3, term: 3, entries, ..append };
+    core.fix_append_start(&mut batched);
+    assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
+}
+
 #[test]
 fn reads_are_confirmed_by_a_quorum_only() {
     let (mut cluster, leader) = led_cluster();
