@@ -8,7 +8,6 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, Message, MessageType};
 use store::machine::{Comparison, Machine};
 use store::mvcc::request::V3Change;
-use store::node::Leadership;
 use store::tree::{Digest, Event};
 use store::wire::command::{Command, CommandWithId, RequestId};
 
@@ -21,8 +20,8 @@ pub(crate) type Broken = String;
 /// What the cluster as a whole has done.
 #[derive(Default)]
 pub(crate) struct Checks {
-    /// Who led in which term.
-    leaders: BTreeMap<u64, u64>,
+    /// Who led in which term: the member, and which of its starts.
+    leaders: BTreeMap<u64, (u64, u64)>,
     /// For whom a member voted in a term.
     votes: BTreeMap<(u64, u64), u64>,
     /// What was applied at a raft index: a hash of the entry and of what came of it.
@@ -74,19 +73,21 @@ impl Checks {
         }
     }
 
-    /// A member says who leads.
-    pub(crate) fn leadership(&mut self, member: u64, now: Leadership) {
-        if now.leads {
-            let first = *self.leaders.entry(now.term).or_insert(member);
-            self.agree(first == member, || {
-                format!("members {first} and {member} both lead in term {}", now.term)
-            });
-        }
+    /// A member acts as the leader of a term after its start number `life`. After a restart it needs a new term.
+    pub(crate) fn leads(&mut self, member: u64, life: u64, term: u64) {
+        let (first, first_life) = *self.leaders.entry(term).or_insert((member, life));
+        self.agree(first == member, || format!("members {first:x} and {member:x} both lead in term {term}"));
+        self.agree(first_life == life, || {
+            format!("member {member:x} leads term {term} again after a restart")
+        });
     }
 
-    /// A message leaves a member. `term_of` is the term of the last entry that it says to have.
-    pub(crate) fn leaves(&mut self, message: &Message, term_of: impl Fn(u64) -> Option<u64>) {
+    /// A message leaves a member after its start number `life`. `term_of` is the term of the last entry that it says to have.
+    pub(crate) fn leaves(&mut self, message: &Message, life: u64, term_of: impl Fn(u64) -> Option<u64>) {
         match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
+                self.leads(message.from, life, message.term)
+            }
             MessageType::MsgRequestVoteResponse if !message.reject => {
                 let (from, term, to) = (message.from, message.term, message.to);
                 let first = *self.votes.entry((from, term)).or_insert(to);

@@ -325,7 +325,16 @@ impl LogStore for SimLog {
             inner.held = hard;
             return Ok(());
         }
-        inner.write(WriteContent::Append(entries, hard))
+        // Only a lone voter has its vote and the first entry of the term in one write.
+        let elects_itself = hard.as_ref().is_some_and(|hard| {
+            let is_new_vote = hard.vote != 0 && hard.term > inner.live.hard_state().term;
+            is_new_vote && entries.last().is_some_and(|entry| entry.term == hard.term)
+        });
+        inner.write(WriteContent::Append(entries, hard))?;
+        if elects_itself && inner.mutant == Some(Mutant::LeadBeforeSync) {
+            inner.unsaved.iter_mut().for_each(|saved| *saved = 0);
+        }
+        Ok(())
     }
 
     fn installing(&self) -> Option<Position> {

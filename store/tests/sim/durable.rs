@@ -36,14 +36,27 @@ impl World {
         self.check_committed(from, message.commit)
     }
 
+    /// A round of this member is over. If it is the first to commit more, notes by whose disks: when somebody relies on those
+    /// entries, other members may vote.
+    pub(crate) fn note_commit(&mut self, member: u64) {
+        let Some(running) = self.hosts[&member].running.as_ref() else { return };
+        let index = running.replica.committed();
+        if index > self.commits.back().map_or(self.committed, |(last, _)| *last) {
+            self.commits.push_back((index, running.configurations()));
+        }
+    }
+
     /// A member relies on this entry being committed.
     pub(crate) fn check_committed(&mut self, member: u64, index: u64) -> Result<(), Broken> {
         if index <= self.committed {
             return Ok(());
         }
         let Some(running) = self.hosts[&member].running.as_ref() else { return Ok(()) };
-        // A change of the members may have come into force after the entry was counted.
-        let configurations = [running.voters_before.clone(), running.replica.voters()];
+        while self.commits.front().is_some_and(|(last, _)| *last < index) {
+            self.commits.pop_front();
+        }
+        let configurations =
+            self.commits.front().map_or_else(|| running.configurations(), |(_, noted)| noted.clone());
         let term = running.replica.log().term(index).ok().flatten();
         let now = self.now;
         let has = |id: &u64| {

@@ -35,15 +35,13 @@ use world::{Plan, World};
 const FIXED: std::ops::RangeInclusive<u64> = 1..=15;
 /// Seeds that run until every fault has occurred: which ones do changes with the course of the others.
 const MORE: std::ops::RangeInclusive<u64> = 16..=60;
-/// Seeds that once found something, as long as their course stays the same.
-const FOUND: [u64; 1] = [20_036];
 
 /// Seeds within which a planted bug must be found: few, as the rules themselves are checked, and not only what follows when
 /// one is broken at a bad moment.
 const MUTANT_SEEDS: u64 = 3;
 
 /// What the fixed seeds must meet.
-const MUST_OCCUR: [&str; 67] = [
+const MUST_OCCUR: [&str; 75] = [
     "bulk writes",
     "checkpoint",
     "clients: gave up on what happened",
@@ -75,17 +73,25 @@ const MUST_OCCUR: [&str; 67] = [
     "image waited for the log",
     "leader deposed",
     "leader elected",
+    "leader elected by 1 voter, with learners",
+    "leader elected by 1 voter, without learners",
+    "leader elected by 2 voters",
+    "leader elected by 3 voters",
+    "leader elected by 4 voters",
+    "leader elected by 5 voters or more",
     "leadership given away, applying stuck",
     "members: a leader removed itself",
     "members: asked to add one",
     "members: asked to move one",
     "members: asked to promote one",
     "members: asked to remove one",
+    "members: grown from one voter",
     "members: joint change done",
     "members: joint, left by hand",
     "members: joint, left by the leader",
     "members: learner added",
     "members: refused, another is pending",
+    "members: shrunk to one voter",
     "members: voter added",
     "members: voter removed",
     "op: compare and delete",
@@ -113,10 +119,17 @@ const MUST_OCCUR: [&str; 67] = [
     "watch: history cleared (401)",
 ];
 
-/// How a seed is run: every third one with five members.
+/// How a seed is run. Thirty seeds in a row have every combination of size, learner and way to change the members.
 fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
-    let members = if seed.is_multiple_of(3) { 5 } else { 3 };
-    Plan { seed, members, troubled: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
+    let voters = match seed % 5 {
+        1 => 3,
+        2 => 1,
+        3 => 5,
+        4 => 2,
+        _ => 4,
+    };
+    let learners = u64::from(seed % 3 == 2);
+    Plan { seed, voters, learners, troubled: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
 }
 
 /// Runs one seed. The error says what broke; a panic counts as such.
@@ -180,7 +193,7 @@ fn a_seed_decides_everything() {
 #[test]
 fn fixed_seeds_hold_and_meet_every_fault() {
     let mut report = SimReport::default();
-    for seed in FIXED.chain(FOUND) {
+    for seed in FIXED {
         report.merge(&must_hold(seed));
     }
     let missing = |report: &SimReport| -> Vec<&str> {

@@ -113,7 +113,7 @@ pub(crate) struct RunningMember {
     /// Until when its raft thread is kept.
     pub(crate) busy: Nanos,
     /// The configuration that was in force before its last round.
-    pub(crate) voters_before: Voters,
+    voters_before: Voters,
 }
 
 /// Everything beside the raft thread.
@@ -172,8 +172,12 @@ impl RunningMember {
             fixed_election_ticks: Some(start.election_ticks),
         };
         let voters = machine.membership.voters.clone();
-        let core = Core::new(&config, voters, machine.applied, start.log.clone())
+        let is_alone = voters.is_only(start.id);
+        let mut core = Core::new(&config, voters, machine.applied, start.log.clone())
             .map_err(|error| format!("member {} cannot start: {error}", start.id))?;
+        if is_alone {
+            core.campaign();
+        }
         let settings = ReplicaSettings {
             member: start.id,
             tick: Duration::from_nanos(TICK),
@@ -220,6 +224,11 @@ impl RunningMember {
         })
     }
 
+    /// The configurations in force before and after its last round. It may have counted a majority in either.
+    pub(crate) fn configurations(&self) -> [Voters; 2] {
+        [self.voters_before.clone(), self.replica.voters()]
+    }
+
     /// Puts a command on its way; `op` hears of it.
     pub(crate) fn propose(
         &mut self,
@@ -262,7 +271,6 @@ impl RunningMember {
         let outcome = round.map_err(|error| format!("member {}: {error}", self.body.id))?;
         let leave_at = around.log.clock();
         results.leaving.extend(outcome.messages.into_iter().map(|message| (leave_at, message)));
-        around.checks.leadership(self.body.id, self.replica.leadership());
         let Leadership { leads, term, .. } = self.replica.leadership();
         if leads {
             let log = self.replica.log();

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use store::machine::MemberChange;
-use store::membership::Standing;
 use store::node::{ChangeRefused, ConfigChange};
 use store::voters::{RoleChange, Voters};
 use store::wire::command::Command;
@@ -60,7 +59,6 @@ impl World {
             return;
         };
         let listed = machine.membership.ids();
-        let voters = listed.iter().filter(|id| machine.standing(**id) == Some(Standing::Voter)).count();
         let outside: Vec<u64> =
             all.into_iter().filter(|id| !listed.contains(id) && !machine.is_removed(*id)).collect();
         if listed.is_empty() {
@@ -73,8 +71,8 @@ impl World {
                 let (id, stays_learner) = (self.dice.pick(&outside), self.dice.per_mille(300));
                 MemberChange::Add { id, peer_urls: peer_urls(id), stays_learner }
             }
-            // Three voters stay, so that one may always be down.
-            0..4 if voters > 3 => MemberChange::Remove { id },
+            // The list itself refuses to remove the last voter.
+            0..4 => MemberChange::Remove { id },
             4 => MemberChange::Update { id, peer_urls: peer_urls(id) },
             _ => MemberChange::Promote { id },
         };
@@ -93,7 +91,7 @@ impl World {
         self.wake(asked, self.now);
     }
 
-    /// Three voters stay, so that one may always be down.
+    /// One voter stays.
     fn some_change(&mut self, leader: u64, now: &Voters) -> Option<ConfigChange> {
         let outside: Vec<u64> = self.ids().into_iter().filter(|id| !now.has(*id)).collect();
         let pick = |dice: &mut crate::dice::SimDice, ids: &[u64]| (!ids.is_empty()).then(|| dice.pick(ids));
@@ -101,7 +99,7 @@ impl World {
         let (voters, learners) = (ids(&now.voters), ids(&now.learners));
         let newcomer = pick(&mut self.dice, &learners).or_else(|| pick(&mut self.dice, &outside));
         let leaver = if self.dice.per_mille(300) { leader } else { self.dice.pick(&voters) };
-        let enough = voters.len() > 3;
+        let enough = voters.len() > 1;
         match self.dice.below(7) {
             0 | 1 => {
                 Some(ConfigChange::Simple(vec![RoleChange::AddLearner(pick(&mut self.dice, &outside)?)]))
@@ -132,6 +130,8 @@ impl World {
             (after.is_joint() && after.auto_leave, "members: joint, left by the leader"),
             (after.is_joint() && !after.auto_leave, "members: joint, left by hand"),
             (before.is_joint() && !after.is_joint(), "members: joint change done"),
+            (before.voters.len() == 1 && after.voters.len() > 1, "members: grown from one voter"),
+            (before.voters.len() > 1 && after.voters.len() == 1, "members: shrunk to one voter"),
         ] {
             self.report.add(name, u64::from(met));
         }

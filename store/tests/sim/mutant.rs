@@ -17,6 +17,8 @@ pub(crate) enum Mutant {
     TtlLostOnRestart,
     /// Messages leave before what they speak of is written and synced.
     SendBeforeSync,
+    /// Only a lone voter does so, with the write that makes it the leader of a new term.
+    LeadBeforeSync,
     /// The log drops entries whose outcome is not on disk yet.
     DropBeforeSync,
     /// The image is written before the log has what it holds.
@@ -28,12 +30,13 @@ pub(crate) enum Mutant {
 }
 
 impl Mutant {
-    pub(crate) const ALL: [Mutant; 9] = [
+    pub(crate) const ALL: [Mutant; 10] = [
         Mutant::AckBeforeSync,
         Mutant::ApplyBeforeCommit,
         Mutant::StaleRead,
         Mutant::TtlLostOnRestart,
         Mutant::SendBeforeSync,
+        Mutant::LeadBeforeSync,
         Mutant::DropBeforeSync,
         Mutant::ImageBeforeLog,
         Mutant::LogBeforeImage,

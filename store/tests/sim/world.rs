@@ -9,6 +9,7 @@ use store::log::LogStore as _;
 use store::machine::{Alarms, Machine, Position};
 use store::membership::{Member as Named, Membership};
 use store::tree::Tree;
+use store::voters::Voters;
 use store::wire::command::Command;
 
 use crate::checks::{Broken, Checks};
@@ -83,7 +84,9 @@ impl SimHost {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
-    pub(crate) members: u64,
+    /// How many voters and learners the cluster begins with.
+    pub(crate) voters: u64,
+    pub(crate) learners: u64,
     /// How long there are faults.
     pub(crate) troubled: Nanos,
     pub(crate) mutant: Option<Mutant>,
@@ -112,6 +115,8 @@ pub(crate) struct World {
     pub(crate) calm: bool,
     /// The last entry that anybody took for committed.
     pub(crate) committed: u64,
+    /// The rounds that have committed entries after it: the last such entry of each, and the configurations in force.
+    pub(crate) commits: VecDeque<(u64, [Voters; 2])>,
     /// Index of the last change of the members that was counted.
     pub(crate) members_seen: u64,
     trace: VecDeque<String>,
@@ -119,8 +124,10 @@ pub(crate) struct World {
 
 /// Events of a trace that are kept.
 const TRACE: usize = 150;
-/// Hosts with a new member that may be asked to join.
+/// Hosts beyond the first voters, whose members are learners or may be asked to join.
 const SPARES: u64 = 2;
+/// A small cluster has more of them, so that it can grow to this size.
+const FEWEST_HOSTS: u64 = 5;
 pub(crate) const CLIENTS: usize = 5;
 
 #[expect(clippy::disallowed_methods, reason = "a point to count virtual time from; only differences matter")]
@@ -131,11 +138,12 @@ fn base() -> Instant {
 impl World {
     pub(crate) fn new(plan: Plan) -> Result<World, Broken> {
         let mut dice = SimDice::new(plan.seed);
-        let mut machine = Machine::bootstrap(membership(plan.members));
+        let mut machine = Machine::bootstrap(membership(plan.voters, plan.learners));
         machine.tree.take_dirty();
         let host = |id| (id, SimHost::new(&machine, plan.mutant, dice.split()));
         let mut hosts: BTreeMap<u64, SimHost> = machine.membership.ids().into_iter().map(host).collect();
-        hosts.extend((1..=SPARES).map(|n| spare(plan.members + n, plan.mutant, dice.split())));
+        let spares = plan.voters + plan.learners + 1..=FEWEST_HOSTS.max(plan.voters + SPARES);
+        hosts.extend(spares.map(|n| spare(n, plan.mutant, dice.split())));
         let watched = [("/1", true), ("/1", true), ("/1/a", false), ("/1/c", true), ("/1", true)];
         let mut world = World {
             plan,
@@ -153,6 +161,7 @@ impl World {
             report: SimReport::default(),
             calm: false,
             committed: machine.applied.index,
+            commits: VecDeque::new(),
             members_seen: 0,
             trace: VecDeque::new(),
         };
@@ -363,6 +372,13 @@ impl World {
         let next = Nanos::try_from(next).unwrap_or(Nanos::MAX);
         let removed = was.leads && !is.leads && !running.replica.voters().has(id);
         self.report.add("members: a leader removed itself", u64::from(removed));
+        // A lone voter leads before its term is saved. Nobody may notice that, and after a crash the term is free again.
+        if is.leads && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= is.term {
+            self.checks.leads(id, life, is.term);
+        }
+        if is.leads && !was.leads {
+            self.report.hit(election_name(&running.replica.voters()));
+        }
         if was != is {
             host.seen_since = now;
             self.report.add("leader elected", u64::from(is.leads && !was.leads));
@@ -373,6 +389,7 @@ impl World {
         self.report.add("fault: late tick", u64::from(late > 0));
         self.wake(id, next + late);
         self.wake_when_saved(id);
+        self.note_commit(id);
         self.check_dropped(id)?;
         self.results(id, life, results)
     }
@@ -506,7 +523,7 @@ impl World {
         let Some(host) = self.host(from, life) else { return Ok(()) };
         let (log, is_installing) = (host.log.clone(), host.installs_until > now);
         self.check_told(message)?;
-        self.checks.leaves(message, |index| log.term(index).ok().flatten());
+        self.checks.leaves(message, life, |index| log.term(index).ok().flatten());
         self.report.hit("messages");
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
         self.report.add("heartbeat answered while a snapshot was written", (answers && is_installing).into());
@@ -539,8 +556,25 @@ fn named(n: u64) -> Named {
     Named::bootstrap(&format!("n{n}"), &[format!("http://h{n}:2380")], "sim")
 }
 
-fn membership(members: u64) -> Membership {
-    Membership::bootstrap((1..=members).map(named).collect())
+fn membership(voters: u64, learners: u64) -> Membership {
+    let mut membership = Membership::bootstrap((1..=voters + learners).map(named).collect());
+    for id in (voters + 1..=voters + learners).map(|n| named(n).id) {
+        membership.voters.voters.remove(&id);
+        membership.voters.learners.insert(id);
+    }
+    membership
+}
+
+/// The name under which an election in this configuration is counted.
+fn election_name(voters: &Voters) -> &'static str {
+    match voters.voters.union(&voters.outgoing).count() {
+        1 if voters.learners.is_empty() => "leader elected by 1 voter, without learners",
+        1 => "leader elected by 1 voter, with learners",
+        2 => "leader elected by 2 voters",
+        3 => "leader elected by 3 voters",
+        4 => "leader elected by 4 voters",
+        _ => "leader elected by 5 voters or more",
+    }
 }
 
 /// A host whose member knows of nobody yet: it is told everything once it is asked to join.
