@@ -18,6 +18,9 @@
 //! Committed entries and confirmed reads are handed on at once. What is committed is on the disks of a majority, so it does not
 //! matter whether this member's own is among them: after a restart it gets the entries from the others. Only what is written of
 //! the applied state must wait until the log has got as far (see [`fit`]).
+//!
+//! The exception is a membership change among two voters. A voter that is removed stops for good. If the other one forgot in a crash
+//! that the change is committed, it would wait for that vote for ever. So it saves the commit index before it tells or applies it.
 
 mod change;
 mod logger;
@@ -133,6 +136,11 @@ pub struct Core<L: LogStore> {
     unsaved: VecDeque<Unsaved>,
     /// The number of the last ready that must be durable before any message with a term leaves.
     messages_wait_for: u64,
+    /// The number of the last ready that must be durable before committed entries are handed on.
+    entries_wait_for: u64,
+    /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
+    /// entry, which may be one.
+    open_change: Option<u64>,
     /// Index of the last committed entry that was handed on.
     handed_on: u64,
     /// How far the state is applied. Raft is not told of what the log has not saved.
@@ -177,11 +185,15 @@ impl<L: LogStore> Core<L> {
         let storage = RaftStorage::new(log, change::to_conf_state(&voters.into()), applied);
         let warnings = Arc::new(Warnings::default());
         let raw = RawNode::new(&raft_config, storage, &logger::to_tracing(config.id, &warnings))?;
+        let log = &raw.raft.raft_log;
+        let open_change = Some(log.last_index()).filter(|last| *last > log.committed);
         Ok(Core {
             raw,
             warnings,
             unsaved: VecDeque::new(),
             messages_wait_for: 0,
+            entries_wait_for: 0,
+            open_change,
             handed_on: applied.index,
             applied: applied.index,
         })
@@ -463,6 +475,13 @@ impl<L: LogStore> Core<L> {
         if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
             self.messages_wait_for = ready.number();
         }
+        let change = entries.iter().rfind(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        self.open_change = change.map(|entry| entry.index).or(self.open_change);
+        let saves_commit = self.must_save_commit();
+        if saves_commit {
+            (self.messages_wait_for, self.entries_wait_for) = (ready.number(), ready.number());
+        }
+        self.open_change = self.open_change.filter(|index| *index > self.committed());
         if *ready.snapshot() != Snapshot::default() {
             let snapshot = ready.snapshot().clone();
             let meta = snapshot.get_metadata();
@@ -473,7 +492,7 @@ impl<L: LogStore> Core<L> {
         }
         let log = &mut self.raw.mut_store().log;
         if !entries.is_empty() || hard_state.is_some() {
-            log.append(entries, hard_state.as_ref(), ready.must_sync())?;
+            log.append(entries, hard_state.as_ref(), ready.must_sync() || saves_commit)?;
         }
         let number = ready.number();
         self.unsaved.push_back(Unsaved { ready: number, appends: log.begun(), messages: Vec::new() });
@@ -492,6 +511,13 @@ impl<L: LogStore> Core<L> {
         (effects.reads, effects.committed) = (ready.take_read_states(), ready.take_committed_entries());
         self.raw.advance_append_async(ready);
         Ok(())
+    }
+
+    /// Whether a membership change among two voters is committed, and the log has not been told. Waiting for the disk costs no
+    /// availability then: two voters commit nothing without both disks.
+    fn must_save_commit(&self) -> bool {
+        self.open_change.is_some_and(|index| index <= self.committed())
+            && self.raw.raft.prs().conf().voters().ids().iter().count() == 2
     }
 
     /// Holds a message until the ready with this number is durable. If it is already, adds the message to `at_once`.
@@ -520,11 +546,16 @@ impl<L: LogStore> Core<L> {
         Ok(is_any)
     }
 
-    /// Leaves of these committed entries those that have not been handed on. If none are left, takes the next from the log.
+    /// Leaves of these committed entries those that have not been handed on. If the next one is not among them, reads from the log.
     fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), CoreError> {
+        let is_saving = self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
+        if is_saving || self.must_save_commit() {
+            entries.clear();
+            return Ok(());
+        }
         entries.retain(|entry| entry.index > self.handed_on);
         let (next, committed) = (self.handed_on + 1, self.committed());
-        if entries.is_empty() && next <= committed {
+        if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
         for entry in entries.iter_mut() {

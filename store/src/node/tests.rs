@@ -535,6 +535,41 @@ fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
 }
 
 #[test]
+fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_it() {
+    let mut core = first_of(vec![1, 2].into());
+    let term = START.term + 1;
+    core.campaign();
+    for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
+        core.step(message_from(2, kind, term)).unwrap();
+        sent(&mut core);
+    }
+    let saved_up_to = |index| Message { index, ..message_from(2, MessageType::MsgAppendResponse, term) };
+    core.step(saved_up_to(START.index + 1)).unwrap();
+    sent(&mut core);
+    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(2)])).unwrap();
+    sent(&mut core);
+    let removal = core.last_index();
+    core.log_mut().stall(true);
+    core.step(saved_up_to(removal)).unwrap();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.tick();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.log_mut().stall(false);
+    let told = vec![(MessageType::MsgAppend, removal), (MessageType::MsgHeartbeat, 0)];
+    assert_eq!(processed(&mut core), (told, Some(removal)));
+
+    // The other one has gone, and the applied state on disk is from before that.
+    let mut log = core.log().clone();
+    log.crash();
+    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    let mut core = Core::new(&config, vec![1, 2], START, log).unwrap();
+    assert_eq!(processed(&mut core).1, Some(removal));
+    core.note_applied(removal);
+    (0..11).for_each(|_| core.tick());
+    assert!(core.leadership().leads);
+}
+
+#[test]
 fn reads_are_confirmed_by_a_quorum_only() {
     let (mut cluster, leader) = led_cluster();
     let ask = |cluster: &mut CoreCluster| {
