@@ -49,6 +49,8 @@ pub struct Watches<S> {
     reading: BTreeMap<i64, BTreeSet<usize>>,
     /// How many are not current.
     behind: usize,
+    /// The streams that are owed progress once the changes up to a revision have come in: that revision, by stream.
+    progress_due: BTreeMap<u64, i64>,
     /// All changes up to here have come in.
     revision: i64,
     /// What all of them take, and may take.
@@ -66,7 +68,7 @@ struct StreamWatches<S> {
     late: usize,
     /// Those for which there was no room.
     full: Vec<usize>,
-    /// It has asked for progress while some were late.
+    /// It has asked for progress, and has not been told yet.
     owes_progress: bool,
 }
 
@@ -77,6 +79,8 @@ struct V3Watch {
     bytes: usize,
     id: i64,
     span: Span,
+    /// The revision from which the client asked to watch; 0 for "from now on".
+    start: i64,
     /// The first revision that it has not been told of.
     next: i64,
     place: WatchState,
@@ -106,6 +110,12 @@ impl V3Watch {
         let is_filtered = if change.record.is_delete { self.without.deletes } else { self.without.puts };
         change.at.main >= self.next && !is_filtered
     }
+
+    /// The lowest revision that it may be told as progress. A client that reconnects goes on from there, so a lower one would
+    /// give it changes from before its start, or those again that it has read from the history.
+    fn least_progress(&self) -> i64 {
+        self.start.max(self.next - 1)
+    }
 }
 
 /// Changes that concern watches: the watch, and the place of the change among those looked at.
@@ -134,6 +144,7 @@ impl<S: NoticeSink> Watches<S> {
             late: Ranges::new(!seed),
             reading: BTreeMap::new(),
             behind: 0,
+            progress_due: BTreeMap::new(),
             revision: 0,
             bytes: 0,
             most_bytes,
@@ -170,6 +181,8 @@ impl<S: NoticeSink> Watches<S> {
     /// Removes a stream with its watches.
     pub fn close(&mut self, stream: u64) {
         let Some(closed) = self.streams.get_mut(&stream) else { return };
+        closed.owes_progress = false;
+        self.progress_due.remove(&stream);
         for number in std::mem::take(&mut closed.watches).into_values() {
             self.remove(number);
         }
@@ -205,6 +218,7 @@ impl<S: NoticeSink> Watches<S> {
             bytes,
             id,
             span,
+            start: request.start_revision,
             next: if request.start_revision == 0 { revision + 1 } else { request.start_revision },
             place: WatchState::Full,
             without: Without { puts: has(FilterType::Noput), deletes: has(FilterType::Nodelete) },
@@ -229,11 +243,36 @@ impl<S: NoticeSink> Watches<S> {
         self.remove(number);
     }
 
-    /// Tells a stream up to where it has been told everything, as soon as all its watches are current.
+    /// Tells a stream up to where it has been told everything, as soon as all its watches are current and have reached their start.
     pub fn progress(&mut self, stream: u64) {
         if let Some(opened) = self.streams.get_mut(&stream) {
             opened.owes_progress = true;
-            opened.settle(self.revision);
+            self.settle(stream);
+        }
+    }
+
+    /// Tells a stream the progress that it is owed, if that can be done.
+    fn settle(&mut self, stream: u64) {
+        let Some(opened) = self.streams.get_mut(&stream) else { return };
+        if !opened.owes_progress || opened.late > 0 {
+            return;
+        }
+        let least = opened.watches.values().map(|number| self.all[*number].least_progress()).max();
+        if let Some(least) = least.filter(|least| *least > self.revision) {
+            self.progress_due.insert(stream, least);
+        } else {
+            self.progress_due.remove(&stream);
+            opened.owes_progress = false;
+            opened.sink.send(Notice { id: NO_ID, revision: self.revision, news: NoticeContent::Progress });
+        }
+    }
+
+    /// Settles the streams that have waited for the current revision.
+    fn settle_due(&mut self) {
+        let due = self.progress_due.iter().filter(|(_, least)| **least <= self.revision);
+        for stream in due.map(|(stream, _)| *stream).collect::<Vec<_>>() {
+            self.progress_due.remove(&stream);
+            self.settle(stream);
         }
     }
 
@@ -241,7 +280,8 @@ impl<S: NoticeSink> Watches<S> {
     pub fn remind(&mut self) {
         for (_, watch) in &mut self.all {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
-            if watch.wants_progress && is_quiet && watch.place == WatchState::Current {
+            let is_reached = watch.place == WatchState::Current && watch.least_progress() <= self.revision;
+            if watch.wants_progress && is_quiet && is_reached {
                 let notice = Notice { id: watch.id, revision: self.revision, news: NoticeContent::Progress };
                 self.streams[&watch.stream].sink.send(notice);
             }
@@ -271,7 +311,9 @@ impl<S: NoticeSink> Watches<S> {
         let Some(last) = changes.last() else { return Ok(()) };
         self.revision = last.at.main;
         let found = concerned(&self.current, &self.all, &changes);
-        self.tell(&found, changes, None, before)
+        self.tell(&found, changes, None, before)?;
+        self.settle_due();
+        Ok(())
     }
 
     /// The changes up to `revision` will not come: the watches that are current must read them.
@@ -287,6 +329,7 @@ impl<S: NoticeSink> Watches<S> {
             watch.next = watch.next.max(from);
             self.place(number, WatchState::Reading);
         }
+        self.settle_due();
     }
 
     /// Reads at most `most` changes, and the rest of their last revision, for those that are furthest behind.
@@ -428,7 +471,7 @@ impl<S: NoticeSink> Watches<S> {
             (WatchState::Current, WatchState::Reading | WatchState::Full) => stream.late += 1,
             (WatchState::Reading | WatchState::Full, WatchState::Current) => {
                 stream.late -= 1;
-                stream.settle(self.revision);
+                self.settle(self.all[number].stream);
             }
             _ => {}
         }
@@ -452,11 +495,12 @@ impl<S: NoticeSink> Watches<S> {
             }
             WatchState::Full => {}
         }
-        if let Some(stream) =
-            self.streams.get_mut(&watch.stream).filter(|_| watch.place != WatchState::Current)
-        {
-            stream.late -= 1;
-            stream.settle(self.revision);
+        let is_late = watch.place != WatchState::Current;
+        if let Some(stream) = self.streams.get_mut(&watch.stream) {
+            stream.late -= usize::from(is_late);
+        }
+        if is_late || self.progress_due.get(&watch.stream) == Some(&watch.least_progress()) {
+            self.settle(watch.stream);
         }
     }
 }
@@ -472,14 +516,6 @@ impl<S: NoticeSink> StreamWatches<S> {
         }
         self.next_id += 1;
         Some(self.next_id - 1)
-    }
-
-    /// Tells the progress that is owed, if that can be done.
-    fn settle(&mut self, revision: i64) {
-        if self.owes_progress && self.late == 0 {
-            self.owes_progress = false;
-            self.sink.send(Notice { id: NO_ID, revision, news: NoticeContent::Progress });
-        }
     }
 }
 

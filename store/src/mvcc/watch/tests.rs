@@ -93,6 +93,13 @@ impl WatchedKeyspace {
         }
     }
 
+    /// The id and the revision of each progress that was told.
+    fn progress(&mut self) -> Vec<(i64, i64)> {
+        self.finish();
+        let progress = self.heard.iter().filter(|notice| matches!(notice.news, NoticeContent::Progress));
+        progress.map(|notice| (notice.id, notice.revision)).collect()
+    }
+
     /// Revision and key of what a watch was told.
     fn told(&self, id: i64) -> Vec<(i64, Bytes)> {
         let mut told = Vec::new();
@@ -196,6 +203,48 @@ fn progress_waits_until_all_have_been_told_everything() {
         "{last:?}"
     );
     assert_eq!(world.told(0).len(), 5);
+}
+
+#[test]
+fn a_watch_is_told_no_progress_before_its_start() {
+    for is_told in [true, false] {
+        let mut world = WatchedKeyspace::new(9);
+        world.create(&request("a", "", 0));
+        world.create(&WatchCreateRequest { progress_notify: true, ..request("a", "", 4) });
+        world.watches.progress(7);
+        for _ in 1..4 {
+            world.watches.remind();
+            assert_eq!(world.progress(), []);
+            world.apply(V3Op::Put(PutRequest { key: "b".into(), ..PutRequest::default() }), is_told);
+        }
+        assert_eq!(world.progress(), [(NO_ID, 4)]);
+        world.watches.remind();
+        assert_eq!(world.progress(), [(NO_ID, 4), (1, 4)]);
+    }
+}
+
+#[test]
+fn progress_is_told_when_the_watch_from_the_future_is_canceled() {
+    let mut world = WatchedKeyspace::new(9);
+    world.create(&request("a", "", 0));
+    world.create(&request("a", "", 100));
+    world.watches.progress(7);
+    assert_eq!(world.progress(), []);
+    world.watches.cancel(7, 1);
+    assert_eq!(world.progress(), [(NO_ID, 1)]);
+}
+
+/// The history can be ahead of the changes that have come in.
+#[test]
+fn progress_is_never_behind_what_was_read_from_the_history() {
+    let mut world = WatchedKeyspace::new(9);
+    world.create(&request("a", "", 1));
+    world.watches.progress(7);
+    let put = V3Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() });
+    let changes = world.keyspace.apply(V3Request::own(0, put)).unwrap().changes;
+    assert_eq!((world.progress(), world.told(0).len()), (vec![], 1));
+    world.watches.changes(changes, |_| Ok(None)).unwrap();
+    assert_eq!((world.progress(), world.told(0).len()), (vec![(NO_ID, 2)], 1));
 }
 
 #[test]
