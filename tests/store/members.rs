@@ -381,6 +381,8 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let said = etcdctl(&["move-leader", &next])?;
     ensure!(said.ends_with(&format!(" to {next}\n")), "{said}");
     ensure!(cluster.wait_leader(&[0, 1, 2])? == target);
+    let said = etcdctl(&["move-leader", &next])?;
+    ensure!(said.ends_with(&format!(" from {next} to {next}\n")), "to the leader itself: {said}");
 
     let urls = format!("--peer-urls={}", peer_url(&cluster.members[3])?);
     wait_for("a new member", SOON, || etcdctl(&["member", "add", "m3", "--learner", &urls]))?;

@@ -155,10 +155,10 @@ pub(super) async fn move_leader(
         return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: not leader"));
     }
     let is_voter = shared.members.borrow().voters.voters.contains(&target);
-    if !is_voter || target == shared.member_id {
+    if !is_voter {
         return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: bad leader transferee"));
     }
-    if caller.api.handle.hand_over(target).await {
+    if target == shared.member_id || caller.api.handle.hand_over(target).await {
         Ok(MoveLeaderResponse { header: caller.header(0) })
     } else {
         Err(GrpcStatus::new(
