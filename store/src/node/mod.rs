@@ -141,6 +141,8 @@ pub struct Core<L: LogStore> {
     /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
     /// entry, which may be one.
     open_change: Option<u64>,
+    /// How many ReadIndex requests this member has taken as leader.
+    reads_taken: u64,
     /// Index of the last committed entry that was handed on.
     handed_on: u64,
     /// How far the state is applied. Raft is not told of what the log has not saved.
@@ -194,6 +196,7 @@ impl<L: LogStore> Core<L> {
             messages_wait_for: 0,
             entries_wait_for: 0,
             open_change,
+            reads_taken: 0,
             handed_on: applied.index,
             applied: applied.index,
         })
@@ -215,10 +218,15 @@ impl<L: LogStore> Core<L> {
     /// # Errors
     /// [`InvalidMessage`] if no correct member sends it. The message is ignored; the caller should log it,
     /// but not every time.
-    pub fn step(&mut self, message: Message) -> Result<(), InvalidMessage> {
+    pub fn step(&mut self, mut message: Message) -> Result<(), InvalidMessage> {
         self.check(&message)?;
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.can_campaign() {
             return Ok(());
+        }
+        if message.get_msg_type() == MessageType::MsgReadIndex
+            && let Some(request) = message.entries.first_mut()
+        {
+            request.data = self.unique_context(request.data.to_vec()).into();
         }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft message ignored");
@@ -315,10 +323,24 @@ impl<L: LogStore> Core<L> {
         change::from_conf_state(&self.raw.raft.prs().conf().to_conf_state())
     }
 
-    /// Asks the leader to confirm that it still leads. The answer arrives as a [`ReadState`] with this
-    /// context. It may get lost, so the caller must ask again after a while.
+    /// Asks the leader to confirm that it still leads. The answer arrives as a [`ReadState`] whose context
+    /// begins with this one. It may get lost, so the caller must ask again after a while.
     pub fn read_index(&mut self, context: Vec<u8>) {
+        let context = self.unique_context(context);
         self.raw.read_index(context);
+    }
+
+    /// If this member leads, adds a number to the context of a ReadIndex request.
+    ///
+    /// The crate matches answers to heartbeats with requests by their context alone, and confirms all earlier requests with them. If a
+    /// repeated request had the same context, a late answer to the first one would confirm reads that began after that answer was
+    /// sent, when another member may lead.
+    fn unique_context(&mut self, mut context: Vec<u8>) -> Vec<u8> {
+        if self.leadership().leads {
+            self.reads_taken += 1;
+            context.extend(self.reads_taken.to_be_bytes());
+        }
+        context
     }
 
     /// Starts an election now, unless this member waits for its disk.

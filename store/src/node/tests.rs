@@ -600,6 +600,44 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(confirmed, 1);
 }
 
+#[test]
+fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
+    for is_own in [true, false] {
+        let (mut cluster, leader) = led_cluster();
+        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+        let repeat = |core: &mut Core<MemLog>| {
+            if is_own {
+                return core.read_index(b"repeated".to_vec());
+            }
+            let entries = vec![entry(Bytes::from_static(b"repeated"))].into();
+            let request = message_from(leader % 3 + 1, MessageType::MsgReadIndex, 0);
+            core.step(Message { to: leader, entries, ..request }).unwrap();
+        };
+        let answers = |core: &mut Core<MemLog>| -> Vec<Message> {
+            let heartbeats = sent(core).into_iter().filter(|m| m.get_msg_type() == MessageType::MsgHeartbeat);
+            let answer = |asked: Message| {
+                let answer = message_from(asked.to, MessageType::MsgHeartbeatResponse, asked.term);
+                Message { to: leader, context: asked.context, ..answer }
+            };
+            heartbeats.map(answer).collect()
+        };
+        let confirms_later_read = |core: &mut Core<MemLog>, answer: &Message| {
+            core.step(answer.clone()).unwrap();
+            let reads = core.process().unwrap().unwrap_or_default().reads;
+            reads.iter().any(|read| read.request_ctx.starts_with(b"later"))
+        };
+        repeat(core);
+        let first = answers(core);
+        confirms_later_read(core, &first[0]);
+        // The others may have elected a new leader since they answered.
+        core.read_index(b"later".to_vec());
+        repeat(core);
+        let fresh = answers(core);
+        assert!(!confirms_later_read(core, &first[1]));
+        assert!(confirms_later_read(core, &fresh[0]));
+    }
+}
+
 /// The log is not kept for an inactive follower. One that is being sent a snapshot needs the entries after
 /// it.
 #[test]
