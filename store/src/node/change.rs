@@ -78,6 +78,13 @@ pub(super) fn decode(data: &[u8]) -> Option<ConfChangeV2> {
     Some(change)
 }
 
+/// Whether the membership change of an entry removes member `id` in a single step.
+pub(super) fn removes(data: &[u8], id: u64) -> bool {
+    let is_removal =
+        |step: &ConfChangeSingle| step.get_change_type() == ConfChangeType::RemoveNode && step.node_id == id;
+    decode(data).is_some_and(|change| change.enter_joint().is_none() && change.changes.iter().any(is_removal))
+}
+
 pub(super) fn to_conf_state(voters: &Voters) -> ConfState {
     let ids = |ids: &std::collections::BTreeSet<u64>| ids.iter().copied().collect();
     ConfState {

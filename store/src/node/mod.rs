@@ -20,7 +20,8 @@
 //! the applied state must wait until the log has got as far (see [`fit`]).
 //!
 //! The exception is a membership change among two voters. A voter that is removed stops for good. If the other one forgot in a crash
-//! that the change is committed, it would wait for that vote for ever. So it saves the commit index before it tells or applies it.
+//! that the change is committed, it would wait for that vote for ever. So it saves the commit index before it tells or applies it,
+//! and the removed voter applies the change only when the other one has told it.
 
 mod change;
 mod logger;
@@ -141,6 +142,8 @@ pub struct Core<L: LogStore> {
     /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
     /// entry, which may be one.
     open_change: Option<u64>,
+    /// The highest commit index that another voter or a leader has sent since the start.
+    commit_heard: u64,
     /// How many ReadIndex requests this member has taken as leader.
     reads_taken: u64,
     /// Index of the last committed entry that was handed on.
@@ -196,6 +199,7 @@ impl<L: LogStore> Core<L> {
             messages_wait_for: 0,
             entries_wait_for: 0,
             open_change,
+            commit_heard: 0,
             reads_taken: 0,
             handed_on: applied.index,
             applied: applied.index,
@@ -227,6 +231,10 @@ impl<L: LogStore> Core<L> {
             && let Some(request) = message.entries.first_mut()
         {
             request.data = self.unique_context(request.data.to_vec()).into();
+        }
+        let raft = &self.raw.raft;
+        if message.from == raft.leader_id || raft.prs().conf().voters().contains(message.from) {
+            self.commit_heard = self.commit_heard.max(message.commit);
         }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft message ignored");
@@ -497,7 +505,7 @@ impl<L: LogStore> Core<L> {
         if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
             self.messages_wait_for = ready.number();
         }
-        let change = entries.iter().rfind(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        let change = entries.iter().rfind(|entry| is_change(entry));
         self.open_change = change.map(|entry| entry.index).or(self.open_change);
         let saves_commit = self.must_save_commit();
         if saves_commit {
@@ -538,8 +546,21 @@ impl<L: LogStore> Core<L> {
     /// Whether a membership change among two voters is committed, and the log has not been told. Waiting for the disk costs no
     /// availability then: two voters commit nothing without both disks.
     fn must_save_commit(&self) -> bool {
-        self.open_change.is_some_and(|index| index <= self.committed())
-            && self.raw.raft.prs().conf().voters().ids().iter().count() == 2
+        self.open_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
+    }
+
+    /// Whether this committed change removes this member from two voters, and the other one may not know that it is committed. That
+    /// happens when this member has committed it as leader. The other one cannot find out without it.
+    fn must_stay_for(&self, entry: &Entry) -> bool {
+        let raft = &self.raw.raft;
+        entry.index > self.commit_heard
+            && raft.promotable()
+            && self.has_two_voters()
+            && change::removes(&entry.data, raft.id)
+    }
+
+    fn has_two_voters(&self) -> bool {
+        self.raw.raft.prs().conf().voters().ids().iter().count() == 2
     }
 
     /// Holds a message until the ready with this number is durable. If it is already, adds the message to `at_once`.
@@ -580,7 +601,13 @@ impl<L: LogStore> Core<L> {
         if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
-        for entry in entries.iter_mut() {
+        // A change is proposed only when the one before it is applied, so the leader knew of all but the last.
+        let last_change = entries.iter().rposition(is_change);
+        for (at, entry) in entries.iter_mut().enumerate() {
+            if Some(at) == last_change && self.must_stay_for(entry) {
+                entries.truncate(at);
+                break;
+            }
             self.reconfigure(entry)?;
         }
         self.handed_on = entries.last().map_or(self.handed_on, |last| last.index);
@@ -590,7 +617,7 @@ impl<L: LogStore> Core<L> {
     /// Applies a committed membership change, before any later entry is returned.
     fn reconfigure(&mut self, entry: &mut Entry) -> Result<(), CoreError> {
         entry.context.clear();
-        if entry.get_entry_type() == EntryType::EntryNormal {
+        if !is_change(entry) {
             return Ok(());
         }
         let change = change::decode(&entry.data).ok_or(CoreError::Change(entry.index))?;
@@ -647,6 +674,10 @@ impl<L: LogStore> Core<L> {
             }
         }
     }
+}
+
+fn is_change(entry: &Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
 }
 
 #[cfg(test)]

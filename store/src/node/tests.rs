@@ -534,9 +534,9 @@ fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
     assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
 }
 
-#[test]
-fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_it() {
-    let mut core = first_of(vec![1, 2].into());
+/// Member 1 as the leader of the voters 1 and 2 and the learner 3, and the answer of 2 that commits the removal of `id`.
+fn removing_one_of_two(id: u64) -> (Core<MemLog>, Message) {
+    let mut core = first_of(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
     let term = START.term + 1;
     core.campaign();
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
@@ -546,16 +546,39 @@ fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_i
     let saved_up_to = |index| Message { index, ..message_from(2, MessageType::MsgAppendResponse, term) };
     core.step(saved_up_to(START.index + 1)).unwrap();
     sent(&mut core);
-    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(2)])).unwrap();
+    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(id)])).unwrap();
     sent(&mut core);
-    let removal = core.last_index();
+    let answer = saved_up_to(core.last_index());
+    (core, answer)
+}
+
+#[test]
+fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
+    let (mut core, answer) = removing_one_of_two(1);
+    let (removal, term) = (answer.index, answer.term);
+    core.step(answer).unwrap();
+    assert_eq!((processed(&mut core).1, core.committed()), (None, removal));
+    let knows =
+        |from| Message { commit: removal, ..message_from(from, MessageType::MsgHeartbeatResponse, term) };
+    core.step(knows(3)).unwrap();
+    assert_eq!(processed(&mut core).1, None, "a learner cannot tell the voter");
+    core.step(knows(2)).unwrap();
+    assert_eq!(processed(&mut core).1, Some(removal));
+    assert!(!core.leadership().leads);
+}
+
+#[test]
+fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_it() {
+    let (mut core, answer) = removing_one_of_two(2);
+    let removal = answer.index;
     core.log_mut().stall(true);
-    core.step(saved_up_to(removal)).unwrap();
+    core.step(answer).unwrap();
     assert_eq!(processed(&mut core), (vec![], None));
     core.tick();
     assert_eq!(processed(&mut core), (vec![], None));
     core.log_mut().stall(false);
-    let told = vec![(MessageType::MsgAppend, removal), (MessageType::MsgHeartbeat, 0)];
+    let heartbeat = (MessageType::MsgHeartbeat, 0);
+    let told = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
     assert_eq!(processed(&mut core), (told, Some(removal)));
 
     // The other one has gone, and the applied state on disk is from before that.
