@@ -320,7 +320,11 @@ impl LogStore for SimLog {
         let mut inner = self.0.borrow_mut();
         let held = inner.held.take();
         let hard = hard.cloned().or(held);
-        if entries.is_empty() && !sync {
+        let is_skipped = inner.mutant == Some(Mutant::CommitNotSaved) && {
+            let before = inner.live.hard_state();
+            hard.as_ref().is_some_and(|hard| (hard.term, hard.vote) == (before.term, before.vote))
+        };
+        if entries.is_empty() && (!sync || is_skipped) {
             inner.live.append(entries, hard.as_ref(), sync)?;
             inner.held = hard;
             return Ok(());

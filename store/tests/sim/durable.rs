@@ -5,6 +5,7 @@
 //! |---|---|
 //! | a message leaves a member | the term in it; the vote or the last entry that it says the member has |
 //! | a member tells that an entry is committed, or applies it | that entry, at a majority of the voters |
+//! | a leader applies the removal of the only other voter | a commit index that covers the removal |
 //! | a log drops entries | the applied state that they led to, in the same member's image |
 //! | an image begins to change | the entries that led to its new state, in the same member's log |
 
@@ -72,6 +73,26 @@ impl World {
             ));
         }
         self.committed = index;
+        Ok(())
+    }
+
+    /// A member has applied a batch, before which the configuration was `before`. If it is left as the only one of two voters, nobody
+    /// can tell it after a crash that this is committed.
+    pub(crate) fn check_last_voter(&self, member: u64, before: &Voters) -> Result<(), Broken> {
+        let host = &self.hosts[&member];
+        let Some(running) = host.running.as_ref() else { return Ok(()) };
+        let is_left_alone =
+            before.voters.len() == 2 && running.body.machine.membership.voters.is_only(member);
+        if !is_left_alone || before.is_joint() || !running.replica.leadership().leads {
+            return Ok(());
+        }
+        let (change, saved) =
+            (running.body.last_change, host.log.on_disk(self.now, |disk, _| disk.hard_state().commit));
+        if saved < change {
+            return Err(format!(
+                "member {member:x} becomes the only voter with entry {change}, and its commit index on disk is {saved}"
+            ));
+        }
         Ok(())
     }
 

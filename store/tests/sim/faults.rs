@@ -75,7 +75,14 @@ impl World {
         }
     }
 
-    pub(crate) fn cut_in_snapshot(&mut self, id: u64, life: u64) {
+    /// Few faults would hit a member that has just become the only voter, before it writes again.
+    pub(crate) fn perhaps_cut_last_voter(&mut self, id: u64) {
+        if !self.calm && self.dice.per_mille(600) {
+            self.cut(id, self.hosts[&id].life);
+        }
+    }
+
+    pub(crate) fn cut(&mut self, id: u64, life: u64) {
         if self.hosts[&id].life == life {
             let power = self.dice.per_mille(700);
             self.take_down(id, power);

@@ -41,7 +41,7 @@ const MORE: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 3;
 
 /// What the fixed seeds must meet.
-const MUST_OCCUR: [&str; 75] = [
+const MUST_OCCUR: [&str; 76] = [
     "bulk writes",
     "checkpoint",
     "clients: gave up on what happened",
@@ -81,6 +81,7 @@ const MUST_OCCUR: [&str; 75] = [
     "leader elected by 5 voters or more",
     "leadership given away, applying stuck",
     "members: a leader removed itself",
+    "members: a removed one stopped for good",
     "members: asked to add one",
     "members: asked to move one",
     "members: asked to promote one",
@@ -124,8 +125,8 @@ fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
     let voters = match seed % 5 {
         1 => 3,
         2 => 1,
-        3 => 5,
-        4 => 2,
+        3 => 2,
+        4 => 5,
         _ => 4,
     };
     let learners = u64::from(seed % 3 == 2);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{EntryType, Message, MessageType};
 use store::log::LogStore as _;
 use store::machine::{CommandAnswer, Done, Machine, Position};
 use store::membership::ClusterApi;
@@ -121,6 +121,8 @@ pub(crate) struct Body {
     id: u64,
     pub(crate) machine: Machine,
     applying: Applying,
+    /// Index of the last membership change that was applied since the start.
+    pub(crate) last_change: u64,
     /// What the apply thread is to do, and from when on.
     pub(crate) tasks: VecDeque<(Nanos, ApplyTask)>,
     /// Operations that wait for the request with this number.
@@ -194,6 +196,7 @@ impl RunningMember {
         let body = Body {
             id: start.id,
             applying: Applying::new(SNAPSHOT_COUNT, machine.applied.index),
+            last_change: 0,
             tasks: VecDeque::new(),
             waiters: BTreeMap::new(),
             hub: Hub::default(),
@@ -452,6 +455,9 @@ impl Body {
             let (index, term, next) = (entry.index, entry.term, self.machine.applied.index + 1);
             if index != next {
                 return Err(format!("member {} applies entry {index} where {next} is due", self.id));
+            }
+            if entry.get_entry_type() != EntryType::EntryNormal {
+                self.last_change = index;
             }
             let content = hash(&[&term.to_be_bytes(), &entry.data]);
             let envelope = CommandWithId::decode(&entry.data).ok();

@@ -115,6 +115,23 @@ impl World {
         }
     }
 
+    /// A member has applied a batch. If that has removed it from the list, it stops for good, as the program does.
+    pub(crate) fn follow_removal(&mut self, id: u64, before: &Voters) {
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let Some(machine) = host.running.as_ref().map(|running| &running.body.machine) else { return };
+        let voters = &machine.membership.voters;
+        if voters == before {
+            return;
+        }
+        if machine.membership.member(id).is_none() && machine.is_removed(id) {
+            host.has_left = true;
+            self.report.hit("members: a removed one stopped for good");
+            self.end(id, false);
+        } else if voters.is_only(id) {
+            self.perhaps_cut_last_voter(id);
+        }
+    }
+
     /// What a batch of entries has done to the configuration, as the first member to apply it shows.
     pub(crate) fn count_members(&mut self, id: u64, before: &Voters) {
         let Some(running) = self.hosts[&id].running.as_ref() else { return };

@@ -19,6 +19,8 @@ pub(crate) enum Mutant {
     SendBeforeSync,
     /// Only a lone voter does so, with the write that makes it the leader of a new term.
     LeadBeforeSync,
+    /// The log never syncs for a commit index alone, not even when that removes one of two voters.
+    CommitNotSaved,
     /// The log drops entries whose outcome is not on disk yet.
     DropBeforeSync,
     /// The image is written before the log has what it holds.
@@ -30,13 +32,14 @@ pub(crate) enum Mutant {
 }
 
 impl Mutant {
-    pub(crate) const ALL: [Mutant; 10] = [
+    pub(crate) const ALL: [Mutant; 11] = [
         Mutant::AckBeforeSync,
         Mutant::ApplyBeforeCommit,
         Mutant::StaleRead,
         Mutant::TtlLostOnRestart,
         Mutant::SendBeforeSync,
         Mutant::LeadBeforeSync,
+        Mutant::CommitNotSaved,
         Mutant::DropBeforeSync,
         Mutant::ImageBeforeLog,
         Mutant::LogBeforeImage,

@@ -49,6 +49,8 @@ pub(crate) enum SimEvent {
 pub(crate) struct SimHost {
     pub(crate) life: u64,
     pub(crate) running: Option<RunningMember>,
+    /// Its member was removed from the list, and never starts again.
+    pub(crate) has_left: bool,
     pub(crate) log: SimLog,
     pub(crate) image: SimImage,
     pub(crate) clock_offset_ns: i64,
@@ -68,6 +70,7 @@ impl SimHost {
         SimHost {
             life: 0,
             running: None,
+            has_left: false,
             log: SimLog::new(machine.applied, mutant, dice),
             image: SimImage::new(machine),
             clock_offset_ns: 0,
@@ -249,7 +252,7 @@ impl World {
             SimEvent::Watch { watcher } => self.watch(watcher),
             SimEvent::Members => self.change_members(),
             SimEvent::Fault => self.fault(),
-            SimEvent::Cut { id, life } => self.cut_in_snapshot(id, life),
+            SimEvent::Cut { id, life } => self.cut(id, life),
             SimEvent::Mend { fault } => self.mend(fault)?,
         }
         Ok(())
@@ -266,7 +269,7 @@ impl World {
         // Redrawn at every start; the run's own order of members breaks ties.
         let election_ticks = usize::try_from(10 + self.dice.below(10)).unwrap_or(10);
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
-        if host.running.is_some() {
+        if host.running.is_some() || host.has_left {
             return Ok(());
         }
         host.life += 1;
@@ -480,6 +483,7 @@ impl World {
         let wakes = running.body.next_task(&mut around, &mut results)?;
         let applied = running.body.machine.applied.index;
         self.check_committed(id, applied)?;
+        self.check_last_voter(id, &before)?;
         if wakes {
             self.input(id, SimInput::Wake);
         }
@@ -487,7 +491,9 @@ impl World {
         if self.calm || !self.dice.per_mille(300) {
             self.drain_watches(id, life);
         }
-        self.results(id, life, results)
+        self.results(id, life, results)?;
+        self.follow_removal(id, &before);
+        Ok(())
     }
 
     fn write_image(&mut self, id: u64, life: u64, checkpoint: bool) {
