@@ -171,6 +171,8 @@ pub static RPCS: &[Rpc] = &[
     unary("/etcdserverpb.KV/Txn", &["/kv/txn"], Who::KeyUser),
     unary("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], Who::KeyUser),
     unary("/etcdserverpb.KV/Compact", &["/kv/compaction"], Who::Root),
+    // As in etcd, it has no form in JSON.
+    stream("/etcdserverpb.KV/RangeStream", &[], Who::KeyUser),
     stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher),
     unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User),
     stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Who::KeyUser),

@@ -172,6 +172,17 @@ impl H2 {
         (stream, bytes)
     }
 
+    /// Sends a call of gRPC with a body that fits into one frame, and returns its stream.
+    ///
+    /// # Errors
+    /// When the server has closed the connection.
+    pub fn call(&mut self, path: &str, body: &[u8]) -> Result<u32> {
+        let (stream, mut bytes) = self.request("POST", path, &[("content-type", "application/grpc")], false);
+        bytes.extend(frame(DATA, END_STREAM, stream, body));
+        self.send(&bytes)?;
+        Ok(stream)
+    }
+
     /// Sends a GET and returns its stream.
     ///
     /// # Errors

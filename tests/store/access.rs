@@ -65,9 +65,10 @@ struct AccessRequest {
 /// A request that names something hidden; everything else is refused without a look at the request.
 fn sample(path: &str) -> &'static str {
     match path {
-        "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/DeleteRange" | "/v3lockpb.Lock/Unlock" => {
-            r#"{"key":"aGlkZGVu"}"#
-        }
+        "/etcdserverpb.KV/Range"
+        | "/etcdserverpb.KV/RangeStream"
+        | "/etcdserverpb.KV/DeleteRange"
+        | "/v3lockpb.Lock/Unlock" => r#"{"key":"aGlkZGVu"}"#,
         "/etcdserverpb.KV/Put" => r#"{"key":"aGlkZGVu","value":"aGlkZGVu"}"#,
         "/etcdserverpb.KV/Txn" => r#"{"success":[{"requestRange":{"key":"aGlkZGVu"}}]}"#,
         "/etcdserverpb.Watch/Watch" => r#"{"createRequest":{"key":"aGlkZGVu"}}"#,

@@ -18,6 +18,7 @@ mod members;
 mod metrics;
 mod metrics_names;
 mod migrate;
+mod range_stream;
 mod replace;
 mod snapshots;
 mod tls_clients;

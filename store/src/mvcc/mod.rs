@@ -14,6 +14,7 @@
 //! | [`records`] | what each revision has written: the newest in memory, all others in an archive |
 //! | [`lease`] | leases, their keys, and when they end |
 //! | [`read`] | ranges, at any revision |
+//! | [`chunks`] | a range in parts, all of one revision |
 //! | [`write`] | puts, deletes, transactions |
 //! | [`check`] | what a request must be like before it is replicated |
 //! | [`request`] | what is replicated |
@@ -22,6 +23,7 @@
 //! | [`stored`] | what goes to disk and to other members |
 
 pub mod check;
+pub mod chunks;
 mod counts;
 pub mod index;
 pub mod lease;

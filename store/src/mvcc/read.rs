@@ -66,9 +66,31 @@ impl std::iter::Sum for LoadCost {
 }
 
 #[derive(Debug)]
-enum SelectedRecord {
+pub(super) enum SelectedRecord {
     Loaded(Arc<KeyRecord>),
     Archived(Revision),
+}
+
+impl SelectedRecord {
+    pub(super) fn work(&self) -> LoadCost {
+        match self {
+            SelectedRecord::Loaded(record) => {
+                LoadCost { bytes: record.kv.key.len() + record.kv.value.len(), reads: 0 }
+            }
+            SelectedRecord::Archived(_) => LoadCost { bytes: 0, reads: 1 },
+        }
+    }
+
+    pub(super) fn load(&self, archive: Option<&dyn Archive>) -> Result<KeyValue, ArchiveError> {
+        match self {
+            SelectedRecord::Loaded(record) => Ok(record.kv.clone()),
+            SelectedRecord::Archived(at) => {
+                let read = archive.map(|archive| archive.get(*at)).transpose()?.flatten();
+                let missing = || ArchiveError(format!("the record of revision {} is missing", at.main));
+                Ok(read.ok_or_else(missing)?.kv)
+            }
+        }
+    }
 }
 
 impl Keyspace {
@@ -89,13 +111,20 @@ impl Keyspace {
         };
         let keys = KeyRange::new(&request.key, &request.range_end);
         let found = self.index.range(keys).filter_map(|(_, history)| history.at(at)).take(most);
-        let row =
-            |at| self.records.in_memory(at).map_or(SelectedRecord::Archived(at), SelectedRecord::Loaded);
-        let rows: Vec<SelectedRecord> = found.map(row).collect();
+        let rows: Vec<SelectedRecord> = found.map(|at| self.select_record(at)).collect();
         let count = if rows.len() < most { rows.len() } else { self.index.count(keys, at) };
-        let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(_)));
-        let archive = is_archived.then(|| self.records.view()).flatten();
+        let archive = self.archive_for(&rows);
         Ok(Selection { revision: self.revision, count, rows, archive })
+    }
+
+    pub(super) fn select_record(&self, at: Revision) -> SelectedRecord {
+        self.records.in_memory(at).map_or(SelectedRecord::Archived(at), SelectedRecord::Loaded)
+    }
+
+    /// A view of the archive, if one of these records is there.
+    pub(super) fn archive_for(&self, rows: &[SelectedRecord]) -> Option<Arc<dyn Archive>> {
+        let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(_)));
+        is_archived.then(|| self.records.view()).flatten()
     }
 
     /// Answers a range request at once.
@@ -173,13 +202,7 @@ impl TxnSelection {
 impl Selection {
     /// What it takes to load it.
     pub fn work(&self) -> LoadCost {
-        let work = |row: &SelectedRecord| match row {
-            SelectedRecord::Loaded(record) => {
-                LoadCost { bytes: record.kv.key.len() + record.kv.value.len(), reads: 0 }
-            }
-            SelectedRecord::Archived(_) => LoadCost { bytes: 0, reads: 1 },
-        };
-        self.rows.iter().map(work).sum()
+        self.rows.iter().map(SelectedRecord::work).sum()
     }
 
     /// Reads the records, and answers the request that they were found for.
@@ -191,14 +214,7 @@ impl Selection {
         let (revision, count) = (*revision, *count);
         let mut kvs = Vec::with_capacity(rows.len());
         for row in rows {
-            kvs.push(match row {
-                SelectedRecord::Loaded(record) => record.kv.clone(),
-                SelectedRecord::Archived(at) => {
-                    let read = archive.as_ref().map(|archive| archive.get(*at)).transpose()?.flatten();
-                    let missing = || ArchiveError(format!("the record of revision {} is missing", at.main));
-                    read.ok_or_else(missing)?.kv
-                }
-            });
+            kvs.push(row.load(archive.as_deref())?);
         }
         let within = |number: i64, least: i64, most: i64| {
             (least == 0 || number >= least) && (most == 0 || number <= most)

@@ -14,6 +14,7 @@ use etcd_proto::etcdserverpb::{
 };
 use proptest::prelude::*;
 
+use super::chunks::ChunkSize;
 use super::records::{Archive, KeyRecord};
 use super::request::{GrantLease, V3Op};
 use super::stored::{Restoring, StoredLeases};
@@ -425,4 +426,48 @@ fn sent(keyspace: &Keyspace) -> Vec<(Revision, KeyRecord)> {
     });
     taken.unwrap();
     sent
+}
+
+proptest! {
+    /// Some records are in the archive, and keys change between the chunks.
+    #[test]
+    fn the_chunks_of_a_range_are_small_and_add_up_to_its_answer(
+        writes in proptest::collection::vec(("[a-d\\x00]{1,2}", proptest::option::of("v{0,40}"), any::<bool>()), 0..40),
+        (key, end) in ("[a-c\\x00]", "[a-e\\x00]?"),
+        (back, limit, keys_only, count_only) in (0..5_i64, -1..9_i64, any::<bool>(), proptest::bool::weighted(0.1)),
+        (keys, bytes) in (1..6_usize, 1..80_usize),
+    ) {
+        let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
+        keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
+        let write = |keyspace: &mut Keyspace, (key, value, is_archived): &(String, Option<String>, bool)| {
+            let delete = DeleteRangeRequest { key: key.clone().into(), ..DeleteRangeRequest::default() };
+            apply(keyspace, value.as_ref().map_or(V3Op::DeleteRange(delete), |value| V3Op::Put(put(key, value))));
+            if *is_archived {
+                shelf.write(keyspace);
+            }
+        };
+        let (before, meanwhile) = writes.split_at(writes.len() * 3 / 4);
+        for step in before {
+            write(&mut keyspace, step);
+        }
+        let revision = if back == 0 { 0 } else { keyspace.revision() - back };
+        let request = RangeRequest { limit, keys_only, count_only, ..range(&key, &end, revision) };
+        let whole = keyspace.range(&request).unwrap();
+
+        let (mut cursor, mut kvs, mut meanwhile) = (keyspace.open_range(&request).unwrap(), Vec::new(), meanwhile.iter());
+        let mut last = loop {
+            if let Some(step) = meanwhile.next() {
+                write(&mut keyspace, step);
+            }
+            let (chunk, rest) = keyspace.select_chunk(cursor, ChunkSize { keys, bytes }).unwrap().load().unwrap();
+            let before_last: usize = chunk.kvs.iter().rev().skip(1).map(|kv| kv.key.len() + kv.value.len()).sum();
+            prop_assert!(chunk.kvs.len() <= keys && before_last < bytes);
+            kvs.extend_from_slice(&chunk.kvs);
+            let Some(rest) = rest else { break chunk };
+            prop_assert_eq!((chunk.header, chunk.count, chunk.more), (None, 0, false));
+            cursor = rest;
+        };
+        last.kvs = kvs;
+        prop_assert_eq!(last, whole);
+    }
 }

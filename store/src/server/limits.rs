@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use crate::mvcc::chunks::ChunkSize;
+
 /// Connections that are refused with a message at one time; beyond that they are closed without one.
 pub(super) const MAX_TURNED_AWAY: usize = 32;
 
@@ -40,6 +42,9 @@ pub(super) const INLINE_GET_BYTES: usize = 64 << 10;
 pub(super) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];
 /// The size of the pieces in which a large response is sent.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
+/// A chunk of `RangeStream`. It is small beside the memory for one address, so that a client can read many lists at once. It has few
+/// keys, because writes wait while they are looked up.
+pub(super) const RANGE_CHUNK: ChunkSize = ChunkSize { keys: 1024, bytes: 256 << 10 };
 
 /// Streams on one HTTP/2 connection. Clients of the v3 API share one among all that they do, with a stream for each call and
 /// each group of watches. All connections together have as many as there may be requests.

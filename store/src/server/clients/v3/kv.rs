@@ -49,7 +49,7 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<Bytes, Grp
 }
 
 /// Loads what a read has found. Returns the answer as it is sent.
-async fn answer<M: Message + Clone + 'static>(
+pub(super) async fn answer<M: Message + Clone + 'static>(
     caller: &Caller,
     work: LoadCost,
     load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,

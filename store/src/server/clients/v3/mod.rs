@@ -6,6 +6,7 @@
 //! | `requests`, [`messages`] | read messages from the body of a request; answer with messages and a status |
 //! | `services` | finds what serves a call |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | a service each |
+//! | `range_stream`, `snapshot` | the calls that send a large answer in parts |
 //! | `caller` | what they all need: who asks, replication, headers |
 //! | `large` | makes large answers beside the threads that serve clients |
 //! | `status` | gRPC's codes, with etcd's words |
@@ -25,6 +26,7 @@ mod lease;
 mod lock;
 mod maintenance;
 pub(super) mod messages;
+mod range_stream;
 mod recipe;
 mod reflection;
 mod requests;

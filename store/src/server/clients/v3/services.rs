@@ -6,7 +6,9 @@ use super::caller::Caller;
 use super::messages::EncodedAnswers;
 use super::requests::{CallRequests, decode};
 use super::status::{GrpcCode, GrpcStatus};
-use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, snapshot, watch};
+use super::{
+    auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
+};
 use crate::access::Rpc;
 use crate::wire::v3_request::parsed_bytes;
 
@@ -31,6 +33,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
     }
     caller.check_capable()?;
     match path {
+        range_stream::PATH => Ok(range_stream::range_stream(caller, requests)),
         "/etcdserverpb.Watch/Watch" => watch::watch(caller, requests),
         "/etcdserverpb.Lease/LeaseKeepAlive" => lease::keep_alive(caller, requests),
         "/etcdserverpb.Maintenance/Snapshot" => snapshot::snapshot(caller),

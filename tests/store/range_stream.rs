@@ -1,0 +1,153 @@
+//! `RangeStream`: a large list arrives in chunks, all of one revision, and the member does not hold it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use prost_reflect::prost::Message as _;
+use store_client::Config;
+use store_client::v3::proto::etcdserverpb::kv_client::KvClient;
+use store_client::v3::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use store_client::v3::proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RangeStreamResponse,
+};
+use store_client::v3::{Client, Code};
+use tonic::{Status, Streaming};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::h2::{DATA, H2};
+
+/// For all of a test, on a busy machine.
+const LIMIT: Duration = Duration::from_secs(120);
+const VALUE_BYTES: usize = 100 << 10;
+/// Many times what the windows and buffers between member and client hold.
+const MANY_KEYS: usize = 400;
+
+fn run<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(LIMIT, test).await? })
+}
+
+fn lone_member() -> Result<(Cluster<'static>, Client)> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let endpoints = vec![format!("http://{}", cluster.members[0].endpoint().address)];
+    Ok((cluster, Client::new(Config { endpoints, ..Config::default() })?))
+}
+
+/// Writes the keys of [`list`]. Returns the revision after that.
+async fn fill(client: &Client, keys: usize) -> Result<i64> {
+    let mut header = None;
+    for n in 0..keys {
+        let (key, value) = (format!("k/{n:03}").into(), vec![b'v'; VALUE_BYTES].into());
+        header = client.put(PutRequest { key, value, ..PutRequest::default() }).await?.header;
+    }
+    Ok(header.context("no header")?.revision)
+}
+
+fn list() -> RangeRequest {
+    RangeRequest { key: "k/".into(), range_end: "k0".into(), ..RangeRequest::default() }
+}
+
+async fn open(client: &Client, request: RangeRequest) -> Result<Streaming<RangeStreamResponse>, Status> {
+    Ok(KvClient::new(client.channel()).range_stream(request).await?.into_inner())
+}
+
+/// Merges the remaining chunks, as etcd's client does.
+async fn merge(mut chunks: Streaming<RangeStreamResponse>) -> Result<RangeResponse, Status> {
+    let mut merged = RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        assert_eq!(
+            (merged.header, merged.count, merged.more),
+            (None, 0, false),
+            "only the last chunk has them"
+        );
+        let mut chunk = chunk.range_response.unwrap_or_default();
+        merged.kvs.append(&mut chunk.kvs);
+        merged = RangeResponse { kvs: merged.kvs, ..chunk };
+    }
+    Ok(merged)
+}
+
+#[test]
+fn the_chunks_add_up_to_the_answer_of_range() -> Result<()> {
+    let (_cluster, client) = lone_member()?;
+    run(async {
+        let revision = fill(&client, 10).await?;
+        for request in [
+            list(),
+            RangeRequest { limit: 7, sort_order: SortOrder::Ascend.into(), ..list() },
+            RangeRequest { revision: revision - 2, keys_only: true, serializable: true, ..list() },
+            RangeRequest { count_only: true, ..list() },
+            RangeRequest { key: "missing".into(), ..RangeRequest::default() },
+        ] {
+            let merged = merge(open(&client, request.clone()).await?).await?;
+            ensure!(merged == client.range(request.clone()).await?, "{request:?}");
+        }
+        for (request, code, words) in [
+            (RangeRequest::default(), Code::InvalidArgument, "key is not provided"),
+            (RangeRequest { revision: revision + 1, ..list() }, Code::OutOfRange, "future revision"),
+            (
+                RangeRequest { sort_order: SortOrder::Descend.into(), ..list() },
+                Code::Unimplemented,
+                "sort orders",
+            ),
+            (
+                RangeRequest { sort_target: SortTarget::Mod.into(), ..list() },
+                Code::Unimplemented,
+                "sort orders",
+            ),
+            (RangeRequest { min_mod_revision: 1, ..list() }, Code::Unimplemented, "revision filters"),
+        ] {
+            let refused = merge(open(&client, request).await?).await.err().context(words)?;
+            ensure!(refused.code() == code && refused.message().ends_with(words), "{refused}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
+    let (cluster, client) = lone_member()?;
+    // A stream that waits would use up the window of a connection that it shares.
+    let endpoints = [format!("http://{}", cluster.members[0].endpoint().address)];
+    let reader = || Client::new(Config { endpoints: endpoints.to_vec(), ..Config::default() });
+    let readers = [reader()?, reader()?];
+    run(async {
+        let revision = fill(&client, MANY_KEYS).await?;
+        let (mut early, mut late) = (open(&readers[0], list()).await?, open(&readers[1], list()).await?);
+        let first = early.message().await?.and_then(|chunk| chunk.range_response).context("no chunk")?;
+        late.message().await?;
+
+        let RangeRequest { key, range_end, .. } = list();
+        client.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
+        let rest = merge(early).await?;
+        ensure!(first.kvs.len() + rest.kvs.len() == MANY_KEYS && rest.count == i64::try_from(MANY_KEYS)?);
+        ensure!(rest.header.context("no header")?.revision == revision);
+
+        client.compact(CompactionRequest { revision: revision + 1, physical: false }).await?;
+        let ended = merge(late).await.err().context("it was read before the client asked for it")?;
+        ensure!(
+            ended.code() == Code::OutOfRange && ended.message().ends_with("has been compacted"),
+            "{ended}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<()> {
+    let (mut cluster, client) = lone_member()?;
+    run(fill(&client, MANY_KEYS))?;
+    let member = &mut cluster.members[0];
+    let before_kib = member.process()?.resident_kib()?;
+    let request = list().encode_to_vec();
+    let request = [&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat();
+    let mut connection = H2::open(member.endpoint().address, 1)?;
+    for _ in 0..4 {
+        let stream = connection.call("/etcdserverpb.KV/RangeStream", &request)?;
+        connection.wait(LIMIT, |frame| frame.is(DATA, stream))?;
+    }
+    let grown_kib = member.process()?.resident_kib()?.saturating_sub(before_kib);
+    let list_kib = u64::try_from(MANY_KEYS * VALUE_BYTES / 1024)?;
+    ensure!(grown_kib < list_kib / 2, "four streams of {list_kib} KiB each take {grown_kib} KiB");
+    connection.until_closed(LIMIT)?;
+    Ok(())
+}
