@@ -1,9 +1,12 @@
 //! Makes the list of a CA's certificates that are not to be accepted any more (a CRL).
 
+use std::collections::BTreeSet;
+
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber};
 use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
 use time::{Duration, OffsetDateTime};
+use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
@@ -43,6 +46,39 @@ pub enum RevokeError {
         /// Why.
         why: String,
     },
+}
+
+/// Serial numbers of certificates, each with its most significant byte first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SerialList(BTreeSet<Vec<u8>>);
+
+/// A line that is not a serial number.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{file}: line {line} is not a serial number: write one decimal number of at most 20 bytes on each line, as \
+     `cli pki certinfo -cert FILE` shows it"
+)]
+pub struct BadSerial {
+    file: String,
+    line: usize,
+}
+
+impl SerialList {
+    /// Reads the input of `cfssl gencrl`: a decimal number on each line that is not blank. The file's name is for error texts.
+    ///
+    /// # Errors
+    /// [`BadSerial`]. cfssl accepts such a line, and the certificate that was meant stays valid.
+    pub fn parse(file: &str, text: &[u8]) -> Result<SerialList, BadSerial> {
+        let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).zip(1..);
+        let serials = lines.filter(|(digits, _)| !digits.is_empty()).map(|(digits, line)| {
+            let digits = Some(digits).filter(|digits| digits.iter().all(u8::is_ascii_digit));
+            let serial = digits.and_then(|digits| BigUint::parse_bytes(digits, 10));
+            // RFC 5280 section 4.1.2.2.
+            let serial = serial.map(|serial| serial.to_bytes_be()).filter(|bytes| bytes.len() <= 20);
+            serial.ok_or_else(|| BadSerial { file: file.to_owned(), line })
+        });
+        serials.collect::<Result<_, _>>().map(SerialList)
+    }
 }
 
 /// A file's name, and what is in it.
@@ -86,18 +122,44 @@ impl Authority {
                 revoked.push(new);
             }
         }
+        let list = self.sign_list(revoked, number + 1, now, VALID)?;
+        list.pem().map_err(|error| self.cannot_sign(&error))
+    }
+
+    /// A list of these serial numbers that is valid for so long, as DER.
+    ///
+    /// # Errors
+    /// [`RevokeError::Sign`].
+    pub fn revoke_serials(
+        &self,
+        serials: &SerialList,
+        now: OffsetDateTime,
+        valid: Duration,
+    ) -> Result<Vec<u8>, RevokeError> {
+        let revoked = serials.0.iter().map(|serial| entry(serial, now)).collect();
+        // A later list must have a higher number (RFC 5280 section 5.2.3), and the earlier one is not known here.
+        let number = u64::try_from(now.unix_timestamp()).unwrap_or_default();
+        Ok(self.sign_list(revoked, number, now, valid)?.der().to_vec())
+    }
+
+    fn sign_list(
+        &self,
+        revoked: Vec<RevokedCertParams>,
+        number: u64,
+        now: OffsetDateTime,
+        valid: Duration,
+    ) -> Result<rcgen::CertificateRevocationList, RevokeError> {
         let list = CertificateRevocationListParams {
             this_update: now,
-            next_update: now + VALID,
-            crl_number: (number + 1).into(),
+            next_update: now + valid,
+            crl_number: number.into(),
             issuing_distribution_point: None,
             revoked_certs: revoked,
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let issuer = rcgen::Issuer::from_ca_cert_der(&self.cert, self.key.pair())
             .map_err(|error| self.cannot_sign(&error))?;
-        let signed = list.signed_by(&issuer).and_then(|list| list.pem());
-        signed.map_err(|error| self.cannot_sign(&error))
+        list.signed_by(&issuer).map_err(|error| self.cannot_sign(&error))
     }
 
     fn cannot_sign(&self, why: &dyn std::fmt::Display) -> RevokeError {

@@ -5,6 +5,7 @@
 
 mod certinfo;
 mod gencert;
+mod gencrl;
 mod genkey;
 mod init;
 mod inspect;
@@ -24,6 +25,8 @@ use pki::InputError;
 use pki::disk::{self, DiskError};
 use pki::serial::Serial;
 use store_client::Printable;
+use time::OffsetDateTime;
+use time::macros::format_description;
 
 pub(crate) use refused::instead;
 
@@ -46,6 +49,8 @@ pub(crate) enum PkiCommand {
     Sign(sign::SignArgs),
     /// Revokes certificates: writes the list by which the store refuses them
     Revoke(revoke::RevokeArgs),
+    /// Prints a list of revoked certificates, made from their serial numbers as in cfssl
+    Gencrl(gencrl::GencrlArgs),
     /// Makes a key and a self-signed certificate, for tests
     Selfsign(genkey::SelfsignArgs),
     /// Shows a certificate as cfssl's JSON
@@ -74,10 +79,16 @@ impl LogArgs {
         }
     }
 
-    /// Says what cfssl says of each certificate that it signs.
+    /// Says what cfssl says of each certificate that it signs, in the same columns: scripts take the serial number with
+    /// `awk '{ print $9 }'`. The time is in UTC.
     fn signed(&self, serial: Serial) {
         if self.loglevel <= 1 {
-            complain(format_args!("signed certificate with serial number {}", serial.to_decimal()));
+            let form = format_description!("[year]/[month]/[day] [hour]:[minute]:[second]");
+            let now = OffsetDateTime::now_utc().format(form).unwrap_or_default();
+            complain(format_args!(
+                "{now} [INFO] signed certificate with serial number {}",
+                serial.to_decimal()
+            ));
         }
     }
 
@@ -107,6 +118,7 @@ pub(crate) fn run(command: PkiCommand) -> anyhow::Result<ExitCode> {
         PkiCommand::Gencsr(args) => genkey::gencsr(&args),
         PkiCommand::Sign(args) => sign::run(&args),
         PkiCommand::Revoke(args) => revoke::run(&args),
+        PkiCommand::Gencrl(args) => gencrl::run(&args),
         PkiCommand::Selfsign(args) => genkey::selfsign(&args),
         PkiCommand::Certinfo(args) => certinfo::certinfo(&args),
         PkiCommand::PrintDefaults { name } => certinfo::print_defaults(name),

@@ -7,14 +7,13 @@ const NO_SERVER: &str =
 const NO_REVOCATION: &str =
     "use `cli pki revoke CERTIFICATE`, which writes a list of revoked certificates into a file";
 
-const REFUSED: [(&str, &str); 10] = [
+const REFUSED: [(&str, &str); 9] = [
     (
         "bundle",
         "put the certificate and those of its CAs into one file instead (`cat server.pem ca.pem > bundle.pem`), and check it \
          with `cli pki inspect bundle.pem`",
     ),
     ("crl", NO_REVOCATION),
-    ("gencrl", NO_REVOCATION),
     ("info", "it asks a server of cfssl about its CA: use `cli pki inspect ca.pem` instead"),
     ("ocspdump", NO_REVOCATION),
     ("ocsprefresh", NO_REVOCATION),

@@ -213,8 +213,8 @@ fn harmless_input_is_accepted_with_a_warning() {
     ] {
         let said = sh(dir, &command).1;
         // As cfssl says of each certificate that it signs.
-        let (before, serial) = said.split_once("signed certificate with serial number ").expect(&said);
-        assert_eq!(before, warning, "{command}");
+        let (before, serial) = said.split_once(" [INFO] signed certificate with serial number ").expect(&said);
+        assert_eq!(&before[..before.len() - "2006/01/02 15:04:05".len()], warning, "{command}");
         assert!(serial.trim_end().parse::<f64>().is_ok(), "{said}");
     }
     let (out, err) = sh(
@@ -223,4 +223,49 @@ fn harmless_input_is_accepted_with_a_warning() {
     );
     assert!(out.contains("DNS:test.example, IP Address:10.0.0.1"), "{out}");
     assert!(err.contains("warning: a self-signed certificate is only for tests"), "{err}");
+}
+
+/// As etcd makes the list for its tests.
+#[test]
+fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {
+    let dir = guide();
+    let dir = dir.path();
+    sh(
+        dir,
+        "for name in lost kept; do
+            cfssl print-defaults csr | cfssl gencert -ca ca.pem -ca-key ca-key.pem - 2> $name.log | cfssljson -bare $name
+        done
+        grep serial lost.log | awk '{ print $9 }' > serials
+        printf '\\n 255\\r\\n255\\n' >> serials
+        cfssl gencrl serials ca.pem ca-key.pem | base64 --decode | openssl crl -inform DER -out crl.pem",
+    );
+    let verify =
+        |name| try_sh(dir, &format!("openssl verify -crl_check -CRLfile crl.pem -CAfile ca.pem {name}.pem"));
+    assert!(verify("kept").0, "{:?}", verify("kept"));
+    assert!(verify("lost").2.contains("certificate revoked"), "{:?}", verify("lost"));
+    let (shown, _) = sh(dir, "openssl crl -in crl.pem -noout -text");
+    assert_eq!(shown.matches("Serial Number: FF\n").count(), 1, "{shown}");
+
+    for (argument, seconds) in [("", "604800\n"), ("0", "604800\n"), ("90", "90\n")] {
+        let script = format!(
+            "cfssl gencrl - ca.pem ca-key.pem {argument} < serials | base64 --decode > list
+            at() {{ date +%s -d \"$(openssl crl -inform DER -in list -noout -$1 | cut -d= -f2)\"; }}
+            echo $(($(at nextupdate) - $(at lastupdate)))"
+        );
+        assert_eq!(sh(dir, &script).0, seconds);
+    }
+}
+
+#[test]
+fn gencrl_says_when_its_input_would_revoke_nothing() {
+    let dir = guide();
+    let dir = dir.path();
+    for bad in ["4F2A", "-5", "1_0", &"9".repeat(49)] {
+        let (success, out, err) =
+            try_sh(dir, &format!("printf '1\\n{bad}\\n' | cfssl gencrl - ca.pem ca-key.pem"));
+        assert!(!success && out.is_empty() && err.contains("line 2 is not a serial number"), "{bad}: {err}");
+    }
+    let (out, err) = sh(dir, "cfssl gencrl /dev/null ca.pem ca-key.pem");
+    assert!(!out.is_empty() && err.contains("the list revokes nothing"), "{err}");
+    assert!(try_sh(dir, "cfssl gencrl - - ca-key.pem < ca.pem").2.contains("only one of"));
 }
