@@ -189,12 +189,12 @@ pub static RPCS: &[Rpc] = &[
     unary("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], Who::Operator),
     unary("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], Who::Operator),
     unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], Who::User),
-    // Every user may list alarms, and root may raise and end them.
+    // Every user may list alarms, and an operator may raise and end them: they concern the clients of both APIs.
     unary("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], Who::User),
     unary("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], Who::Root),
     unary("/etcdserverpb.Maintenance/Hash", &["/maintenance/hash"], Who::Root),
     unary("/etcdserverpb.Maintenance/HashKV", &["/maintenance/hashkv"], Who::Root),
-    unary("/etcdserverpb.Maintenance/MoveLeader", &["/maintenance/transfer-leadership"], Who::Root),
+    unary("/etcdserverpb.Maintenance/MoveLeader", &["/maintenance/transfer-leadership"], Who::Operator),
     unary("/etcdserverpb.Maintenance/Downgrade", &["/maintenance/downgrade"], Who::Root),
     stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], Who::RootOfBoth),
     unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Who::Anybody),

@@ -9,7 +9,7 @@ use super::*;
 const ORDER: [(Who, &str); 9] = [
     (Who::Anybody, "whoever reaches the port"),
     (Who::Watcher, "a user, for each watch with a right on its keys"),
-    (Who::User, "every user; raising and ending alarms: root of the same API"),
+    (Who::User, "every user; raising and ending alarms: root of either API that has users"),
     (Who::KeyUser, "a user with a right on the keys"),
     (Who::Oneself, "root, and a user about itself and its roles"),
     (Who::Root, "root of the same API"),

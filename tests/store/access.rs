@@ -145,7 +145,7 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
     }
     // Every user may list alarms, and not raise one.
     let alarm = RPCS.iter().find(|call| call.path.ends_with("/Alarm")).context("alarms")?;
-    let alarm = Rpc { who: Who::Root, ..*alarm };
+    let alarm = Rpc { who: Who::Operator, ..*alarm };
     add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
     Ok(asked)
 }
@@ -596,4 +596,22 @@ fn a_right_on_all_below_a_directory_lets_a_user_list_it() -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Alarms and leadership concern the clients of both APIs.
+#[test]
+fn with_only_v2_users_a_stranger_changes_neither_alarms_nor_the_leader() -> Result<()> {
+    let cluster = lone_member()?;
+    let member = cluster.members[0].endpoint();
+    take_steps(&member, &make_root(Api::V2, "secret"), &[])?;
+    let alarm =
+        |action| ("POST", "/v3/maintenance/alarm", format!(r#"{{"action":"{action}","alarm":"CORRUPT"}}"#));
+    let move_leader = ("POST", "/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#.to_owned());
+    for step in [alarm("ACTIVATE"), alarm("DEACTIVATE"), move_leader] {
+        let stranger = send(&member, &step, &[])?.text();
+        ensure!(stranger.contains("the v2 API has users, so its root must ask"), "{step:?}: {stranger}");
+        let root = send(&member, &step, &[("Authorization", &basic_login("root:secret"))])?.text();
+        ensure!(!root.contains("permission denied"), "{step:?}: {root}");
+    }
+    take_steps(&member, &[alarm("GET")], &[])
 }

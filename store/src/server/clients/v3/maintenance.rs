@@ -56,7 +56,7 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
 /// Lists alarms, raises one, or ends some. Members raise theirs by themselves, and again as long as the reason is there.
 pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, GrpcStatus> {
     if request.action() != AlarmAction::Get {
-        caller.check_may(Who::Root).await?;
+        caller.check_may(Who::Operator).await?;
     }
     // Another member may have raised one just now. Without a majority, this member still tells what it knows.
     let _ = caller.api.handle.linearize(Some(NEWS_WAIT)).await;
