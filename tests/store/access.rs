@@ -615,3 +615,25 @@ fn with_only_v2_users_a_stranger_changes_neither_alarms_nor_the_leader() -> Resu
     }
     take_steps(&member, &[alarm("GET")], &[])
 }
+
+/// The mirror copies whatever either API has accepted.
+#[test]
+fn the_log_warns_of_a_mirror_between_an_open_api_and_one_with_users() -> Result<()> {
+    for (closed, warning) in [(Api::V2, "through the v3 API"), (Api::V3, "through the v2 API")] {
+        let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+        cluster.members[0].push_flag("--bcrypt-cost=4");
+        cluster.members[0].push_flag("--mirror-overlay=/net");
+        cluster.start()?;
+        let member = cluster.members[0].endpoint();
+        take_steps(&member, &make_root(closed, "secret"), &[])?;
+        if closed == Api::V3 {
+            member.set("/net/config", "{}")?;
+        } else {
+            let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode("/net/config"));
+            take_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
+        }
+        let warning = format!("everybody can read and change the mirrored keys {warning}");
+        cluster.members[0].process()?.wait_for_log(&warning, command::DEFAULT_LIMIT)?;
+    }
+    Ok(())
+}

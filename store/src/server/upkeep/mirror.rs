@@ -34,7 +34,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Runs for as long as the member.
 pub(in crate::server) async fn keep(handle: MemberHandle, prefix: Prefix) {
     let mut leadership = handle.shared().leadership.subscribe();
-    let mut mirror = Mirror { handle, prefix, left_out: BTreeMap::new() };
+    let mut mirror = Mirror { handle, prefix, left_out: BTreeMap::new(), open_api: None };
     while leadership.wait_for(|(now, _)| now.leads).await.is_ok() {
         if mirror.handle.shared().api() != ClusterApi::V3 {
             tokio::time::sleep(RETRY).await;
@@ -52,6 +52,8 @@ struct Mirror {
     prefix: Prefix,
     /// What is not mirrored, and was said to be.
     left_out: BTreeMap<String, &'static str>,
+    /// The API that had no users at the last look, while the other one had.
+    open_api: Option<&'static str>,
 }
 
 impl Mirror {
@@ -83,6 +85,7 @@ impl Mirror {
     /// Makes one step with every key that needs one. Returns how long there is nothing to do, if there was nothing.
     async fn pass(&mut self) -> Result<Option<Duration>, String> {
         let view = self.look().await?;
+        self.warn_of_open_api();
         for (name, why) in view.left_out.iter().filter(|(name, _)| !self.left_out.contains_key(*name)) {
             tracing::warn!("{}/{name} is not mirrored: {why}", self.prefix.as_str());
         }
@@ -98,6 +101,20 @@ impl Mirror {
         let pause = view.pause();
         self.left_out = view.left_out;
         result.map(|()| is_done.then_some(pause))
+    }
+
+    /// Warns once when only one API has users. Mirroring goes on: the hosts that use the other API would lose their peers.
+    fn warn_of_open_api(&mut self) {
+        let required = self.handle.shared().users_required();
+        let open_api = (required.v2 != required.v3).then_some(if required.v2 { "v3" } else { "v2" });
+        if let Some(api) = open_api.filter(|_| open_api != self.open_api) {
+            tracing::warn!(
+                prefix = self.prefix.as_str(),
+                "everybody can read and change the mirrored keys through the {api} API, which has no users: switch its users on, \
+                 or remove --mirror-overlay"
+            );
+        }
+        self.open_api = open_api;
     }
 
     /// Reads both keyspaces as the majority knows them.
