@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Args;
+use flags::url::{is_tls, socket_path};
 use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
 
 use crate::login::{Api, GivenLogin};
@@ -84,6 +85,10 @@ pub(crate) fn cure(error: &str) -> &'static str {
         "\n`cli health` shows whether too many members are missing"
     } else if error.ends_with("connect: connection refused") {
         "\nNo store is running there: `systemctl status store` on its hosts says why"
+    } else if error.contains("dial unix ") && error.ends_with("no such file or directory") {
+        "\nNo store is running there, or its --listen-client-urls names another path"
+    } else if error.contains("dial unix ") && error.ends_with("permission denied") {
+        "\nRun this as root, or as the store's user"
     } else if error.contains("TLS: wrong CA: ") {
         "\nName the file of the store's CA with --ca-file or WEFT_CA_FILE"
     } else if error.contains("none was given") {
@@ -186,13 +191,14 @@ pub(crate) async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectErr
     Ok(synced_store(args).await?.v2().clone())
 }
 
-/// A client for the URLs that the members advertise, as in etcdctl; with `--no-sync`, for the given endpoints.
+/// A client for the URLs that the members advertise, as in etcdctl; with `--no-sync` or Unix sockets, for the given endpoints.
 ///
 /// If the members advertise `https` to a client of `http` endpoints without a CA file, the given endpoints are used.
 /// etcdctl fails there.
 pub(crate) async fn synced_store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
     let given = store(args)?;
-    if args.no_sync {
+    // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
+    if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
         return Ok(given);
     }
     tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
@@ -210,13 +216,29 @@ pub(crate) async fn synced_store(args: &StoreArgs) -> Result<v3::Client, Connect
 
 fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
     let urls = members.iter().flat_map(|member| member.client_urls.iter().cloned());
-    urls.filter(|url| may_use_url(url, given)).collect()
+    urls.filter(|url| why_not_used(url, given).is_none()).collect()
 }
 
-/// Whether a URL that a member advertises may be used: not one without TLS if the user has given only `https` endpoints.
-pub(crate) fn may_use_url(url: &str, given: &[String]) -> bool {
-    let is_secure = |url: &str| url.starts_with("https://");
-    is_secure(url) || !given.iter().all(|url| is_secure(url))
+/// Whether a URL names a Unix socket.
+pub(crate) fn is_socket(url: &str) -> bool {
+    socket_path(url).is_some()
+}
+
+/// Why a URL that a member advertises is not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unused {
+    /// It has no TLS, and all endpoints that the user has given have it.
+    Plain,
+    /// It is a Unix socket, and the user has given none. The member may be on another host, and the path may lead to another program here.
+    Socket,
+}
+
+/// Why a URL that a member advertises must not be used; `None` if it may.
+pub(crate) fn why_not_used(url: &str, given: &[String]) -> Option<Unused> {
+    if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
+        return Some(Unused::Socket);
+    }
+    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(Unused::Plain)
 }
 
 /// How long the whole command may take.
@@ -242,6 +264,18 @@ mod tests {
 
     fn with(args: &StoreArgs, env: &[(&str, &str)]) -> Result<Config, ConnectError> {
         settings(args, &|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn an_advertised_socket_is_used_only_beside_a_given_one() {
+        for (url, given, why) in [
+            ("unix:///a", "http://h:1", Some(Unused::Socket)),
+            ("unixs:///a", "https://h:1", Some(Unused::Socket)),
+            ("unix:///a", "unix:///b", None),
+            ("http://h:1", "unixs:///b", Some(Unused::Plain)),
+        ] {
+            assert_eq!(why_not_used(url, &[given.to_owned()]), why, "{url} {given}");
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod replace;
 mod snapshots;
 mod tls_clients;
 mod tls_peers;
+mod unix_sockets;
 mod users;
 mod v2_clients;
 mod v3;

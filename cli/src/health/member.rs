@@ -8,6 +8,9 @@ use crate::{connect, output};
 
 /// Why a URL was left alone.
 pub(super) const NOT_ASKED: &str = "not asked, because it is not https like the --endpoints";
+/// Why a member is not asked at the Unix socket that it advertises.
+pub(super) const SOCKET_NOT_ASKED: &str =
+    "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
 
 /// Whether a member is healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,14 +70,34 @@ impl MemberCheck {
     }
 }
 
+/// The given endpoint at which this member answers, where Unix sockets are involved. A member that serves on one may advertise a URL where
+/// nothing listens, and the socket that a member advertises may be on another host.
+async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String]) -> Option<&'a String> {
+    let urls = &member.client_urls;
+    let has_only_sockets = !urls.is_empty() && urls.iter().all(|url| connect::is_socket(url));
+    for url in given.iter().filter(|url| has_only_sockets || connect::is_socket(url)) {
+        if client.identity(url).await.is_ok_and(|identity| identity.member.as_ref() == Some(&member.id)) {
+            return Some(url);
+        }
+    }
+    None
+}
+
 /// Asks the member at its URLs, in order, until it answers.
 pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
-    let urls = member.client_urls.clone();
-    let mut check = MemberCheck::new(member);
     let given = client.endpoints();
+    let urls = match given_endpoint(client, &member, &given).await {
+        Some(url) => vec![url.clone()],
+        None => member.client_urls.clone(),
+    };
+    let mut check = MemberCheck::new(member);
     for url in urls {
-        if !connect::may_use_url(&url, &given) {
-            check.failures.push((url, NOT_ASKED.to_owned()));
+        if let Some(unused) = connect::why_not_used(&url, &given) {
+            let why = match unused {
+                connect::Unused::Plain => NOT_ASKED,
+                connect::Unused::Socket => SOCKET_NOT_ASKED,
+            };
+            check.failures.push((url, why.to_owned()));
             continue;
         }
         let answers = async {

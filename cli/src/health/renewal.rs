@@ -105,6 +105,9 @@ fn gencert(certificate: &Certificate) -> Option<String> {
 
 /// The host in a URL, as certificates have it.
 fn host(url: &str) -> Option<String> {
+    if let Some(path) = url::socket_path(url) {
+        return url::is_tls(url).then(|| url::socket_host(path).to_owned());
+    }
     let (_, address, _) = url::parts(url)?;
     Some(HostPort::parse(address).ok()?.without_zone().host().to_owned())
 }

@@ -16,7 +16,7 @@ use super::{
     certificates::{self, Certificates},
     clocks::Clocks,
     disks::Disks,
-    member::{MemberCheck, MemberHealth, NOT_ASKED},
+    member::{MemberCheck, MemberHealth, NOT_ASKED, SOCKET_NOT_ASKED},
     nodes::Nodes,
     overlay::OverlayReport,
 };
@@ -175,7 +175,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck]) -> io::Res
     let is_left_out = |check: &MemberCheck| {
         matches!(check.status, MemberHealth::Unreachable)
             && !check.failures.is_empty()
-            && check.failures.iter().all(|(_, why)| why == NOT_ASKED || why.starts_with("TLS: "))
+            && check
+                .failures
+                .iter()
+                .all(|(_, why)| why == NOT_ASKED || why == SOCKET_NOT_ASKED || why.starts_with("TLS: "))
     };
     if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
         writeln!(
@@ -334,6 +337,7 @@ cluster is healthy
             vec![unhealthy(), unhealthy(), refused()],
             vec![healthy(), refused(), refused()],
             vec![not_asked],
+            vec![MemberCheck { failures: vec![(URL.into(), SOCKET_NOT_ASKED.into())], ..refused() }],
         ] {
             assert!(!text(&checks).contains("majority"));
         }

@@ -9,7 +9,7 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::join_all;
 use store_client::{ClientError, v3::Client};
 
-use crate::connect::may_use_url;
+use crate::connect::{Unused, why_not_used};
 
 use super::{
     V3Session,
@@ -43,12 +43,16 @@ impl V3Session<'_> {
         let given = &self.settings.client.endpoints;
         let mut urls = Vec::new();
         for member in members {
-            let (good, clear): (Vec<String>, Vec<String>) =
-                member.client_ur_ls.into_iter().partition(|url| may_use_url(url, given));
-            if let (true, Some(url)) = (good.is_empty(), clear.first()) {
+            let (good, unused): (Vec<String>, Vec<String>) =
+                member.client_ur_ls.into_iter().partition(|url| why_not_used(url, given).is_none());
+            if let (true, Some(url)) = (good.is_empty(), unused.first()) {
+                let why = if why_not_used(url, given) == Some(Unused::Socket) {
+                    "is a Unix socket on its own host"
+                } else {
+                    "is not encrypted, but your endpoints are https"
+                };
                 return Err(V3CommandError::ClientSettings(format!(
-                    "--cluster: a member advertises {url}, which is not encrypted, but your endpoints are https: name the members with \
-                     --endpoints instead"
+                    "--cluster: a member advertises {url}, which {why}: name the members with --endpoints instead"
                 )));
             }
             urls.extend(good);

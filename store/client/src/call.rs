@@ -53,7 +53,14 @@ impl HttpCall {
         let is_secret = self.path.starts_with("/v2/auth/");
         let shown = |body: &CallBody| if is_secret { "...".to_owned() } else { body.text.clone() };
         let body = self.body.as_ref().map_or_else(String::new, |body| format!(" -d \"{}\"", shown(body)));
-        format!("curl -X {} {}{}{body}", self.method, endpoint.url, self.path)
+        let server = endpoint.socket.as_ref().map_or_else(
+            || endpoint.url.clone(),
+            |path| {
+                let scheme = if endpoint.https { "https" } else { "http" };
+                format!("--unix-socket {path} {scheme}://{}", endpoint.host)
+            },
+        );
+        format!("curl -X {} {server}{}{body}", self.method, self.path)
     }
 }
 

@@ -1,9 +1,10 @@
-//! Opens connections to endpoints: TCP, then TLS where the URL says so. What goes over them is up to [`super::conn`]
+//! Opens connections to endpoints: TCP or a Unix socket, then TLS where the URL says so. What goes over them is up to [`super::conn`]
 //! (HTTP/1.1) and [`super::v3`] (HTTP/2).
 
 use std::{
     io,
     net::SocketAddr,
+    os::fd::AsFd,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -17,8 +18,8 @@ use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf},
-    net::{TcpStream, lookup_host},
-    time::{Instant, timeout, timeout_at},
+    net::{TcpStream, UnixStream, lookup_host},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -33,6 +34,8 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Who watches only hears of a host's death by silence: the first probe comes after this time, and the connection ends with the last.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
+/// Time between two tries at a Unix socket whose queue is full.
+const QUEUE_PAUSE: Duration = Duration::from_millis(10);
 /// A proxy looks up the host's name and connects to it within this time, as Go's client has it.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The head of a proxy's answer is not longer than this.
@@ -48,6 +51,10 @@ pub(super) type StoreStream = Box<dyn Io>;
 /// What a connection can do.
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// A connection below TLS: TCP, or a Unix socket.
+trait Socket: Io + AsFd {}
+impl<T: Io + AsFd> Socket for T {}
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,20 +130,13 @@ impl Dialer {
         endpoint: &Endpoint,
         protocol: HttpVersion,
     ) -> Result<StoreStream, String> {
-        let tcp = self.reach(endpoint).await?;
-        // Requests are small and written whole; waiting to fill a segment would only add delay.
-        tcp.set_nodelay(true).map_err(|e| e.to_string())?;
-        let keepalive = socket2::TcpKeepalive::new()
-            .with_time(KEEPALIVE_INTERVAL)
-            .with_interval(KEEPALIVE_INTERVAL)
-            .with_retries(KEEPALIVE_PROBES);
-        socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive).map_err(|e| e.to_string())?;
+        let socket = self.reach(endpoint).await?;
         if !endpoint.https {
-            return Ok(Box::new(tcp));
+            return Ok(socket);
         }
         let Some(Configs { http1, http2 }) = self.tls.current() else { return Err(NO_CA.to_owned()) };
         let is_http2 = protocol == HttpVersion::Http2;
-        let stream = secure(tcp, endpoint, if is_http2 { http2 } else { http1 }).await?;
+        let stream = secure(socket, endpoint, if is_http2 { http2 } else { http1 }).await?;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
             return Err(NO_HTTP2.to_owned());
         }
@@ -144,7 +144,10 @@ impl Dialer {
     }
 
     /// A connection to an endpoint, or to the proxy that passes on what comes.
-    async fn reach(&self, endpoint: &Endpoint) -> Result<TcpStream, String> {
+    async fn reach(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, String> {
+        if let Some(path) = &endpoint.socket {
+            return Ok(Box::new(dial_unix(path, self.timeout).await?));
+        }
         let at = self.proxy.as_ref().map_or(endpoint, |proxy| &proxy.endpoint);
         let mut tcp = dial(at, self.timeout).await?;
         if let Some(proxy) = self.proxy.as_ref().filter(|_| endpoint.https) {
@@ -152,7 +155,14 @@ impl Dialer {
             let opened = opening.await.unwrap_or_else(|_| Err("does not answer".to_owned()));
             opened.map_err(|why| format!("proxy {}: {why}", at.url))?;
         }
-        Ok(tcp)
+        // Requests are small and written whole; waiting to fill a segment would only add delay.
+        tcp.set_nodelay(true).map_err(|e| e.to_string())?;
+        let keepalive = socket2::TcpKeepalive::new()
+            .with_time(KEEPALIVE_INTERVAL)
+            .with_interval(KEEPALIVE_INTERVAL)
+            .with_retries(KEEPALIVE_PROBES);
+        socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive).map_err(|e| e.to_string())?;
+        Ok(Box::new(tcp))
     }
 
     /// The certificates that the server presents in a connection of their own, whether they are valid or not; none without
@@ -176,13 +186,13 @@ impl Dialer {
 
 /// Begins TLS on a connection.
 async fn secure(
-    tcp: TcpStream,
+    socket: Box<dyn Socket>,
     endpoint: &Endpoint,
     config: Arc<ClientConfig>,
-) -> Result<TlsStream<TcpStream>, String> {
+) -> Result<TlsStream<Box<dyn Socket>>, String> {
     let name = without_zone(&endpoint.host).to_owned();
     let name = ServerName::try_from(name).map_err(|e| format!("{}: {e}", endpoint.host))?;
-    match timeout(TLS_HANDSHAKE_TIMEOUT, TlsConnector::from(config).connect(name, tcp)).await {
+    match timeout(TLS_HANDSHAKE_TIMEOUT, TlsConnector::from(config).connect(name, socket)).await {
         Err(_) => Err("TLS: handshake timeout".to_owned()),
         Ok(outcome) => outcome.map_err(|e| reason(&e, endpoint)),
     }
@@ -192,13 +202,13 @@ async fn secure(
 ///
 /// In TLS 1.3 a server looks at our certificate after we have finished the handshake. If it refuses us, a request that is on
 /// its way then is answered by a reset, and writing may fail with that before anybody reads the alert that came first.
-struct Secured(TlsStream<TcpStream>);
+struct Secured(TlsStream<Box<dyn Socket>>);
 
 impl Secured {
     /// The server's alert, if there is one; else the error.
     fn cause(&mut self, error: io::Error) -> io::Error {
-        let (tcp, session) = self.0.get_mut();
-        let socket = socket2::SockRef::from(&*tcp);
+        let (socket, session) = self.0.get_mut();
+        let socket = socket2::SockRef::from(&*socket);
         // Does not wait, and what is no alert stays with the session for whoever reads next.
         while let Ok(1..) = session.read_tls(&mut &*socket) {
             if let Err(alert) = session.process_new_packets() {
@@ -295,6 +305,20 @@ async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, String>
         }
     }
     Err(last)
+}
+
+async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, String> {
+    let connect = async {
+        loop {
+            match UnixStream::connect(path).await {
+                // The server's queue is full. Unlike TCP, the system does not try again by itself.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(QUEUE_PAUSE).await,
+                outcome => return outcome,
+            }
+        }
+    };
+    let connected = timeout(limit, connect).await.map_err(|_| format!("dial unix {path}: i/o timeout"))?;
+    connected.map_err(|error| format!("dial unix {path}: connect: {}", go_words(&error)))
 }
 
 /// The system's message as Go prints it: lower case, without Rust's error number.

@@ -144,7 +144,7 @@ impl Client {
     /// has CA certificates.
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { endpoints, tls, username, password, dial_timeout, request_timeout } = config;
-        let is_https = endpoints.iter().any(|url| url.starts_with("https://"));
+        let is_https = endpoints.iter().any(|url| flags::url::is_tls(url));
         let pool = Pool::new(Dialer::new(tls::open(&tls, is_https)?, dial_timeout));
         let authorization = username
             .map(|user| basic(&user, &password.unwrap_or_default()))
@@ -462,7 +462,7 @@ impl Client {
             None => call.path.clone(),
         };
         // A proxy has to be told where to (RFC 9112 section 3.2.2). Inside TLS only the server reads it.
-        let is_for_proxy = self.pool.dialer.has_proxy() && !endpoint.https;
+        let is_for_proxy = self.pool.dialer.has_proxy() && !endpoint.https && endpoint.socket.is_none();
         let path = if is_for_proxy { format!("{}{path}", endpoint.url) } else { path };
         let mut request = Request::builder()
             .method(call.method.clone())

@@ -38,10 +38,12 @@ pub(super) struct Endpoint {
     pub(super) port: u16,
     /// `host:port` as the `Host` header carries it.
     pub(super) authority: String,
+    /// The path of a Unix socket. Then `host` is only the name in the server's certificate, and `port` is 0.
+    pub(super) socket: Option<String>,
 }
 
 impl Endpoint {
-    /// Reads `http://host:port` or `https://host:port`, with or without a trailing slash.
+    /// Reads `http://host:port` or `https://host:port`, with or without a trailing slash; or `unix://path` or `unixs://path`.
     pub(super) fn parse(text: &str) -> Result<Self, ClientError> {
         let (endpoint, path) = Self::split(text)?;
         if path != "/" {
@@ -52,16 +54,15 @@ impl Endpoint {
 
     /// Reads a whole URL into its endpoint and its path with query.
     pub(super) fn split(text: &str) -> Result<(Self, String), ClientError> {
-        // Known by name, since its form is not that of a URL with a host.
-        if text.trim_start().starts_with("unix") {
-            return Err(bad(text, "unix sockets are not supported by this client"));
-        }
         let text = text.trim();
+        if let Some(path) = url::socket_path(text) {
+            return Ok((Self::unix(text, path)?, "/".to_owned()));
+        }
         let (scheme, authority, path) = url::parts(text).unwrap_or_default();
         let https = match scheme {
             "http" => false,
             "https" => true,
-            _ => return Err(bad(text, "it must begin with http:// or https://")),
+            _ => return Err(bad(text, "it must begin with http://, https://, unix:// or unixs://")),
         };
         if authority.contains('@') {
             return Err(bad(text, "credentials in a URL are not supported; give the user name separately"));
@@ -79,8 +80,23 @@ impl Endpoint {
             host: address.host().to_owned(),
             port: address.port().unwrap_or(if https { 443 } else { 80 }),
             authority: address.without_zone().to_string(),
+            socket: None,
         };
         Ok((endpoint, path.to_string()))
+    }
+
+    fn unix(text: &str, path: &str) -> Result<Self, ClientError> {
+        if path.is_empty() || path.ends_with('/') {
+            return Err(bad(text, "it must name the socket's file, as in unix:///run/store.sock"));
+        }
+        Ok(Self {
+            url: text.to_owned(),
+            https: url::is_tls(text),
+            host: url::socket_host(path).to_owned(),
+            port: 0,
+            authority: "localhost".to_owned(),
+            socket: Some(path.to_owned()),
+        })
     }
 }
 
@@ -177,7 +193,7 @@ mod tests {
         for (text, says) in [
             ("127.0.0.1:2379", "must begin with http"),
             ("ftp://h:1", "must begin with http"),
-            ("unix:///run/x", "unix sockets"),
+            ("unix://", "the socket's file"),
             ("http://h:1/v2", "no path"),
             ("http://h:99999", "port"),
             ("http://::1:2379", "in brackets"),

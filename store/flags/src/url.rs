@@ -165,12 +165,47 @@ pub fn parts(url: &str) -> Option<(&str, &str, &str)> {
     Some((scheme, authority, path))
 }
 
+/// Whether a URL asks for TLS.
+pub fn is_tls(url: &str) -> bool {
+    url.starts_with("https://") || url.starts_with("unixs://")
+}
+
+/// The path of the Unix socket in a `unix://` or `unixs://` URL. As in etcd, it is all that follows the scheme: `unix://etcd.socket:2379`
+/// is the file `etcd.socket:2379` in the working directory.
+pub fn socket_path(url: &str) -> Option<&str> {
+    url.strip_prefix("unix://").or_else(|| url.strip_prefix("unixs://"))
+}
+
+/// The name that a server's certificate needs on a Unix socket. As in etcd's client, it is the file's name without a port. It is
+/// `localhost` if no certificate can have that name.
+pub fn socket_host(path: &str) -> &str {
+    let file = path.rsplit('/').next().unwrap_or(path);
+    let name = file.split_once(':').map_or(file, |(name, _)| name);
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    if name.split('.').all(is_label) { name } else { "localhost" }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_socket_has_a_path_and_a_name_for_certificates() {
+        for (url, path, host) in [
+            ("unix:///run/etcd.sock", "/run/etcd.sock", "etcd.sock"),
+            ("unixs://localhost:2379", "localhost:2379", "localhost"),
+            ("unixs://run/127.0.0.1:1", "run/127.0.0.1:1", "127.0.0.1"),
+            ("unixs:///run/.my socket", "/run/.my socket", "localhost"),
+        ] {
+            assert_eq!((socket_path(url), socket_host(path)), (Some(path), host));
+        }
+        assert_eq!(socket_path("http://unix:2379"), None);
+    }
 
     #[test]
     fn hosts_are_read_in_every_form_and_printed_in_one() {

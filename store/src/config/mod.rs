@@ -351,7 +351,8 @@ impl Config {
         if snapshot_count == 0 {
             return Err(value("snapshot-count", "must be at least 1".to_owned()));
         }
-        let advertised: Vec<String> = advertise_client.iter().map(|url| url.host().to_owned()).collect();
+        let on_network = advertise_client.iter().filter(|url| url.socket().is_none());
+        let advertised: Vec<String> = on_network.map(|url| url.host().to_owned()).collect();
         Ok(Config {
             data_dir,
             name,
@@ -449,9 +450,10 @@ fn value(name: &'static str, why: String) -> ConfigError {
 }
 
 fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
+    let parse = if name.ends_with("-peer-urls") { Url::parse } else { Url::parse_for_clients };
     let mut urls = Vec::new();
     for text in parsed.value(name).unwrap_or_default().split(',') {
-        urls.push(Url::parse(text.trim()).map_err(|error| value(name, error.to_string()))?);
+        urls.push(parse(text.trim()).map_err(|error| value(name, error.to_string()))?);
     }
     urls.sort_by(|a, b| a.text().cmp(b.text()));
     Ok(urls)
@@ -460,7 +462,7 @@ fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
 fn listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     let urls = urls(parsed, name)?;
     for url in &urls {
-        if url.listen_addrs().is_none() {
+        if url.listen_addrs().is_none() && url.socket().is_none() {
             return Err(value(name, format!("expected IP in URL for binding ({url})")));
         }
         url.check_reachable().map_err(|error| value(name, error.to_string()))?;

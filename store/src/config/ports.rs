@@ -40,32 +40,35 @@ pub(super) fn check_all(
     ])
 }
 
+/// Whether the socket of one URL keeps that of the other from being opened.
+fn collide(a: &Url, b: &Url) -> bool {
+    let are_zones_apart = a.zone().zip(b.zone()).is_some_and(|(one, another)| one != another);
+    let addresses = a.listen_addrs().zip(b.listen_addrs());
+    a.shares_listener(b) || !are_zones_apart && addresses.is_some_and(|(a, b)| overlaps(a, b))
+}
+
 fn check(all: &[Listens<'_>]) -> Result<(), ConfigError> {
-    let mut before: Vec<(&Listens<'_>, &Url, SocketAddr)> = Vec::new();
+    let mut before: Vec<(&Listens<'_>, &Url)> = Vec::new();
     for listens in all {
         for url in listens.urls {
-            let Some(address) = url.listen_addrs() else { continue };
-            for (other, other_url, other_address) in &before {
-                if url.zone().zip(other_url.zone()).is_some_and(|(one, another)| one != another) {
-                    continue;
-                }
+            for (other, other_url) in &before {
                 let is_one = listens.flag == other.flag;
-                if !overlaps(address, *other_address)
-                    || is_one && listens.may_share && address == *other_address
-                {
+                let may_share = is_one && listens.may_share && url.listen_addrs() == other_url.listen_addrs();
+                if !collide(url, other_url) || may_share {
                     continue;
                 }
+                let what = if url.socket().is_some() { "socket" } else { "port" };
                 let flag = listens.flag;
                 return Err(ConfigError::Conflict(if is_one {
-                    format!("--{flag}: {other_url} and {url} are the same port; leave one of them out")
+                    format!("--{flag}: {other_url} and {url} are the same {what}; leave one of them out")
                 } else {
                     format!(
-                        "--{}: {other_url} and --{flag}: {url} are the same port; give each one of its own",
+                        "--{}: {other_url} and --{flag}: {url} are the same {what}; give each one of its own",
                         other.flag
                     )
                 }));
             }
-            before.push((listens, url, address));
+            before.push((listens, url));
         }
     }
     Ok(())
@@ -77,7 +80,8 @@ mod tests {
     use super::*;
 
     fn wrong(peer: &str, client: &str) -> Option<String> {
-        let urls = |text: &str| text.split(' ').map(|url| Url::parse(url).unwrap()).collect::<Vec<_>>();
+        let urls =
+            |text: &str| text.split(' ').map(|url| Url::parse_for_clients(url).unwrap()).collect::<Vec<_>>();
         let (peer, client) = (urls(peer), urls(client));
         let peer = Listens { flag: "peer", urls: &peer, may_share: false };
         let client = Listens { flag: "client", urls: &client, may_share: true };
@@ -89,6 +93,7 @@ mod tests {
         let peer = "http://10.0.0.1:2380";
         for fine in [
             "http://10.0.0.1:2379 https://10.0.0.1:2379",
+            "unix:///a unixs:///a unix:///b unix://10.0.0.1:2380",
             "http://localhost:2379 http://127.0.0.1:2379",
             "http://10.0.0.1:0 http://0.0.0.0:0",
             "http://10.0.0.1:2379 http://10.0.0.2:2379 http://10.0.0.2:2380",
@@ -107,6 +112,7 @@ mod tests {
                 "https://0.0.0.0:2380",
                 "--peer: http://10.0.0.1:2380 and --client: https://0.0.0.0:2380 are the same port; give each one of its own",
             ),
+            ("unix:///a", "unixs:///a", "are the same socket; give each one of its own"),
             (peer, "http://0.0.0.0:1 http://[::]:1", "leave one of them out"),
             (
                 "http://[::1]:1",

@@ -35,7 +35,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("data-dir", Kind::Value, "", Full, "Path to the data directory; <name>.etcd if empty."),
     ("wal-dir", Kind::Value, "", Full, "Path to a directory for the raft log, if not below the data directory."),
     ("listen-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma list of URLs to listen on for members."),
-    ("listen-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma list of URLs to listen on for clients."),
+    ("listen-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma list of URLs to listen on for clients; unix://PATH is a Unix socket."),
     ("listen-client-http-urls", Kind::Value, "", Full, "Comma list of more URLs for clients."),
     ("listen-metrics-urls", Kind::Value, "", Full, "Comma list of more URLs that answer /metrics and /health only; http there needs no certificate."),
     ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma list of this member's URLs for the other members."),

@@ -162,6 +162,23 @@ fn what_does_not_work_together_is_said_in_etcds_words() {
     );
 }
 
+#[test]
+fn unix_sockets_are_for_clients_only() {
+    let config =
+        read(&["--listen-client-urls=unix://a:1", "--advertise-client-urls=unix://a:1"], &[]).unwrap();
+    assert_eq!(config.listen_client[0].socket(), Some(std::path::Path::new("a:1")));
+    assert!(config.hosts.is_empty(), "{:?}", config.hosts);
+    for (flag, says) in [
+        ("--listen-peer-urls=unix://a:1", "for clients only"),
+        ("--initial-advertise-peer-urls=unix://a:1", "for clients only"),
+        ("--listen-metrics-urls=unix://", "must name the socket's file"),
+        ("--listen-metrics-urls=unixs:///a", "--cert-file"),
+    ] {
+        let (text, _) = error(&[flag]);
+        assert!(text.contains(says), "{text}");
+    }
+}
+
 /// Earlier releases have started with such URLs, which nobody can use.
 #[test]
 fn a_link_local_address_needs_its_interface_to_listen_and_a_warning_elsewhere() {

@@ -1,10 +1,13 @@
-//! The URLs that a member listens on and advertises: scheme, host and port, as etcd takes them.
+//! The URLs that a member listens on and advertises: scheme, host and port, as etcd takes them. A URL for clients may name a Unix socket
+//! instead.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 
 use crate::flags::url::{self, HostPort, HostPortError};
 
+/// Whether TLS is spoken. `unix` counts as `http`, and `unixs` as `https`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
     Http,
@@ -26,9 +29,12 @@ pub enum UrlError {
     /// Another scheme, or none.
     #[error("URL must begin with http:// or https://: {0}")]
     Scheme(String),
-    /// A unix socket: etcd takes it, we do not yet.
-    #[error("{0}: unix sockets are not supported by this store; use http or https")]
+    /// A Unix socket as a peer URL.
+    #[error("{0}: Unix sockets are for clients only; use http or https between members")]
     Unix(String),
+    /// A Unix socket without a file name.
+    #[error("URL must name the socket's file, as in unix:///run/store.sock: {0}")]
+    SocketPath(String),
     /// No host and port.
     #[error("URL address does not have the form \"host:port\": {0}")]
     HostPort(String),
@@ -65,6 +71,24 @@ impl Url {
         Ok(Url { text: format!("{name}://{address}"), scheme, address, port })
     }
 
+    /// Reads a URL for clients, which may name a Unix socket.
+    ///
+    /// # Errors
+    /// [`UrlError`].
+    pub fn parse_for_clients(text: &str) -> Result<Url, UrlError> {
+        let Some(path) = url::socket_path(text) else { return Url::parse(text) };
+        if path.is_empty() || path.ends_with('/') {
+            return Err(UrlError::SocketPath(text.to_owned()));
+        }
+        let scheme = if url::is_tls(text) { Scheme::Https } else { Scheme::Http };
+        Ok(Url { text: text.to_owned(), scheme, address: HostPort::new(url::socket_host(path), 0), port: 0 })
+    }
+
+    /// The file of a Unix socket.
+    pub fn socket(&self) -> Option<&Path> {
+        url::socket_path(&self.text).map(Path::new)
+    }
+
     /// The whole URL.
     pub fn text(&self) -> &str {
         &self.text
@@ -74,7 +98,8 @@ impl Url {
         self.scheme
     }
 
-    /// The host without brackets, with the zone of a link-local address.
+    /// The host without brackets, with the zone of a link-local address. For a Unix socket, the name that clients expect in the
+    /// certificate.
     pub fn host(&self) -> &str {
         self.address.host()
     }
@@ -103,15 +128,28 @@ impl Url {
         self.port
     }
 
-    /// Where to listen: an IP address, `localhost`, or every address if the host is empty; `None` for names. Which network a link-local
-    /// address is on, only the system can tell.
+    /// Where to listen: an IP address, `localhost`, or every address if the host is empty; `None` for names and Unix sockets. Which
+    /// network a link-local address is on, only the system can tell.
     pub fn listen_addrs(&self) -> Option<SocketAddr> {
+        if self.socket().is_some() {
+            return None;
+        }
         let ip = match self.host() {
             "" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
             _ => self.ip()?,
         };
         Some(SocketAddr::new(ip, self.port))
+    }
+
+    /// Whether both name the same port or Unix socket to listen on. For each URL with port 0, the system finds another port.
+    pub fn shares_listener(&self, other: &Url) -> bool {
+        match self.listen_addrs() {
+            Some(address) => {
+                self.port != 0 && other.listen_addrs() == Some(address) && self.zone() == other.zone()
+            }
+            None => self.socket().is_some() && self.socket() == other.socket(),
+        }
     }
 }
 

@@ -17,7 +17,6 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
@@ -30,12 +29,13 @@ use super::identity::CertificateName;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
 use super::route;
 use super::slots::{ConnectionState, Slot};
-use super::stream::{ClientStream, send_and_close, tune};
+use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::server::clock::now;
 use crate::server::limits::{
     HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, MAX_STREAMS, NARROW_WINDOW_BYTES,
     WINDOW_BYTES,
 };
+use crate::server::socket::Socket;
 use crate::server::tls::{self, TlsStream};
 
 /// Time for requests to end when the member stops. Watches never end by themselves and are cut off then.
@@ -93,12 +93,12 @@ pub(super) struct ClientConnection {
 
 impl ClientConnection {
     /// Serves it to its end, and logs what the client did wrong.
-    pub(super) async fn serve(mut self, tcp: TcpStream, tls: Option<Arc<rustls::ServerConfig>>) {
-        tune(&tcp);
+    pub(super) async fn serve(mut self, socket: Socket, tls: Option<Arc<rustls::ServerConfig>>) {
+        tune_client(&socket);
         // Each in memory of its own, or every connection would take as much as the larger one.
         let ended = match tls {
-            None => Box::pin(self.plain(tcp)).await,
-            Some(config) => Box::pin(self.secure(tcp, config)).await,
+            None => Box::pin(self.plain(socket)).await,
+            Some(config) => Box::pin(self.secure(socket, config)).await,
         };
         let from = self.from;
         match ended {
@@ -111,19 +111,19 @@ impl ClientConnection {
         }
     }
 
-    async fn plain(&mut self, tcp: TcpStream) -> Result<(), ConnectionEnd> {
-        let mut io = ClientStream::new(tcp, Arc::clone(&self.slot.state));
+    async fn plain(&mut self, socket: Socket) -> Result<(), ConnectionEnd> {
+        let mut io = ClientStream::new(socket, Arc::clone(&self.slot.state));
         let is_http2 = self.supervise(&mut pin!(io.sniff())).await??;
         if is_http2 { Box::pin(self.http2(io)).await } else { self.http1(io).await }
     }
 
     async fn secure(
         &mut self,
-        tcp: TcpStream,
+        socket: Socket,
         config: Arc<rustls::ServerConfig>,
     ) -> Result<(), ConnectionEnd> {
         // In memory of its own, which is free when it is done.
-        let Some(stream) = Box::pin(self.shake_hands(tcp, config)).await? else { return Ok(()) };
+        let Some(stream) = Box::pin(self.shake_hands(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let shown = stream.session().peer_certificates().and_then(<[_]>::first);
         let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
@@ -140,16 +140,16 @@ impl ClientConnection {
     /// place for it.
     async fn shake_hands(
         &mut self,
-        mut tcp: TcpStream,
+        mut socket: Socket,
         config: Arc<rustls::ServerConfig>,
     ) -> Result<Option<Box<TlsStream<ClientStream>>>, ConnectionEnd> {
         let mut first = [0];
-        let peeked = self.supervise(&mut pin!(tcp.peek(&mut first))).await??;
+        let peeked = self.supervise(&mut pin!(socket.peek(&mut first))).await??;
         if peeked == 1 && first[0] != TLS_HANDSHAKE {
-            send_and_close(&mut tcp, PLAIN_ON_TLS).await;
+            send_and_close(&mut socket, PLAIN_ON_TLS).await;
             return Ok(None);
         }
-        let io = ClientStream::new(tcp, Arc::clone(&self.slot.state));
+        let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
         match self.supervise(&mut pin!(TlsStream::accept(config, io))).await? {
             Ok(stream) => Ok(Some(Box::new(stream))),
             Err(error) => {

@@ -1,5 +1,5 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::log_capture::LogCapture;
@@ -28,7 +28,7 @@ impl Http2 {
         let (slot, _) = api.admission.slots.take(Activity::new(now(), false)).unwrap();
         let (end, stop) = watch::channel(false);
         let connection = ClientConnection { api: Arc::clone(api), from, name: None, slot, stop };
-        tokio::spawn(connection.serve(tcp, None));
+        tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
         let settings = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
         client.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings].concat()).await.unwrap();
         Http2 { stream: client, _end: end }

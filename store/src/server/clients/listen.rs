@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
@@ -19,6 +18,7 @@ use crate::config::{Scheme, Url};
 use crate::server::clock::now;
 use crate::server::host::canonical;
 use crate::server::limits::{HANDSHAKE_TIMEOUT, MAX_TURNED_AWAY};
+use crate::server::socket::{Listener, Socket};
 use crate::wire::v2::ApiError;
 
 /// Time for an evicted connection to close.
@@ -86,7 +86,7 @@ impl ClientPort {
     /// What a new connection is answered from, and with which TLS. `None` if it ends before it begins with either.
     async fn choose(
         self,
-        tcp: &TcpStream,
+        socket: &Socket,
         slot: &Slot,
         stop: &mut watch::Receiver<bool>,
     ) -> Option<(Arc<ApiContext>, Option<Arc<rustls::ServerConfig>>)> {
@@ -96,7 +96,7 @@ impl ClientPort {
             ClientPort::Either(plain, tls, secure) => (plain, tls, secure),
         };
         let asks_for_tls = tokio::select! {
-            asks = asks_for_tls(tcp) => asks.ok()?,
+            asks = asks_for_tls(socket) => asks.ok()?,
             () = slot.state.evicted.notified() => return None,
             _ = stop.wait_for(|&stop| stop) => return None,
             () = tokio::time::sleep(HANDSHAKE_TIMEOUT) => return None,
@@ -111,14 +111,14 @@ impl ClientPort {
 }
 
 /// Whether the first byte that comes is one of TLS. It stays to be read.
-async fn asks_for_tls(tcp: &TcpStream) -> io::Result<bool> {
+async fn asks_for_tls(socket: &Socket) -> io::Result<bool> {
     let mut first = [0];
-    let read = tcp.peek(&mut first).await?;
+    let read = socket.peek(&mut first).await?;
     Ok(read == 1 && first[0] == TLS_HANDSHAKE)
 }
 
 /// Accepts clients on one listener until `stop` is set.
-pub async fn serve(listener: TcpListener, port: ClientPort, mut stop: watch::Receiver<bool>) {
+pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiver<bool>) {
     let turning_away = Arc::new(Semaphore::new(MAX_TURNED_AWAY));
     let admission = Arc::clone(port.admission());
     loop {
@@ -126,7 +126,7 @@ pub async fn serve(listener: TcpListener, port: ClientPort, mut stop: watch::Rec
             accepted = listener.accept() => accepted,
             _ = stop.wait_for(|&stop| stop) => return,
         };
-        let (tcp, from) = match accepted {
+        let (socket, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 if let Ok(here) = listener.local_addr() {
@@ -140,14 +140,14 @@ pub async fn serve(listener: TcpListener, port: ClientPort, mut stop: watch::Rec
         let (port, mut stop) = (port.clone(), stop.clone());
         if let Some(slot) = take_slot(&admission, from, port.begins_with_tls()).await {
             tokio::spawn(async move {
-                if let Some((api, tls)) = port.choose(&tcp, &slot, &mut stop).await {
-                    ClientConnection { api, from, name: None, slot, stop }.serve(tcp, tls).await;
+                if let Some((api, tls)) = port.choose(&socket, &slot, &mut stop).await {
+                    ClientConnection { api, from, name: None, slot, stop }.serve(socket, tls).await;
                 }
             });
         } else {
             admission.log_limit(from, "turned away: all connections of this member are in use");
             if let Ok(turn) = Arc::clone(&turning_away).try_acquire_owned() {
-                tokio::spawn(turn_away(tcp, port, turn));
+                tokio::spawn(turn_away(socket, port, turn));
             }
         }
     }
@@ -168,15 +168,15 @@ async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option
     Some(slot)
 }
 
-async fn turn_away(mut tcp: TcpStream, port: ClientPort, _turn: OwnedSemaphorePermit) {
+async fn turn_away(mut socket: Socket, port: ClientPort, _turn: OwnedSemaphorePermit) {
     let asks_for_tls = match port {
         ClientPort::Either(..) => {
-            timeout(LEAVING, asks_for_tls(&tcp)).await.is_ok_and(|asks| asks.unwrap_or(false))
+            timeout(LEAVING, asks_for_tls(&socket)).await.is_ok_and(|asks| asks.unwrap_or(false))
         }
         ClientPort::Plain(_) | ClientPort::Secure(..) => port.begins_with_tls(),
     };
     if asks_for_tls {
-        return send_and_close(&mut tcp, FULL_TLS).await;
+        return send_and_close(&mut socket, FULL_TLS).await;
     }
     let body = ApiError::busy("all connections of this member are in use").body();
     let words = format!(
@@ -184,5 +184,5 @@ async fn turn_away(mut tcp: TcpStream, port: ClientPort, _turn: OwnedSemaphorePe
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    send_and_close(&mut tcp, words.as_bytes()).await;
+    send_and_close(&mut socket, words.as_bytes()).await;
 }

@@ -15,6 +15,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::slots::ConnectionState;
 use crate::server::clock::now;
 use crate::server::limits::{ACK_TIMEOUT, KEEPALIVE};
+use crate::server::socket::Socket;
 
 /// Time in which a client may read the last answer, and finish what it sends, after we have closed our side: a
 /// connection that is closed while something is unread is reset, and the answer may be lost with it.
@@ -49,9 +50,16 @@ pub(in crate::server) fn tune(tcp: &TcpStream) {
     let _ = socket.set_tcp_user_timeout(Some(ACK_TIMEOUT));
 }
 
+/// Tunes a client's connection if it is TCP. A Unix socket has no delay, and ends with the client's process.
+pub(in crate::server) fn tune_client(socket: &Socket) {
+    if let Socket::Tcp(tcp) = socket {
+        tune(tcp);
+    }
+}
+
 /// A client's socket that reports to the connection's activity.
 pub(super) struct ClientStream {
-    tcp: TcpStream,
+    socket: Socket,
     state: Arc<ConnectionState>,
     /// Bytes that were read already, and are read again.
     replay: Vec<u8>,
@@ -62,8 +70,8 @@ pub(super) struct ClientStream {
 
 impl ClientStream {
     /// The connection that `state` describes.
-    pub(super) fn new(tcp: TcpStream, state: Arc<ConnectionState>) -> ClientStream {
-        ClientStream { tcp, state, replay: Vec::new(), is_blocked: false, linger: None }
+    pub(super) fn new(socket: Socket, state: Arc<ConnectionState>) -> ClientStream {
+        ClientStream { socket, state, replay: Vec::new(), is_blocked: false, linger: None }
     }
 
     /// Whether the client begins with the preface of HTTP/2. Reads no more than it needs to know.
@@ -108,7 +116,7 @@ impl AsyncRead for ClientStream {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        let polled = Pin::new(&mut this.tcp).poll_read(cx, buf);
+        let polled = Pin::new(&mut this.socket).poll_read(cx, buf);
         if buf.filled().len() > before {
             this.state.activity.lock().note_received(now());
         }
@@ -119,7 +127,7 @@ impl AsyncRead for ClientStream {
 impl AsyncWrite for ClientStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = Pin::new(&mut this.tcp).poll_write(cx, bytes);
+        let written = Pin::new(&mut this.socket).poll_write(cx, bytes);
         this.note(&written);
         written
     }
@@ -130,30 +138,30 @@ impl AsyncWrite for ClientStream {
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = Pin::new(&mut this.tcp).poll_write_vectored(cx, bytes);
+        let written = Pin::new(&mut this.socket).poll_write_vectored(cx, bytes);
         this.note(&written);
         written
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.tcp.is_write_vectored()
+        self.socket.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().tcp).poll_flush(cx)
+        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
     }
 
     /// Closes our side, and reads on for a moment: the client may still be sending what we no longer want.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.linger.is_none() {
-            ready!(Pin::new(&mut this.tcp).poll_shutdown(cx))?;
+            ready!(Pin::new(&mut this.socket).poll_shutdown(cx))?;
         }
         let linger = this.linger.get_or_insert_with(|| Box::pin(sleep(LINGER)));
         let mut bytes = [0; 4096];
         loop {
             let mut rest = ReadBuf::new(&mut bytes);
-            match Pin::new(&mut this.tcp).poll_read(cx, &mut rest) {
+            match Pin::new(&mut this.socket).poll_read(cx, &mut rest) {
                 Poll::Ready(Ok(())) if !rest.filled().is_empty() => {}
                 Poll::Ready(_) => return Poll::Ready(Ok(())),
                 Poll::Pending => return linger.as_mut().poll(cx).map(Ok),

@@ -12,6 +12,7 @@ use super::passing::{May, ProxyTarget, Targets};
 use crate::flags::url::{self, HostPort, HostPortError};
 use crate::server::clients::admission::connections_of_this_process;
 use crate::server::proxy;
+use crate::server::socket::Listener;
 use crate::server::start::dns;
 use crate::server::start::signals::Signals;
 
@@ -62,7 +63,7 @@ impl Gateway {
             passes.set(targets);
             let turns = Arc::new(Semaphore::new(connections_of_this_process() / 2));
             tokio::select! {
-                () = proxy::accept(listener, None, Arc::new(passes), May::All, turns) => {}
+                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(passes), May::All, turns) => {}
                 _ = signals.next() => {}
             }
             Ok(())

@@ -13,22 +13,22 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use self::passing::{May, ProxyTarget, Targets};
 use super::clients::admission::connections_of_this_process;
-use super::clients::stream::{send_and_close, tune};
+use super::clients::stream::{send_and_close, tune_client};
 use super::limits::HANDSHAKE_TIMEOUT;
 use super::news::news;
 use super::peers::{self, Dialler};
+use super::socket::{Listener, Socket};
 use super::tls;
 use crate::config::{Config, Scheme, Url};
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::server::data_dir::dirs;
-use crate::server::start::bind::bind;
+use crate::server::start::bind::bind_shared;
 
 /// The words are etcd's.
 const NOBODY: &[u8] =
@@ -80,7 +80,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let proxy = &config.proxy;
     let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1])?;
     let client_tls = tls::client_config(&config.peer_tls)?;
-    let listeners = bind(config.listen_client.clone(), "listen-client-urls").await?;
+    let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
     // As in etcd, the files of the peers serve where clients have none of their own.
     let own = tls::client_config(&config.client_tls)?;
     let is_made = config.client_tls.made_for.is_some();
@@ -94,7 +94,9 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let targets = Arc::new(Targets::new(onward, proxy.dial_timeout, proxy.failure_wait));
     let turns = Arc::new(Semaphore::new(connections_of_this_process() / 2));
     let may = if proxy.is_readonly { May::Read } else { May::All };
-    for (listener, url) in listeners {
+    for (listener, urls) in listeners {
+        // The configuration lets no URLs of a proxy share a listener.
+        let url = &urls[0];
         tracing::info!(%url, readonly = proxy.is_readonly, "passing clients on to the members");
         let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
         tokio::spawn(accept(listener, tls, Arc::clone(&targets), may, Arc::clone(&turns)));
@@ -134,7 +136,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
 
 /// Passes on what comes to a listener.
 pub(in crate::server) async fn accept(
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<Arc<rustls::ServerConfig>>,
     targets: Arc<Targets>,
     may: May,
@@ -143,8 +145,8 @@ pub(in crate::server) async fn accept(
     loop {
         // Others wait in the listener's queue.
         let Ok(turn) = Arc::clone(&turns).acquire_owned().await else { return };
-        let tcp = match listener.accept().await {
-            Ok((tcp, _)) => tcp,
+        let socket = match listener.accept().await {
+            Ok((socket, _)) => socket,
             Err(error) => {
                 if let Some(Admitted { held_back }) = news(&error.to_string()) {
                     tracing::warn!(%error, held_back, "cannot accept clients");
@@ -155,21 +157,21 @@ pub(in crate::server) async fn accept(
         };
         let (tls, targets) = (tls.clone(), Arc::clone(&targets));
         tokio::spawn(async move {
-            serve(tcp, tls, &targets, may).await;
+            serve(socket, tls, &targets, may).await;
             drop(turn);
         });
     }
 }
 
-async fn serve(mut tcp: TcpStream, tls: Option<Arc<rustls::ServerConfig>>, targets: &Targets, may: May) {
-    tune(&tcp);
+async fn serve(mut socket: Socket, tls: Option<Arc<rustls::ServerConfig>>, targets: &Targets, may: May) {
+    tune_client(&socket);
     let Some(config) = tls else {
-        if !targets.pass(&mut tcp, may).await {
-            send_and_close(&mut tcp, NOBODY).await;
+        if !targets.pass(&mut socket, may).await {
+            send_and_close(&mut socket, NOBODY).await;
         }
         return;
     };
-    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(tcp)).await {
+    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(socket)).await {
         Ok(Ok(mut stream)) => {
             if !targets.pass(&mut stream, may).await {
                 send_and_close(&mut stream, NOBODY).await;

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
 use anyhow::Context as _;
 use socket2::SockRef;
 use tokio::net::{TcpListener, lookup_host};
 
 use crate::config::Url;
+use crate::server::socket::Listener;
 
 /// How many connections may wait to be accepted, as in Go, if the system allows so many. Each one more waits for a second.
 const WAITING: i32 = 4096;
@@ -53,6 +55,22 @@ async fn open(url: &Url, flag: &str) -> anyhow::Result<TcpListener> {
     })
 }
 
+async fn open_unix(path: &Path, url: &Url, flag: &str) -> anyhow::Result<Listener> {
+    Listener::unix(path).await.map_err(|error| {
+        let hint = match error.kind() {
+            io::ErrorKind::AddrInUse => "another process listens there",
+            io::ErrorKind::AlreadyExists => "that file is not a socket: move it away, or use another path",
+            io::ErrorKind::NotFound => "create its directory first",
+            io::ErrorKind::InvalidInput => "the path of a socket may have at most 107 bytes",
+            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+                "the store's user must be able to write to its directory, and to an old socket there"
+            }
+            _ => "check the URL",
+        };
+        anyhow::anyhow!("--{flag}: cannot listen on {url}: {error}; {hint}")
+    })
+}
+
 /// Listens at the URLs of a flag, each at a port of its own.
 ///
 /// # Errors
@@ -68,24 +86,25 @@ pub(in crate::server) async fn bind(
     Ok(listeners)
 }
 
-/// The same where URLs of one address share a port, such as one with `http` and one with `https`.
+/// The same for clients. Their URLs may name Unix sockets, and those of one address share a listener, such as one with `http` and one with `https`.
 ///
 /// # Errors
 /// Those of [`bind`].
 pub(in crate::server) async fn bind_shared(
     urls: Vec<Url>,
     flag: &'static str,
-) -> anyhow::Result<Vec<(TcpListener, Vec<Url>)>> {
-    let mut listeners: Vec<(TcpListener, Vec<Url>)> = Vec::new();
+) -> anyhow::Result<Vec<(Listener, Vec<Url>)>> {
+    let mut listeners: Vec<(Listener, Vec<Url>)> = Vec::new();
     for url in urls {
-        let address = address(&url, flag)?;
-        let is_there = |(_, urls): &&mut (TcpListener, Vec<Url>)| {
-            address.port() != 0 && urls[0].listen_addrs() == Some(address) && urls[0].zone() == url.zone()
-        };
-        match listeners.iter_mut().find(is_there) {
-            Some((_, urls)) => urls.push(url),
-            None => listeners.push((open(&url, flag).await?, vec![url])),
+        if let Some((_, urls)) = listeners.iter_mut().find(|(_, urls)| urls[0].shares_listener(&url)) {
+            urls.push(url);
+            continue;
         }
+        let listener = match url.socket() {
+            Some(path) => open_unix(path, &url, flag).await?,
+            None => Listener::Tcp(open(&url, flag).await?),
+        };
+        listeners.push((listener, vec![url]));
     }
     Ok(listeners)
 }

@@ -19,7 +19,6 @@ use anyhow::{Context, bail};
 use nix::fcntl::Flock;
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
-use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 
@@ -50,6 +49,7 @@ use crate::server::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Pe
 use crate::server::proxy;
 use crate::server::shared::SharedState;
 use crate::server::shared::inputs::{INPUT_QUEUE, Input};
+use crate::server::socket::Listener;
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
 use crate::server::threads::driver::Driver;
 use crate::server::threads::image::keyspace::KeyspaceWriter;
@@ -485,10 +485,10 @@ fn spawn(
 async fn serve_when_published(
     config: &Config,
     api: ApiContext,
-    listeners: Vec<(TcpListener, Vec<Url>)>,
+    listeners: Vec<(Listener, Vec<Url>)>,
     tls: Option<Arc<rustls::ServerConfig>>,
     has_data: bool,
-    serve: impl Fn(TcpListener, ClientPort),
+    serve: impl Fn(Listener, ClientPort),
 ) -> anyhow::Result<()> {
     let api = Arc::new(api);
     let published = publish(config, &api.handle);
@@ -512,7 +512,8 @@ async fn serve_when_published(
     };
     for (listener, urls) in listeners {
         for url in &urls {
-            if is_https(url) {
+            // The permissions of its file protect a Unix socket.
+            if is_https(url) || url.socket().is_some() {
                 tracing::info!(%url, "serving clients");
             } else {
                 tracing::warn!(%url, "serving insecure client requests, this is strongly discouraged!");
