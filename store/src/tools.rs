@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde_json::json;
+use tokio::runtime::Builder;
 
 use crate::backup::Fingerprint;
 use crate::client::Printable;
@@ -15,6 +16,7 @@ use crate::dump::{self, DumpError, KeyFormat};
 use crate::flags::{self, Flag, FlagError, Kind, Parsed};
 use crate::server::clock;
 use crate::server::data_dir::{offline, restore};
+use crate::server::names;
 use crate::server::proxy::gateway::Gateway;
 
 /// The variables that `restore` goes by. The others are for a member that runs, whose unit may have the rest of them.
@@ -314,7 +316,7 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     let args = BackupArgs::read(RESTORE_FLAGS, args, env)?;
     let mut env = env.clone();
     env.retain(|name, _| RESTORE_VARIABLES.contains(&name.as_str()));
-    let config = match config::file::load(&args.for_member, &env)? {
+    let mut config = match config::file::load(&args.for_member, &env)? {
         Invocation::Run(config) => *config,
         Invocation::Help | Invocation::Version => {
             let about = "store restore [FLAGS] FILE\n\nCreates a member's data directory for a new cluster from a backup. Flags of a \
@@ -328,6 +330,7 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
         let _ =
             writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such part");
     }
+    Builder::new_current_thread().enable_time().build()?.block_on(names::match_own_urls(&mut config))?;
     restore::restore(&config, file, args.is_checked(), skipped)?;
     let same = if skipped == 0 { "" } else { " and with the same --bump-revision" };
     writeln!(

@@ -249,7 +249,7 @@ fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Proces
     let mut dns = Process::spawn("dnsmasq", dns, &dir.join("dns.log"))?;
     dns.wait_for_log("started", SOON)?;
     let resolv = dir.join("resolv.conf");
-    fs::write(&resolv, "nameserver ::1\n")?;
+    fs::write(&resolv, "nameserver ::1\nsearch example.test test\n")?;
     let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", resolv.display());
     Ok((dns, store_after(dir, &format!("exec unshare --mount sh -c '{mount}' sh"))?))
 }
@@ -266,16 +266,52 @@ fn members_find_each_other_by_srv_records() -> Result<()> {
     for member in &mut cluster.members {
         member.set_program(program.clone());
         member.set_flag("initial-cluster", "")?;
-        member.push_flag("--discovery-srv=example.test");
-        // Ids are made of the URLs, so all have to name them as the records do.
-        let port = member.flag("initial-advertise-peer-urls").and_then(|url| url.rsplit(':').next());
-        let url = format!("http://m.example.test:{}", port.context("a port")?);
-        member.set_flag("initial-advertise-peer-urls", &url)?;
+        // The search list completes the domain. The members advertise addresses, and the records have a name.
+        member.push_flag("--discovery-srv=example");
     }
     cluster.start()?;
     cluster.members[0].endpoint().set("/a", "1")?;
     let last = SocketAddr::from((IPV6, 2399));
     ensure!(MemberEndpoint { ns: Some(&ns), address: last }.value("/a", true)? == "1");
+    Ok(())
+}
+
+/// As in a `StatefulSet`: a pod advertises its host name, which enters DNS after the pod has started.
+#[test]
+fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
+    let ns = Namespace::new("alias")?;
+    let dir = tempfile::tempdir()?;
+    let hosts = dir.path().join("hosts");
+    fs::write(&hosts, "")?;
+    let (dns, program) = name_server(&ns, dir.path(), &[format!("--addn-hosts={}", hosts.display())])?;
+    let start = |name: &str, port: u16, flags: &str| {
+        let mut store = ns.command(&program)?;
+        store.args(["--name", name, "--data-dir"]).arg(dir.path().join(name)).args(flags.split(' '));
+        store.arg(format!("--listen-peer-urls=http://127.0.0.1:{}", port + 1));
+        for flag in ["listen", "advertise"] {
+            store.arg(format!("--{flag}-client-urls=http://127.0.0.1:{port}"));
+        }
+        Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
+    };
+    let cli = |args: &str| command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')));
+    let cluster = "--initial-cluster=a=http://m.example.test:2380";
+    let mut first = start("a", 2379, &format!("{cluster} --initial-advertise-peer-urls=http://m:2380"))?;
+    first.wait_for_log("cannot look up http://m.example.test:2380", SOON)?;
+    fs::write(&hosts, "127.0.0.1 m.example.test\n")?;
+    dns.signal(Signal::SIGHUP)?;
+    first.wait_for_log("ready to serve client requests", SOON)?;
+    let members = cli("member list")?;
+    ensure!(members.ok()?.contains("http://m.example.test:2380"), "{members}");
+
+    cli("member add b --peer-urls=http://127.0.0.1:2390")?.ok()?;
+    let mut second =
+        start("b", 2389, &format!("{cluster},b=http://m:2390 --initial-cluster-state=existing"))?;
+    second.wait_for_log("ready to serve client requests", SOON)?;
+
+    let elsewhere = "--initial-cluster=c=http://m:2400 --initial-advertise-peer-urls=http://127.0.0.2:2400";
+    let mut third = start("c", 2399, elsewhere)?;
+    ensure!(third.wait_exit(SOON)?.code() == Some(1));
+    ensure!(third.log().contains("--initial-cluster must include"), "{}", third.log());
     Ok(())
 }
 

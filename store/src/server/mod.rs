@@ -20,6 +20,7 @@
 //! | [`peers`] | sends to the other members and receives from them |
 //! | [`shared`] | the state that the threads and the client port share |
 //! | [`metrics`], [`tls`] | counters for Prometheus; certificates |
+//! | [`names`] | compares peer URLs by their resolved addresses |
 //! | `socket` | TCP ports and Unix sockets for clients, behind one type |
 //! | `limits`, `news` | every limit on clients, as constants; whether a line of the log says something new |
 //! | [`clock`], `host`, `host_memory` | clocks; which addresses belong to one host; how much memory there is |
@@ -34,6 +35,7 @@ mod host;
 mod host_memory;
 mod limits;
 pub mod metrics;
+pub mod names;
 mod news;
 pub mod peers;
 pub mod proxy;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::super::clock::now;
+use super::super::names;
 use super::REDIAL;
 use super::dial::{Dialler, LinkError, dial};
 use super::frames::read_frame;
@@ -97,7 +98,7 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
     loop {
         for url in &others {
             match ask(url, dialler).await {
-                Ok(told) => match find(&told, &mine) {
+                Ok(told) => match find(&told, config.own_peer_urls()).await {
                     Some(member) if member.name.is_empty() => {
                         return Ok(JoinedCluster {
                             cluster: told.cluster,
@@ -155,11 +156,21 @@ async fn ask(url: &Url, dialler: &Dialler) -> Result<Introduction, LinkError> {
     }
 }
 
-/// The member with exactly these peer URLs, which are sorted.
-fn find<'a>(told: &'a Introduction, urls: &[&str]) -> Option<&'a Member> {
-    told.members.iter().find(|member| {
-        let mut theirs: Vec<&str> = member.peer_urls.iter().map(String::as_str).collect();
-        theirs.sort_unstable();
-        theirs == urls
-    })
+/// The member with exactly these peer URLs, which are sorted; or else the one whose URLs resolve to the same addresses.
+async fn find<'a>(told: &'a Introduction, urls: &[Url]) -> Option<&'a Member> {
+    let urls_of = |member: &Member| {
+        let mut theirs: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        theirs.sort_by(|a, b| a.text().cmp(b.text()));
+        theirs
+    };
+    if let Some(member) = told.members.iter().find(|member| urls_of(member) == urls) {
+        return Some(member);
+    }
+    for member in &told.members {
+        // The name of a member that is down may be unknown.
+        if names::are_same(&urls_of(member), urls).await.unwrap_or(false) {
+            return Some(member);
+        }
+    }
+    None
 }

@@ -13,6 +13,7 @@ use crate::config::{Config, Discovery, Url, parse_cluster};
 use crate::flags::url::{self, HostPort};
 use crate::log_throttle::Admitted;
 use crate::membership::Member;
+use crate::server::names::addresses;
 use crate::server::news::news;
 
 /// Time between two looks at the directory.
@@ -92,11 +93,6 @@ async fn by_name(config: &Config, domain: &str, service: Option<&str>) -> anyhow
     }
     tracing::info!(domain, members = cluster.len(), "found the members by SRV records");
     Ok(cluster)
-}
-
-async fn addresses(url: &Url) -> anyhow::Result<Vec<std::net::SocketAddr>> {
-    let found = tokio::net::lookup_host((url.host(), url.port())).await;
-    Ok(found.with_context(|| format!("cannot look up {url}"))?.collect())
 }
 
 async fn by_directory(

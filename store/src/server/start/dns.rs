@@ -1,12 +1,16 @@
 //! Finds servers by SRV records (RFC 2782), which the system's own lookup does not read.
+//!
+//! It follows resolv.conf(5) as the system does: name servers, search list, `ndots`, `timeout` and `attempts`. The system's `res_search`
+//! would need unsafe code. `hickory-resolver` drops the interface of a link-local name server, and brings some 35 more crates.
 
+use std::env;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use resolv_conf::ScopedIp;
+use resolv_conf::{Config, ScopedIp};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,8 +19,6 @@ use tokio::time::timeout;
 
 const SETTINGS: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
-/// Time for one name server.
-const PATIENCE: Duration = Duration::from_secs(5);
 const MAX_DATAGRAM: usize = 4096;
 
 /// Where a service is.
@@ -54,9 +56,12 @@ fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
 pub(in crate::server) async fn any_services<T: Copy>(
     names: &[(T, String)],
 ) -> anyhow::Result<Vec<(T, ServiceAddress)>> {
+    let variable = |name| env::var(name).ok();
+    let file = fs::read(SETTINGS).unwrap_or_default();
+    let settings = settings(file, variable("LOCALDOMAIN").as_deref(), variable("RES_OPTIONS").as_deref());
     let (mut found, mut failed) = (Vec::new(), None);
     for (what, name) in names {
-        match services(name).await {
+        match services(&settings, name).await {
             Ok(targets) => found.extend(targets.into_iter().map(|target| (*what, target))),
             Err(error) => failed = Some(error),
         }
@@ -67,28 +72,64 @@ pub(in crate::server) async fn any_services<T: Copy>(
     }
 }
 
-/// The records of a name such as `_etcd-server._tcp.example.com`; none if there is no such name.
+/// The settings in the file, overridden by the variables `LOCALDOMAIN` and `RES_OPTIONS`. Like the system, this skips what it cannot read.
+fn settings(mut file: Vec<u8>, search: Option<&str>, options: Option<&str>) -> Config {
+    for (keyword, value) in [("search", search), ("options", options)] {
+        if let Some(value) = value {
+            file.extend(format!("\n{keyword} {value}").bytes());
+        }
+    }
+    Config::parse_with_errors(&file).0
+}
+
+/// The full names that `name` may stand for, in the order in which they are tried. `own_domain` is that of this host's name.
+fn full_names(settings: &Config, own_domain: Option<String>, name: &str) -> Vec<String> {
+    if let Some(full) = name.strip_suffix('.') {
+        return vec![full.to_owned()];
+    }
+    let mut search: Vec<String> = settings.get_last_search_or_domain().cloned().collect();
+    if search.is_empty() {
+        search.extend(own_domain);
+    }
+    let domains = search.iter().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty());
+    let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
+    let is_first = u32::try_from(name.matches('.').count()).is_ok_and(|dots| dots >= settings.ndots);
+    names.insert(if is_first { 0 } else { names.len() }, name.to_owned());
+    names
+}
+
+/// The records of a name such as `_etcd-server._tcp.example.com`, in the first domain that has any; none if there is no such name.
 ///
 /// # Errors
-/// No name server answers.
-async fn services(name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
-    let settings = fs::read(SETTINGS).unwrap_or_default();
-    let settings =
-        resolv_conf::Config::parse(settings).with_context(|| format!("{SETTINGS} cannot be read"))?;
-    let mut servers = settings.nameservers;
-    if servers.is_empty() {
-        // As resolv.conf(5) has it.
-        servers.push(Ipv4Addr::LOCALHOST.into());
+/// No records were found, and a lookup has failed.
+async fn services(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
+    let mut failed = None;
+    for name in full_names(settings, settings.get_system_domain(), name) {
+        match ask_in_turn(settings, &name).await {
+            Ok(found) if found.is_empty() => {}
+            Ok(found) => return Ok(found),
+            // Name servers may refuse a domain that is not theirs.
+            Err(error) => failed = failed.or(Some(error.context(format!("cannot look up {name}")))),
+        }
     }
+    failed.map_or(Ok(Vec::new()), Err)
+}
+
+/// Asks the name servers until one answers.
+async fn ask_in_turn(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
+    let servers = settings.get_nameservers_or_local();
+    // The bounds are those of resolv.conf(5).
+    let patience = Duration::from_secs(settings.timeout.clamp(1, 30).into());
     let mut last = None;
-    for server in servers {
-        match timeout(PATIENCE, ask(&server, name)).await {
+    let attempts = usize::try_from(settings.attempts.clamp(1, 5))?;
+    for server in servers.iter().cycle().take(attempts * servers.len()) {
+        match timeout(patience, ask(server, name)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => last = Some(error.context(format!("name server {server}"))),
             Err(_) => last = Some(anyhow::anyhow!("name server {server} does not answer")),
         }
     }
-    Err(last.expect("there is a name server")).with_context(|| format!("cannot look up {name}"))
+    Err(last.expect("there is a name server"))
 }
 
 async fn ask(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
@@ -131,6 +172,19 @@ mod tests {
     use simple_dns::rdata::SRV;
 
     use super::*;
+
+    #[test]
+    fn names_are_completed_by_the_search_list() {
+        let tried = |file: &str, search, options, name| {
+            full_names(&settings(file.into(), search, options), Some("own".to_owned()), name).join(" ")
+        };
+        let pod = "search ns.svc svc.\nunknown line\noptions ndots:5\n";
+        assert_eq!(tried(pod, None, None, "_s._tcp.a"), "_s._tcp.a.ns.svc _s._tcp.a.svc _s._tcp.a");
+        assert_eq!(tried(pod, None, None, "_s._tcp.a."), "_s._tcp.a");
+        assert_eq!(tried(pod, Some("b"), Some("ndots:2"), "_s._tcp.a"), "_s._tcp.a _s._tcp.a.b");
+        assert_eq!(tried("", None, None, "_s._tcp.a"), "_s._tcp.a _s._tcp.a.own");
+        assert_eq!(tried("search .", None, None, "_s._tcp.a"), "_s._tcp.a");
+    }
 
     #[test]
     fn servers_come_by_priority() {

@@ -44,6 +44,7 @@ use crate::server::clients::listen::{self, ClientPort};
 use crate::server::data_dir::mark::Marker;
 use crate::server::data_dir::{self, OpenedDataDir};
 use crate::server::handle::{MemberHandle, request_timeout};
+use crate::server::names;
 use crate::server::news::news;
 use crate::server::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
 use crate::server::proxy;
@@ -221,7 +222,10 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
         return proxy::run(config).await;
     }
     match discovery::complete(config).await? {
-        Discovered::Member if !config.proxy.is_on => return Ok(()),
+        Discovered::Member if !config.proxy.is_on => {
+            // A member that joins goes by `--initial-cluster` alone.
+            return if config.existing { Ok(()) } else { names::match_own_urls(config).await };
+        }
         Discovered::Full if !config.proxy.is_on && !config.proxy.is_fallback => {
             let is_v3 = matches!(config.discovery, Some(Discovery::Registry(_)));
             let flag = if is_v3 { "--discovery-token" } else { "--discovery" };
