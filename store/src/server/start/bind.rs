@@ -86,7 +86,8 @@ pub(in crate::server) async fn bind(
     Ok(listeners)
 }
 
-/// The same for clients. Their URLs may name Unix sockets, and those of one address share a listener, such as one with `http` and one with `https`.
+/// The same for clients. Their URLs may name Unix sockets, and those of one address share a listener, such as one with `http` and
+/// one with `https`.
 ///
 /// # Errors
 /// Those of [`bind`].
