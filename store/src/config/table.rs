@@ -338,9 +338,11 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
         let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();
         let (name, inline) = body.split_once('=').map_or((body, false), |(name, _)| (name, true));
         let Some((takes_value, note)) = ignored(name) else {
-            let is_settled = SETTLED.contains(&name);
-            kept.push(if is_settled {
+            kept.push(if SETTLED.contains(&name) {
                 word.replacen(name, &format!("{NEW}{name}"), 1)
+            } else if name == "experimental-v2-deprecation" {
+                // Released builds took this spelling too.
+                word.replacen(NEW, "", 1)
             } else {
                 word.clone()
             });
