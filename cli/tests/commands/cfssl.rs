@@ -1,7 +1,5 @@
 //! Runs command lines of `cfssl`, `cfssljson` and `cfssl-certinfo` as guides have them, through links of these names.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! `cli cluster` where no host answers. `tests/machines/install_guide.rs` has those that do.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
 //! Tests `cli overlay datapath` with a real status server, and reads the captures with tcpdump.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time")]
 
 use std::fs;

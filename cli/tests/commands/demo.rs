@@ -1,6 +1,5 @@
 //! Tests `cli demo` with failures: its error must name the step, and nothing may be left behind. Shell scripts
 //! stand in for `store` and `overlayd`; the package `weft-tests` runs the demo with the real programs.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time")]
 
 use std::fs;

@@ -1,7 +1,5 @@
 //! Tests `cli docker-opts` from outside, beside the shell whose rules its input file has.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -3,7 +3,6 @@
 //! equal, byte for byte.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::support;
 use crate::support::{CommandResult, Link, SingleEtcd, cli, run, run_program, run_with_stdin};

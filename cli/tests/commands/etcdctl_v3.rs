@@ -3,7 +3,6 @@
 //! where it says as much.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::support::{
     CommandResult, Link, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin, wait_for,

@@ -1,5 +1,7 @@
 //! The commands of `cli` from outside, most of them beside the program that they replace.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 mod cfssl;
 mod cluster;
 mod datapath;

@@ -2,7 +2,6 @@
 //! are started with what the commands print.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::process::{Child, Command, Stdio};
 

@@ -1,7 +1,6 @@
 //! `cli migrate` from Debian's etcd to our store, and back.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::support::{RunningCommand, SingleEtcd, cli, run, run_program, wait_for};
 

@@ -1,7 +1,5 @@
 //! Tests `cli pki` from outside: runs command lines and checks files, texts and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,5 +1,4 @@
 //! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
 

@@ -1,5 +1,4 @@
 //! For the tests of `cli`: starts etcd, and runs `cli` and etcdctl.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},

@@ -5,8 +5,6 @@
 //! Outer ports and identifications are not compared. Decapsulation may differ in one point, where packets are joined
 //! ([`packets::normal`]): packets with DF get new identifications.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::net::{Ipv4Addr, SocketAddr};
 
 use overlay::datapath::packet::decap::{Datagram, Decap, DecapSettings};

@@ -1,7 +1,5 @@
 //! Runs the fuzzer's corpus (`tests/fuzz/corpus`) and mutations of it through the packet code, without the fuzzer.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 #[path = "../packets/properties.rs"]
 mod properties;
 

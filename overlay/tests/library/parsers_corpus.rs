@@ -1,7 +1,5 @@
 //! Runs the fuzzer's corpus and mutations of it through the parsers, without the fuzzer.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 #[path = "../parsers/properties.rs"]
 mod properties;
 

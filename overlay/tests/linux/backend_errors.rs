@@ -1,6 +1,6 @@
 //! What overlayd says when a backend cannot work on a host, or cannot reach another one.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::fs::File;
 use std::net::UdpSocket;

@@ -1,7 +1,7 @@
 //! Two hosts with overlayd under each backend but VXLAN: packets pass, the leases are flannel's, and nothing is left that leads packets another
 //! way when the backend changes.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::path::Path;
 use std::time::Duration;

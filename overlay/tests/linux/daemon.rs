@@ -1,7 +1,7 @@
 //! overlayd on two hosts with Debian's etcd: what it leaves in the kernel, the store and the file system, compared with
 //! flanneld v0.10, and how it handles failures.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};

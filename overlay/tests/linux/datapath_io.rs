@@ -4,7 +4,7 @@
 //!   here: lo, a0 10.99.0.2/24, fd99::2/64 ──── veth ──── b0 10.99.0.3/24, fd99::3/64, lo :there
 //! ```
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

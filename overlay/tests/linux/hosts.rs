@@ -1,7 +1,7 @@
 //! overlayd on hosts whose own networks and addresses get in its way: it leaves them alone, and follows them when they
 //! change.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Two hosts of a network that has IPv6: beside IPv4, alone, and inside IPv4.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::time::Duration;
 

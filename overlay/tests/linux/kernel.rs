@@ -4,7 +4,7 @@
 //!   up0 (veth) 10.99.0.2/24 ── flannel.N (vxlan)
 //! ```
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use overlay::backend::DataPath;
 use overlay::backend::vxlan::VxlanConfig;

@@ -1,5 +1,7 @@
 //! The library and the daemon on the real kernel, in network namespaces. These tests need root.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 mod backend_errors;
 mod backends;
 mod daemon;

@@ -1,7 +1,7 @@
 //! Thousands of peers on the kernel's VXLAN device, in a network namespace of the test's own thread: every entry is right
 //! after a start, after a burst of changes, and when the kernel refuses one.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,8 +1,6 @@
 //! The UDP port of the tunnel after a restart under a service manager that has kept the sockets, but not the BPF maps by which networks
 //! share the port: systemd before 246.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //!   up0 (veth) 10.99.0.2/24 ·· UDP 8472 ·· engine ·· flannel.N (tap)
 //! ```
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};

@@ -1,8 +1,6 @@
 //! Compares recorded output of cfssl with this library's certificates for the same input files and time, field
 //! by field. `fixtures/cfssl/README.md` says how the output was recorded.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use pki::api::Envelope;
 use pki::inspect::{Item, parse};
 use pki::issue::{Authority, Issued, self_signed};

@@ -1,8 +1,6 @@
 //! Checks this library against `openssl`: openssl must read and verify everything that the library writes, and
 //! the library must be able to sign with openssl's keys and certificates.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::path::Path;
 

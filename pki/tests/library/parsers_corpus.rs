@@ -1,7 +1,5 @@
 //! Runs the parsers on the fuzzer's corpus and on mutations of it, without the fuzzer.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 #[path = "../parsers/properties.rs"]
 mod properties;
 

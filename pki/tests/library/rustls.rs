@@ -1,8 +1,6 @@
 //! Tests certificates in TLS handshakes with rustls, in memory: a certificate must be accepted in every role
 //! for which it was made, and rejected in every other.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Kills a process while it writes the image. What is read afterwards must be a state that existed, and none older than
 //! the last that was made durable.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! The library from outside, without a server: its files, and the fuzzer's corpus.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 mod image_crash;
 mod keyspace_size;
 mod parsers_corpus;

@@ -1,7 +1,5 @@
 //! Replays what the fuzzer has found interesting for the parsers, without the fuzzer; and mutations of it.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 #[path = "../parsers/properties.rs"]
 mod properties;
 

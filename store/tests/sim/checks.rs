@@ -86,7 +86,7 @@ impl Checks {
     pub(crate) fn leaves(&mut self, message: &Message, life: u64, term_of: impl Fn(u64) -> Option<u64>) {
         match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                self.leads(message.from, life, message.term)
+                self.leads(message.from, life, message.term);
             }
             MessageType::MsgRequestVoteResponse if !message.reject => {
                 let (from, term, to) = (message.from, message.term, message.to);
