@@ -409,7 +409,7 @@ impl<L: LogStore> Core<L> {
     }
 
     #[cfg(test)]
-    fn log_mut(&mut self) -> &mut L {
+    pub(crate) fn log_mut(&mut self) -> &mut L {
         &mut self.raw.mut_store().log
     }
 
@@ -464,6 +464,11 @@ impl<L: LogStore> Core<L> {
     /// Whether all that this member has given to its log is durable.
     pub fn is_saved(&self) -> bool {
         self.unsaved.is_empty()
+    }
+
+    /// Whether every message with a term waits for the disk. The leader then hears nothing of this member, and sends it no entries.
+    pub fn is_silenced(&self) -> bool {
+        self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
     }
 
     /// Index of the last entry that the log has made durable.

@@ -67,6 +67,11 @@ impl Backlog {
         self.reaches(self.max, unapplied)
     }
 
+    /// Whether entries from the leader are being dropped.
+    pub(super) fn is_refusing(&self, unapplied: Unapplied) -> bool {
+        self.refusing && self.reaches(self.half(), unapplied)
+    }
+
     fn half(&self) -> Unapplied {
         Unapplied { entries: self.max.entries / 2, bytes: self.max.bytes / 2 }
     }

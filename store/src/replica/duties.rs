@@ -1,6 +1,7 @@
 //! The commands that a member proposes on its own. The leader proposes the expiry of keys, the end of leases, the cluster's
 //! version, and consistency checks. Every member proposes alarms about itself.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::{Now, ReplicaSettings, StateBusy};
@@ -41,6 +42,10 @@ struct LeaseProposals {
     is_restarted: bool,
     /// The index of the last entry about leases.
     proposed: u64,
+    /// The leases whose renewal is [promised](super::renewals), and not in the log yet.
+    promised: BTreeSet<i64>,
+    /// If the entry at `proposed` ends leases: its time, and the leases that are renewed just before it.
+    ending: Option<(i64, BTreeSet<i64>)>,
 }
 
 /// An `Expire` entry that is proposed and not applied yet.
@@ -105,25 +110,41 @@ impl Duties {
         self.expiry.is_some()
     }
 
-    /// What is due about leases, if anything is. `next` is when the next one ends.
-    pub(super) fn leases(&mut self, now: Now, applied: u64, next: Option<i64>) -> Option<V3Op> {
+    /// What is due about leases, to be proposed in this order and all at once. `next` is when the next one ends.
+    pub(super) fn leases(&mut self, now: Now, applied: u64, next: Option<i64>) -> Vec<V3Op> {
         if applied < self.leases.begin.max(self.leases.proposed) {
-            return None;
+            return Vec::new();
         }
         let Some(ends_ns) = next else {
             self.leases.is_restarted = true;
-            return None;
+            self.leases.promised.clear();
+            return Vec::new();
         };
         if !self.leases.is_restarted {
-            return Some(V3Op::RestartLeases(()));
+            return vec![V3Op::RestartLeases(())];
         }
-        (ends_ns <= now.steady_ns).then_some(V3Op::EndLeases(self.expire_most))
+        let end = (ends_ns <= now.steady_ns).then_some(V3Op::EndLeases(self.expire_most));
+        self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
     }
 
-    /// Records that what [`Duties::leases`] returned was proposed at `index`.
-    pub(super) fn note_leases_proposed(&mut self, index: u64) {
+    /// Records that what [`Duties::leases`] returned was proposed up to `index`. `ends_ns` is its time, if it ends leases.
+    pub(super) fn note_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
+        let renewed = std::mem::take(&mut self.leases.promised);
+        self.leases.ending = ends_ns.map(|ends_ns| (ends_ns, renewed));
         self.leases.proposed = index;
         self.leases.is_restarted = true;
+    }
+
+    /// Promises to renew a lease before any lease is ended. In the applied state it ends at `ends_ns`. Returns `false` if an entry that
+    /// is in the log already may end it: one of an earlier leader, or one of this leader.
+    pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
+        let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
+        let may_end = applied < self.leases.begin
+            || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
+        if !may_end {
+            self.leases.promised.insert(lease);
+        }
+        !may_end
     }
 
     /// Whether an entry with a secret for tokens may be on its way, from this leader or from the one before.

@@ -10,6 +10,7 @@
 //! | here | the order of a round; leadership; compaction |
 //! | [`proposals`] | which entries go into one message, and which wait for a leader |
 //! | [`reads`] | when the leader is asked to confirm that it leads, and which reads that answers |
+//! | [`renewals`] | when the leader renews a lease without waiting for disks |
 //! | [`time_to_live`] | from which clock a time to live counts |
 //! | [`duties`] | what a member proposes on its own |
 //! | [`membership`] | when raft's configuration follows the list of members |
@@ -31,6 +32,7 @@ pub mod duties;
 pub mod membership;
 pub mod proposals;
 pub mod reads;
+mod renewals;
 mod time_to_live;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -43,6 +45,7 @@ use crate::log_throttle::{Admitted, LogThrottle};
 use crate::machine::Position;
 use crate::membership::ClusterApi;
 use crate::mvcc;
+use crate::mvcc::stored::LeaseTimes;
 use crate::node::{ChangeRefused, ConfigChange, Core, CoreError, InvalidMessage, Leadership};
 use crate::users::change as users;
 use crate::voters::{RoleChange, Voters};
@@ -56,6 +59,8 @@ use proposals::Proposals;
 pub use proposals::{Proposal, TooManyWait};
 pub use reads::Asker;
 use reads::QuorumReads;
+use renewals::Renewals;
+pub use renewals::{Promise, Renewal};
 use time_to_live::LeaderClock;
 
 /// Settings of one member.
@@ -88,6 +93,12 @@ pub struct ReplicaSettings {
 
 /// Entries kept in the log after a compaction, as etcd: see [`ReplicaSettings::catch_up_entries`].
 pub const CATCH_UP_ENTRIES: u64 = 5000;
+
+/// Ticks for which entries may wait without a commit, before the leader concludes that no majority can save.
+const COMMIT_TICKS: u32 = 10;
+
+/// Ticks for which a member may be unable to take entries, before it sends its clients to the others.
+const STALLED_TICKS: u32 = 30;
 
 /// The time, read once for a whole round.
 #[derive(Debug, Clone, Copy)]
@@ -123,6 +134,15 @@ pub trait Surroundings {
 
     /// When the next lease ends, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
     fn next_lease_end(&self) -> Option<i64>;
+
+    /// The times of the lease in the applied state, if it exists and the user may renew it.
+    ///
+    /// # Errors
+    /// [`StateBusy`]: it would have to wait.
+    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy>;
+
+    /// Whether a client of this member still waits for the request with this number.
+    fn is_awaited(&self, number: u64) -> bool;
 
     /// A new secret for tokens, if the applied state needs one. Must not block.
     fn missing_secret(&self) -> Option<MissingSecret>;
@@ -170,6 +190,8 @@ pub struct RoundResult {
     pub messages: Vec<Message>,
     /// The request numbers of proposals that were refused, because too many wait: see [`TooManyWait`].
     pub refused: Vec<u64>,
+    /// Renewals of leases that can be answered, although they are not applied.
+    pub promises: Vec<Promise>,
     /// The new leader and term, if they have changed.
     pub leadership: Option<Leadership>,
     /// This member leads, and sent its heartbeats late by more than their interval.
@@ -182,8 +204,13 @@ pub struct Replica<L: LogStore, R> {
     settings: ReplicaSettings,
     proposals: Proposals,
     reads: QuorumReads<R>,
+    renewals: Renewals,
     duties: Duties,
     backlog: Backlog,
+    /// The commit index, and when it last changed or covered the whole log.
+    last_commit: (u64, Instant),
+    /// How far entries were done, and when that last changed or this member could take more.
+    last_unblocked: (u64, Instant),
     leadership: Leadership,
     applied: u64,
     log_sizes: LogSizes,
@@ -210,6 +237,9 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
             log_sizes,
             reads: QuorumReads::new(settings.member, settings.start),
             proposals: Proposals::default(),
+            renewals: Renewals::new(settings.tick),
+            last_commit: (0, now),
+            last_unblocked: (0, now),
             duties: Duties::new(&settings, now),
             backlog: Backlog::new(settings.max_unapplied, now),
             leadership: Leadership::default(),
@@ -253,7 +283,10 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
     }
 
     /// Queues an entry to replicate. The next round proposes it together with the others.
-    pub fn propose(&mut self, proposal: Proposal) {
+    pub fn propose(&mut self, mut proposal: Proposal) {
+        if let Some(renewal) = proposal.renewal.take() {
+            self.renewals.take(proposal.number, renewal, self.now);
+        }
         self.proposals.take(proposal);
     }
 
@@ -290,6 +323,9 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
                 }
                 Err(InvalidMessage(why)) => self.log_refused(from, why),
             };
+        }
+        if self.core.leadership().leads && self.renewals.take_question(&message, self.core.committed()) {
+            return;
         }
         let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
         if appends && !self.backlog.admit(&message.entries, self.unapplied()) {
@@ -339,6 +375,20 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
     /// Whether so many entries are committed but not applied, or not on disk, that this member accepts no more.
     pub fn is_behind(&self) -> bool {
         self.backlog.is_full(self.unapplied())
+    }
+
+    /// Whether this member has been unable to take entries for a while, because of its disk. It can answer neither writes nor
+    /// linearizable reads, and its watches are told nothing. Leases are still renewed.
+    pub fn is_stalled(&self) -> bool {
+        self.now - self.last_unblocked.1 >= self.settings.tick * STALLED_TICKS
+    }
+
+    fn track_stall(&mut self) {
+        let is_blocked =
+            self.core.is_silenced() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
+        if !is_blocked || self.done() != self.last_unblocked.0 {
+            self.last_unblocked = (self.done(), self.now);
+        }
     }
 
     /// The committed entries that are not applied, including those in the queue of the apply thread, or not on disk.
@@ -439,7 +489,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
     /// # Errors
     /// [`CoreError`]; the member must stop.
     pub fn round(&mut self, now: Now, around: &impl Surroundings) -> Result<RoundResult, CoreError> {
-        let (mut messages, mut refused) = (Vec::new(), Vec::new());
+        let (mut messages, mut refused, mut promises) = (Vec::new(), Vec::new(), Vec::new());
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(around);
@@ -460,15 +510,20 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
             }
             self.propose_duties(now, around);
             self.step_down_if_stuck();
+            if let Some(question) = self.renewals.ask(self.settings.member, now.monotonic, around) {
+                self.step(question, now);
+            }
         } else if self.unblocked {
             self.propose_expiry(now, around);
         }
         self.unblocked = false;
+        self.promise_renewals(around);
         let before = self.leadership;
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
-            let busy = self.reads.ask(&mut self.core, now.monotonic) | self.process(&mut messages)?;
+            let busy =
+                self.reads.ask(&mut self.core, now.monotonic) | self.process(&mut messages, &mut promises)?;
             if self.update_leadership() {
                 self.propose_version(around);
                 refused.extend(self.proposals.retry_held(&mut self.core, now, around));
@@ -476,6 +531,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
                 break;
             }
         }
+        self.track_stall();
         // The log has caught up in this round: what waited for that goes on in the next one.
         self.unblocked |= behind && !self.is_behind();
         if let Some(wanted) = self.core.wanted_snapshot() {
@@ -484,7 +540,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
         let leadership = (self.leadership != before).then_some(self.leadership);
         complete(&mut messages, now.wall_ns);
-        Ok(RoundResult { messages, refused, leadership, is_late })
+        Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
 
     /// The log has made more durable. Returns the messages that have waited for that, and whether a round is due at once.
@@ -525,8 +581,12 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         &mut self.backlog.tasks
     }
 
-    /// Processes what raft has ready, and adds its messages to `messages`. Returns whether there was anything.
-    fn process(&mut self, messages: &mut Vec<Message>) -> Result<bool, CoreError> {
+    /// Processes what raft has ready, and adds its messages and confirmed promises. Returns whether there was anything.
+    fn process(
+        &mut self,
+        messages: &mut Vec<Message>,
+        promises: &mut Vec<Promise>,
+    ) -> Result<bool, CoreError> {
         let Some(mut effects) = self.core.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
         if let Some(snapshot) = effects.snapshot {
@@ -534,7 +594,10 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
             self.backlog.tasks.push_back(ApplyTask::Install(snapshot));
         }
         for read in effects.reads {
-            self.reads.confirm(&read.request_ctx, read.index);
+            match renewals::promises(&read.request_ctx) {
+                Some(confirmed) => promises.extend(confirmed),
+                None => self.reads.confirm(&read.request_ctx, read.index),
+            }
         }
         for entry in &effects.committed {
             self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
@@ -552,6 +615,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         if changed {
             self.leadership = new;
             self.duties.reset(self.core.last_index());
+            self.renewals.reset();
             self.removal = Removal::default();
             if new.leads {
                 self.leader_clock = LeaderClock::default();
@@ -561,12 +625,18 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
     }
 
     /// A leader that has stopped applying accepts no proposals, and one whose disk has stopped saving will not for long. So it
-    /// transfers leadership to a member that can.
+    /// transfers leadership to a member that can, unless nothing is committed either. Then a majority cannot save, and so cannot vote:
+    /// there would be no leader to confirm reads and to renew leases.
     fn step_down_if_stuck(&mut self) {
         let (is_waiting, done) = (self.is_behind() || !self.core.is_saved(), self.done());
         let unapplied = self.unapplied();
         let stuck = self.backlog.track_progress(is_waiting, done, unapplied, self.now, self.settings.tick);
-        if stuck && self.core.leadership().leads {
+        let committed = self.core.committed();
+        if committed != self.last_commit.0 || committed == self.core.last_index() {
+            self.last_commit = (committed, self.now);
+        }
+        let commits = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
+        if stuck && commits && self.core.leadership().leads {
             let (applied, saved) = (self.applied, self.core.saved());
             tracing::warn!(
                 applied,
@@ -606,15 +676,31 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
     }
 
-    /// If this member leads, starts the time of all leases anew, and ends those whose time is over.
+    /// If this member leads, starts the time of all leases anew, writes the renewals that it has promised, and ends those whose time is over.
     fn propose_leases(&mut self, now: Now, around: &impl Surroundings) {
         if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
             return;
         }
-        let Some(op) = self.duties.leases(now, self.applied, around.next_lease_end()) else { return };
-        let request = mvcc::request::V3Request::own(now.steady_ns, op);
-        if self.propose_own(Command::V3(Box::new(request))) {
-            self.duties.note_leases_proposed(self.core.last_index());
+        let ops = self.duties.leases(now, self.applied, around.next_lease_end());
+        let Some(last) = ops.last() else { return };
+        let ends_ns = matches!(last, mvcc::request::V3Op::EndLeases(_)).then_some(now.steady_ns);
+        let entry = |op| own_entry(Command::V3(Box::new(mvcc::request::V3Request::own(now.steady_ns, op))));
+        if self.core.propose(ops.into_iter().map(entry)).is_ok() {
+            self.duties.note_leases_proposed(self.core.last_index(), ends_ns);
+        }
+    }
+
+    /// If this member leads, answers the questions about renewals.
+    fn promise_renewals(&mut self, around: &impl Surroundings) {
+        // Right after a change, the duties are still those of the former term.
+        if !self.leadership.leads || self.leadership != self.core.leadership() {
+            return;
+        }
+        for answer in self.renewals.answer(&mut self.duties, self.applied, around) {
+            let from = answer.from;
+            if let Err(InvalidMessage(why)) = self.core.step(answer) {
+                self.log_refused(from, why);
+            }
         }
     }
 
@@ -654,11 +740,16 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
     }
 
-    /// Proposes a command that no client waits for, under request id 0:0. Returns whether raft accepted it.
+    /// Proposes a command that no client waits for. Returns whether raft accepted it.
     fn propose_own(&mut self, command: Command) -> bool {
-        let id = RequestId { member: 0, number: 0 };
-        self.core.propose([time_to_live::entry(CommandWithId { id, command }.encode().into(), None)]).is_ok()
+        self.core.propose([own_entry(command)]).is_ok()
     }
+}
+
+/// The entry for a command that no client waits for, under request id 0:0.
+fn own_entry(command: Command) -> Entry {
+    let id = RequestId { member: 0, number: 0 };
+    time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
 }
 
 /// What all members can apply, by what those other than `me` have said; `None` while some have not answered a heartbeat, and none
@@ -687,3 +778,6 @@ fn complete(messages: &mut [Message], wall_ns: i64) {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod renewals_tests;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 
 use super::compaction::entry_bytes;
-use super::{Now, Surroundings, time_to_live};
+use super::{Now, Renewal, Surroundings, time_to_live};
 use crate::log::LogStore;
 use crate::node::{Core, Leadership, ProposalDropped};
 
@@ -30,6 +30,8 @@ pub struct Proposal {
     pub ttl_ns: Option<i64>,
     /// When the client stops waiting. The entry is not proposed after that.
     pub deadline: Instant,
+    /// What it renews, if it is a client's renewal of a lease. A [`Promise`](super::Promise) may answer that before the log does.
+    pub renewal: Option<Renewal>,
 }
 
 /// An entry was not proposed, because too many wait for a leader. It has no effect, now or later.
@@ -62,7 +64,7 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn take(&mut self, proposal: Proposal) {
-        let Proposal { number, data, ttl_ns, deadline } = proposal;
+        let Proposal { number, data, ttl_ns, deadline, .. } = proposal;
         self.fresh.push(WaitingEntry {
             entry: time_to_live::entry(data, ttl_ns),
             deadline,

@@ -87,6 +87,12 @@ impl Surroundings for TestSurroundings {
     fn next_lease_end(&self) -> Option<i64> {
         self.next_lease_end
     }
+    fn renewable(&self, _: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(None)
+    }
+    fn is_awaited(&self, _: u64) -> bool {
+        false
+    }
     fn missing_secret(&self) -> Option<MissingSecret> {
         self.missing_secret.clone()
     }
@@ -162,7 +168,7 @@ impl TestReplica {
     fn propose(&mut self, number: u64, deadline_millis: u64) {
         let data = TestReplica::command(number, "x").into();
         let deadline = self.now + Duration::from_millis(deadline_millis);
-        self.replica.propose(Proposal { number, data, ttl_ns: None, deadline });
+        self.replica.propose(Proposal { number, data, ttl_ns: None, deadline, renewal: None });
     }
 
     fn command(number: u64, text: &str) -> Vec<u8> {

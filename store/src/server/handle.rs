@@ -15,7 +15,7 @@ use super::shared::{ProposalResult, SharedState};
 use crate::machine::{CommandAnswer, MemberChange, MemberRefusal};
 use crate::mvcc;
 use crate::mvcc::request::V3Op;
-use crate::replica::{Proposal, TooManyWait};
+use crate::replica::{Proposal, Renewal, TooManyWait};
 use crate::server::shared::inputs::Input;
 use crate::tree::{Event, FrozenNode, TreeError};
 use crate::wire::command::{Command, CommandWithId, RequestId};
@@ -168,9 +168,16 @@ impl MemberHandle {
         }
         let pending = PendingCommand { shared: &self.shared, number, receiver, begun, is_answered: false };
         let id = RequestId { member: self.shared.member_id, number };
+        let renewal = Renewal::of(&command);
         let data = Weighed::pack(CommandWithId { id, command }.encode(), &self.shared.waiting_bytes)
             .ok_or_else(|| ApiError::raft(TOO_MANY_REQUESTS))?;
-        self.input(Input::Propose(Proposal { number, data, ttl_ns, deadline: begun + self.timeout }))?;
+        self.input(Input::Propose(Proposal {
+            number,
+            data,
+            ttl_ns,
+            deadline: begun + self.timeout,
+            renewal,
+        }))?;
         Ok(pending)
     }
 

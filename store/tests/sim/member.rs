@@ -12,12 +12,14 @@ use store::log::LogStore as _;
 use store::machine::{CommandAnswer, Done, Machine, Position};
 use store::membership::ClusterApi;
 use store::mvcc::request::{V3Change, V3Op};
+use store::mvcc::stored::LeaseTimes;
 use store::mvcc::watch::Watches;
 use store::node::{Core, CoreConfig, Leadership};
 use store::replica::apply::{Applying, Due};
 use store::replica::backlog::Unapplied;
 use store::replica::{
-    ApplyTask, Asker, MissingSecret, Now, Proposal, Replica, ReplicaSettings, StateBusy, Surroundings,
+    ApplyTask, Asker, MissingSecret, Now, Promise, Proposal, Renewal, Replica, ReplicaSettings, StateBusy,
+    Surroundings,
 };
 use store::state::Delta;
 use store::tree::Hub;
@@ -127,6 +129,8 @@ pub(crate) struct Body {
     pub(crate) tasks: VecDeque<(Nanos, ApplyTask)>,
     /// Operations that wait for the request with this number.
     pub(crate) waiters: BTreeMap<u64, usize>,
+    /// Renewals without an answer, by the numbers of their requests: the lease, and when this member took them.
+    renewals: BTreeMap<u64, (i64, Nanos)>,
     pub(crate) hub: Hub<Sink>,
     /// Those of the v3 keyspace, and how many streams they had.
     pub(crate) watches: Watches<NoticeLine>,
@@ -199,6 +203,7 @@ impl RunningMember {
             last_change: 0,
             tasks: VecDeque::new(),
             waiters: BTreeMap::new(),
+            renewals: BTreeMap::new(),
             hub: Hub::default(),
             watches: {
                 let mut watches = Watches::new(u64::from(start.drawn), usize::MAX);
@@ -244,11 +249,12 @@ impl RunningMember {
         let number = self.body.next_number;
         self.body.next_number += 1;
         let id = RequestId { member: self.body.id, number };
+        let renewal = Renewal::of(&command);
         let data = Bytes::from(CommandWithId { id, command }.encode());
         if let Some(op) = op {
             self.body.waiters.insert(number, op);
         }
-        self.inputs.push_back(SimInput::Propose(Proposal { number, data, ttl_ns, deadline }));
+        self.inputs.push_back(SimInput::Propose(Proposal { number, data, ttl_ns, deadline, renewal }));
         id
     }
 
@@ -268,6 +274,9 @@ impl RunningMember {
         while let Some(input) = self.inputs.pop_front() {
             told_to |= matches!(input, SimInput::HandOver);
             self.count(&input, &mut results);
+            if let SimInput::Propose(Proposal { number, renewal: Some(renewal), .. }) = &input {
+                self.body.renewals.insert(*number, (renewal.lease, around.now));
+            }
             self.take(input, now);
         }
         let round = self.replica.round(now, &self.body);
@@ -285,6 +294,11 @@ impl RunningMember {
         let hands_over =
             |(_, message): &(Nanos, Message)| message.get_msg_type() == MessageType::MsgTimeoutNow;
         results.given_away = !told_to && self.replica.is_behind() && results.leaving.iter().any(hands_over);
+        for Promise { number, ttl_s } in outcome.promises {
+            if let Some((lease, asked)) = self.body.renewals.remove(&number) {
+                around.checks.v3.promised(lease, asked + ttl_s.unsigned_abs() * SECOND)?;
+            }
+        }
         for number in outcome.refused {
             results.refused.extend(self.body.waiters.remove(&number));
         }
@@ -382,6 +396,14 @@ impl Surroundings for Body {
         self.machine.keyspace.leases().next_end()
     }
 
+    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(renewal.look_up(&self.machine))
+    }
+
+    fn is_awaited(&self, number: u64) -> bool {
+        self.renewals.contains_key(&number)
+    }
+
     fn missing_secret(&self) -> Option<MissingSecret> {
         let users = self.machine.keyspace.users();
         users
@@ -464,6 +486,9 @@ impl Body {
             let request = envelope.as_ref().map(|envelope| envelope.id).filter(|id| id.member != 0);
             if let Some(request) = request {
                 around.checks.request(request, index, around.now);
+                if request.member == self.id {
+                    self.renewals.remove(&request.number);
+                }
             }
             let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::EndLeases(_))));
             let by_lease = envelope.is_some_and(|envelope| ends_leases(&envelope.command));

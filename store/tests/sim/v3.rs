@@ -116,6 +116,8 @@ pub(crate) struct V3History {
     values: BTreeMap<String, (String, i64)>,
     /// Until when each lease must last at least.
     leases: BTreeMap<i64, Nanos>,
+    /// When each lease was first seen to take a key with it.
+    ended: BTreeMap<i64, Nanos>,
     /// The keys that went with their leases, with their values, and when this was first seen.
     pub(crate) expired: Vec<(String, String, Nanos)>,
 }
@@ -124,6 +126,16 @@ impl V3History {
     /// A client asks for a lease that is to last until then.
     pub(crate) fn lease(&mut self, id: i64, until: Nanos) {
         self.leases.insert(id, until);
+    }
+
+    /// A client is promised that a lease lasts until then.
+    pub(crate) fn promised(&mut self, id: i64, until: Nanos) -> Result<(), Broken> {
+        if self.ended.get(&id).is_some_and(|ended| *ended < until) {
+            return Err(format!("lease {id:x} is renewed by a promise, although it has ended"));
+        }
+        let known = self.leases.entry(id).or_default();
+        *known = until.max(*known);
+        Ok(())
     }
 
     /// A member has applied a request that changes keys; `by_lease` if it only ends leases.
@@ -155,6 +167,7 @@ impl V3History {
                     if self.leases.get(&lease).is_some_and(|until| now < *until) {
                         return Err(format!("{key} went with lease {lease:x}, whose time is not over"));
                     }
+                    self.ended.entry(lease).or_insert(now);
                     self.expired.push((key, value, now));
                 }
             }

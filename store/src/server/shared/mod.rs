@@ -95,6 +95,8 @@ pub struct SharedState {
     is_over_quota: AtomicBool,
     /// See [`SharedState::is_corrupt`].
     is_corrupt: AtomicBool,
+    /// See [`SharedState::is_stalled`].
+    is_stalled: AtomicBool,
     /// See [`SharedState::note_unwritten`].
     unwritten: AtomicU64,
     /// When the next lease ends; `i64::MAX` for never: see [`SharedState::next_lease_end`].
@@ -140,6 +142,7 @@ impl SharedState {
             requires_v2_users: AtomicBool::default(),
             is_over_quota: AtomicBool::default(),
             is_corrupt: AtomicBool::default(),
+            is_stalled: AtomicBool::default(),
             unwritten: AtomicU64::default(),
             next_lease_end: AtomicI64::default(),
             next_expiry: AtomicI64::default(),
@@ -269,6 +272,24 @@ impl SharedState {
     /// Whether the state of some member differs from the others', or a client says so.
     pub fn is_corrupt(&self) -> bool {
         self.is_corrupt.load(Ordering::Acquire)
+    }
+
+    /// Whether this member cannot serve because of its disk: see [`Replica::is_stalled`](crate::replica::Replica::is_stalled).
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Publishes whether this member is stalled. A change wakes those who watch [`SharedState::leadership`], and is logged.
+    pub fn note_stalled(&self, is_stalled: bool) {
+        if self.is_stalled.swap(is_stalled, Ordering::AcqRel) == is_stalled {
+            return;
+        }
+        self.leadership.send_modify(|_| ());
+        if is_stalled {
+            tracing::warn!("this member waits for its disk: sending clients to the other members");
+        } else {
+            tracing::info!("the disk answers again: serving clients");
+        }
     }
 
     /// Whether clients of the v2 API that give no name are only guests.

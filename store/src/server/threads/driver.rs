@@ -14,16 +14,19 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::log::LogStore;
-use crate::machine::Machine;
+use crate::machine::{CommandAnswer, Machine};
 use crate::membership::ClusterApi;
+use crate::mvcc::request::V3Answer;
+use crate::mvcc::stored::LeaseTimes;
 use crate::node::{Core, CoreError, Leadership};
 use crate::replica::{
-    ApplyTask, Asker, MissingSecret, Now, Replica, ReplicaSettings, StateBusy, Surroundings, TooManyWait,
+    ApplyTask, Asker, MissingSecret, Now, Promise, Renewal, Replica, ReplicaSettings, StateBusy,
+    Surroundings, TooManyWait,
 };
 use crate::server::clock::{now, now_ns, steady_ns, time_until};
 use crate::server::peers::{PeerTable, Peers};
 use crate::server::shared::inputs::{Input, ReceivedState};
-use crate::server::shared::{MemberView, SharedState};
+use crate::server::shared::{MemberView, ProposalResult, SharedState};
 use crate::users::token::SECRET_BYTES;
 use crate::voters::RoleChange;
 use crate::wire::command::Command;
@@ -92,6 +95,14 @@ impl Surroundings for DriverSurroundings<'_> {
 
     fn next_lease_end(&self) -> Option<i64> {
         self.shared.next_lease_end()
+    }
+
+    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(renewal.look_up(&*self.machine()?))
+    }
+
+    fn is_awaited(&self, number: u64) -> bool {
+        self.shared.waiters.lock().contains_key(&number)
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {
@@ -210,6 +221,7 @@ impl<L: LogStore> Driver<L> {
         self.send(result.messages);
         self.shared.leader_ahead_ns.store(self.replica.leader_ahead_ns(), Ordering::Relaxed);
         self.shared.metrics.committed.store(self.replica.committed(), Ordering::Relaxed);
+        self.shared.note_stalled(self.replica.is_stalled());
         if self.replica.is_saved() {
             self.shared.disk.note_write_succeeded();
         }
@@ -218,7 +230,12 @@ impl<L: LogStore> Driver<L> {
         self.shared.arrived.lock().extend(wanted);
         self.taken.clear();
         self.shared.metrics.late_heartbeats.inc_by(result.is_late.into());
-        self.refuse(&result.refused);
+        for number in result.refused {
+            self.answer(number, Err(TooManyWait));
+        }
+        for Promise { number, ttl_s } in result.promises {
+            self.answer(number, Ok(CommandAnswer::V3(Ok(V3Answer::Renewed(ttl_s)))));
+        }
         if let Some(new) = result.leadership {
             self.show_leadership(new, time.monotonic);
         }
@@ -269,12 +286,10 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    fn refuse(&self, refused: &[u64]) {
-        for number in refused {
-            let waiter = self.shared.waiters.lock().remove(number);
-            if let Some(waiter) = waiter {
-                let _ = waiter.send(Err(TooManyWait));
-            }
+    fn answer(&self, number: u64, result: ProposalResult) {
+        let waiter = self.shared.waiters.lock().remove(&number);
+        if let Some(waiter) = waiter {
+            let _ = waiter.send(result);
         }
     }
 

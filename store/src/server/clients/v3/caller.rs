@@ -109,12 +109,19 @@ impl Caller {
     }
 
     /// The answers of a stream, which ends when there is no leader if the client wants to know: it goes to another member then.
-    pub(super) fn while_led(&self, messages: EncodedAnswers) -> EncodedAnswers {
+    /// The same happens when this member is stalled, unless the stream `renews` leases, which needs no disk.
+    pub(super) fn while_led(&self, messages: EncodedAnswers, renews: bool) -> EncodedAnswers {
         if !self.needs_leader {
             return messages;
         }
         // As long as three elections may take, as in etcd.
-        let lost = Box::pin(leader_lost(Arc::clone(self.shared()), 3 * self.api.handle.election()));
+        let (shared, patience) = (Arc::clone(self.shared()), 3 * self.api.handle.election());
+        let lost = Box::pin(async move {
+            tokio::select! {
+                () = leader_lost(&shared, patience) => {}
+                () = stalled(&shared), if !renews => {}
+            }
+        });
         Box::pin(unfold((messages, lost), |(mut messages, mut lost)| async move {
             let answer = tokio::select! {
                 biased;
@@ -244,6 +251,9 @@ impl Caller {
         if op.encoded_len() > self.api.v3.max_request_bytes {
             return Err(GrpcStatus::too_large());
         }
+        if !matches!(op, V3Op::RenewLease(_)) {
+            self.check_not_stalled()?;
+        }
         Ok(self.api.handle.propose_v3(op, Some(self.user.clone())).await??)
     }
 
@@ -252,7 +262,13 @@ impl Caller {
     /// # Errors
     /// No quorum has answered in time.
     pub(super) async fn linearize(&self) -> Result<(), GrpcStatus> {
+        self.check_not_stalled()?;
         Ok(self.api.handle.linearize(None).await?)
+    }
+
+    /// Refuses at once what would time out, in the words after which etcd's clients try another member.
+    fn check_not_stalled(&self) -> Result<(), GrpcStatus> {
+        if self.shared().is_stalled() { Err(GrpcStatus::no_leader()) } else { Ok(()) }
     }
 
     /// An answer as it is sent. A large one waits until there is memory for it.
@@ -297,8 +313,14 @@ impl Caller {
     }
 }
 
+/// Returns when this member is stalled.
+async fn stalled(shared: &SharedState) {
+    // The sender is part of `shared`, so it cannot be gone.
+    let _ = shared.leadership.subscribe().wait_for(|_| shared.is_stalled()).await;
+}
+
 /// Returns when this member has known of no leader for so long.
-async fn leader_lost(shared: Arc<SharedState>, patience: Duration) {
+async fn leader_lost(shared: &SharedState, patience: Duration) {
     let mut leadership = shared.leadership.subscribe();
     loop {
         if leadership.wait_for(|now| now.0.leader == 0).await.is_err() {
@@ -309,5 +331,33 @@ async fn leader_lost(shared: Arc<SharedState>, patience: Duration) {
         if timeout(patience, back).await.is_err() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::server::clients::testing;
+
+    #[tokio::test]
+    async fn a_stalled_member_sends_clients_away_except_for_renewals() {
+        let (api, queue) = testing::member(testing::machine());
+        let from = SocketAddr::from(([192, 0, 2, 1], 1));
+        let caller = Caller { needs_leader: true, ..Caller::anonymous(api, from) };
+        caller.shared().leadership.send_modify(|now| now.0.leader = 7);
+        let [mut watch, mut renewals] =
+            [false, true].map(|renews| caller.while_led(Box::pin(futures_util::stream::pending()), renews));
+        assert!(watch.next().now_or_never().is_none());
+        caller.shared().note_stalled(true);
+        let is_sent_away = |status: GrpcStatus| matches!(status.code, GrpcCode::Unavailable);
+        assert!(watch.next().now_or_never().flatten().and_then(Result::err).is_some_and(is_sent_away));
+        assert!(caller.linearize().await.is_err_and(is_sent_away));
+        assert!(caller.propose(V3Op::RevokeLease(1)).await.is_err_and(is_sent_away));
+        assert_eq!(queue.try_iter().count(), 0);
+        assert!(renewals.next().now_or_never().is_none());
+        assert!(caller.propose(V3Op::RenewLease(1)).now_or_never().is_none());
+        assert_eq!(queue.try_iter().count(), 1);
     }
 }

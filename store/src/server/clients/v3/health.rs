@@ -21,7 +21,7 @@ pub(super) async fn check(
 }
 
 fn serves(caller: &Caller) -> bool {
-    caller.shared().leadership.borrow().0.leader != 0
+    caller.shared().leadership.borrow().0.leader != 0 && !caller.shared().is_stalled()
 }
 
 fn answer(serves: bool) -> HealthCheckResponse {
@@ -66,9 +66,14 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
             None => None,
         };
         let mut leadership = caller.shared().leadership.subscribe();
-        let changed = leadership.wait_for(|now| Some(now.0.leader != 0) != told).await;
-        // The member stops if there is no answer.
-        let now = changed.map(|now| now.0.leader != 0).ok()?;
+        let now = loop {
+            let now = serves(&caller);
+            if Some(now) != told {
+                break now;
+            }
+            // The member stops if there is no answer.
+            leadership.changed().await.ok()?;
+        };
         Some((Ok(encode(&answer(now))), (caller, requests, Some(ToldHealth::Serves(now)), place)))
     })))
 }

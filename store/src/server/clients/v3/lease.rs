@@ -1,4 +1,5 @@
-//! The service `Lease`. Leases are timed by the leader; every member grants and renews them through the log.
+//! The service `Lease`. Leases are timed by the leader; every member grants and renews them through the log. While disks stall, the
+//! leader's [promise](crate::replica::Promise) answers a renewal.
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -17,6 +18,7 @@ use crate::mvcc::request::{GrantLease, V3Answer, V3Op};
 use crate::server::clock::steady_ns;
 use crate::users::permission::KeyAccess;
 
+pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const SECOND_NS: i64 = 1_000_000_000;
 /// Renewals of one stream that are under way at once. Clients renew all their leases on one, and those that wait together share
 /// entries of the log and its syncs.

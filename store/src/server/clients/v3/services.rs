@@ -21,7 +21,7 @@ pub(super) fn stream(
     rpc: &Rpc,
     requests: CallRequests,
 ) -> Result<EncodedAnswers, GrpcStatus> {
-    Ok(caller.while_led(open(caller, rpc.path, requests)?))
+    Ok(caller.while_led(open(caller, rpc.path, requests)?, rpc.path == lease::KEEP_ALIVE))
 }
 
 fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
@@ -35,7 +35,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
     match path {
         range_stream::PATH => Ok(range_stream::range_stream(caller, requests)),
         "/etcdserverpb.Watch/Watch" => watch::watch(caller, requests),
-        "/etcdserverpb.Lease/LeaseKeepAlive" => lease::keep_alive(caller, requests),
+        lease::KEEP_ALIVE => lease::keep_alive(caller, requests),
         "/etcdserverpb.Maintenance/Snapshot" => snapshot::snapshot(caller),
         "/v3electionpb.Election/Observe" => election::observe(caller, requests),
         _ => Err(unknown(path)),
