@@ -41,7 +41,7 @@ const MORE: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 3;
 
 /// What the fixed seeds must meet.
-const MUST_OCCUR: [&str; 76] = [
+const MUST_OCCUR: [&str; 77] = [
     "bulk writes",
     "checkpoint",
     "clients: gave up on what happened",
@@ -115,6 +115,7 @@ const MUST_OCCUR: [&str; 76] = [
     "v3: compacted before it was told",
     "v3: ended with a lease",
     "v3: lease granted",
+    "v3: renewal promised",
     "v3: operations",
     "watch: cut off, too slow",
     "watch: history cleared (401)",

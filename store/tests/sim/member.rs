@@ -90,6 +90,8 @@ pub(crate) struct Results {
     pub(crate) not_taken: u64,
     /// Proposals of others that waited for the same reason.
     pub(crate) kept: u64,
+    /// Renewals of leases that were answered by a promise of the leader.
+    pub(crate) promised: u64,
     /// Entries that let no more expire than they were allowed to.
     pub(crate) in_parts: u64,
     /// Leadership was given away for the same reason.
@@ -296,6 +298,7 @@ impl RunningMember {
         results.given_away = !told_to && self.replica.is_behind() && results.leaving.iter().any(hands_over);
         for Promise { number, ttl_s } in outcome.promises {
             if let Some((lease, asked)) = self.body.renewals.remove(&number) {
+                results.promised += 1;
                 around.checks.v3.promised(lease, asked + ttl_s.unsigned_abs() * SECOND)?;
             }
         }

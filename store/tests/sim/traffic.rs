@@ -162,7 +162,9 @@ impl World {
                 let ttl_ns = op.needs_time().then_some(0);
                 self.report.add("v3: lease granted", u64::from(wanted == 2));
                 self.report.add("v3: compacted", u64::from(wanted == 0 && revision > 21));
-                let command = Command::V3(Box::new(V3Request::own(0, op)));
+                // Only a client's renewal may be answered by a promise.
+                let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
+                let command = Command::V3(Box::new(V3Request { user, ..V3Request::own(0, op) }));
                 running.propose(command, ttl_ns, None, at(base, now + TIMEOUT));
             }
             self.report.add("bulk writes", count);
