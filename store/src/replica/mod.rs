@@ -209,8 +209,8 @@ pub struct Replica<L: LogStore, R> {
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
     last_commit: (u64, Instant),
-    /// How far entries were done, and when that last changed or this member could take more.
-    last_unblocked: (u64, Instant),
+    /// While this member can take no entries: how far entries are done, and since when.
+    blocked: Option<(u64, Instant)>,
     leadership: Leadership,
     applied: u64,
     log_sizes: LogSizes,
@@ -239,7 +239,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
             proposals: Proposals::default(),
             renewals: Renewals::new(settings.tick),
             last_commit: (0, now),
-            last_unblocked: (0, now),
+            blocked: None,
             duties: Duties::new(&settings, now),
             backlog: Backlog::new(settings.max_unapplied, now),
             leadership: Leadership::default(),
@@ -380,15 +380,15 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
     /// Whether this member has been unable to take entries for a while, because of its disk. It can answer neither writes nor
     /// linearizable reads, and its watches are told nothing. Leases are still renewed.
     pub fn is_stalled(&self) -> bool {
-        self.now - self.last_unblocked.1 >= self.settings.tick * STALLED_TICKS
+        self.blocked.is_some_and(|(_, since)| self.now - since >= self.settings.tick * STALLED_TICKS)
     }
 
     fn track_stall(&mut self) {
         let is_blocked =
             self.core.is_silenced() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
-        if !is_blocked || self.done() != self.last_unblocked.0 {
-            self.last_unblocked = (self.done(), self.now);
-        }
+        let done = self.done();
+        let unchanged = self.blocked.filter(|(before, _)| *before == done);
+        self.blocked = is_blocked.then_some(unchanged.unwrap_or((done, self.now)));
     }
 
     /// The committed entries that are not applied, including those in the queue of the apply thread, or not on disk.

@@ -315,3 +315,16 @@ fn a_leader_stays_while_no_majority_can_save_a_vote() {
     }
     assert!(cluster.leads(0));
 }
+
+#[test]
+fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
+    let mut cluster = TestCluster::new();
+    cluster.ticks += 100;
+    cluster.stall(&[0], true);
+    let mut heartbeat = Message { from: 2, to: 1, term: 9, ..Message::default() };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    let now = cluster.now();
+    cluster.members[0].0.step(heartbeat, now);
+    cluster.round(0);
+    assert!(cluster.members[0].0.core.is_silenced() && !cluster.members[0].0.is_stalled());
+}
