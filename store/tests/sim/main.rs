@@ -37,8 +37,8 @@ const FIXED: std::ops::RangeInclusive<u64> = 1..=15;
 const MORE: std::ops::RangeInclusive<u64> = 16..=60;
 
 /// Seeds within which a planted bug must be found: few, as the rules themselves are checked, and not only what follows when
-/// one is broken at a bad moment.
-const MUTANT_SEEDS: u64 = 3;
+/// one is broken at a bad moment. Every size of cluster comes twice, because some bugs need a certain change of the members.
+const MUTANT_SEEDS: u64 = 10;
 
 /// What the fixed seeds must meet.
 const MUST_OCCUR: [&str; 77] = [
