@@ -11,7 +11,7 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
 
 /// Every sample by its name and labels.
-fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
+pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
     let text = endpoint.get("/metrics")?.text();
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     let sample = |line: &str| {

@@ -13,6 +13,8 @@ use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
 
+use crate::metrics::metrics;
+
 const ALL: [usize; 3] = [0, 1, 2];
 /// Election, transfer and replay of tens of megabytes on a busy machine, with programs that are not optimized.
 const SOON: Duration = Duration::from_secs(90);
@@ -120,6 +122,20 @@ fn reset_peak(member: &mut Member<'_>) -> Result<u64> {
     process.peak_kib()
 }
 
+/// Waits until the member has written all earlier changes to its image, which takes memory too. One round of the image thread may be
+/// under way, the next has all changes and may replace the image, and the third comes after that.
+fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
+    let rounds = || {
+        let name = "etcd_disk_backend_commit_duration_seconds_count";
+        metrics(endpoint)?.get(name).copied().context(name)
+    };
+    let before = rounds()?;
+    wait_for("three rounds of the image thread", SOON, || {
+        ensure!(rounds()? >= before + 3.0, "not yet");
+        Ok(())
+    })
+}
+
 /// Writes without a pause until stopped, and counts.
 fn write_until(stop: &AtomicBool, endpoint: &MemberEndpoint<'_>, written: &AtomicUsize) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
@@ -140,6 +156,7 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
     let (leader, away) = (scene.leader, scene.away);
     let endpoint = scene.cluster.members[leader].endpoint();
     let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    wait_for_image(&endpoint)?;
     let before = reset_peak(&mut scene.cluster.members[leader])?;
     let _relay = std::thread::scope(|threads| {
         let load = threads.spawn(|| write_until(&stop, &endpoint, &written));
