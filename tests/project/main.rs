@@ -4,3 +4,4 @@ mod cargo_install;
 mod demo;
 mod docs;
 mod limited;
+mod runner;
