@@ -179,6 +179,20 @@ mod tests {
     }
 
     #[test]
+    fn frames_before_the_first_request_do_not_wait_for_it() {
+        const SETTINGS: u8 = 4;
+        let settings = frame(SETTINGS, 0, &[]);
+        assert_eq!(passed(&settings, usize::MAX), settings);
+    }
+
+    #[test]
+    fn what_is_no_http2_is_passed_on_unchanged() {
+        for bytes in [vec![0xff; 40], frame(HEADERS, END_HEADERS, &[0x41, 0xff, 0xff])] {
+            assert_eq!(passed(&bytes, usize::MAX), bytes);
+        }
+    }
+
+    #[test]
     fn a_large_block_stays_in_frames_that_the_library_takes() {
         let block = |start: &[u8]| {
             let fields = [start, &[0x83; MAX_PAYLOAD]].concat();
