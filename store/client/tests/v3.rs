@@ -206,6 +206,22 @@ async fn a_killed_and_a_stopped_member_are_left() {
     stopped.signal(Signal::SIGCONT).unwrap();
 }
 
+/// A write is not repeated elsewhere, because it may have been carried out. The next one must not wait at the same member.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
+    let _turn = TURN.lock().await;
+    let etcd = Etcd::start(1, &[]);
+    etcd.client(etcd.config()).await;
+    // The kernel takes connections for it, as for a process that is stopped.
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = vec![format!("http://{}", hanging.local_addr().unwrap()), etcd.urls[0].clone()];
+    let config = Config { endpoints, request_timeout: Some(Duration::from_secs(1)), ..etcd.config() };
+    let client = store_client::v3::Client::new(config).unwrap();
+    let unanswered = client.put(put("/a", "1")).await.unwrap_err();
+    assert!(matches!(unanswered, store_client::ClientError::Unanswered { .. }), "{unanswered}");
+    soon("a write", async || client.put(put("/a", "2")).await.ok()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_go_on_while_the_leader_changes() {
     let _turn = TURN.lock().await;

@@ -116,8 +116,9 @@ impl Client {
                 }
                 Err(lost) => {
                     let error = lost.at(endpoint);
-                    // A member that cannot serve is passed over next time.
-                    pin(if error.is_unavailable() { index + 1 } else { index });
+                    // A member that cannot serve, or says nothing, is passed over next time.
+                    let is_silent = matches!(error, ClientError::Unanswered { .. });
+                    pin(if is_silent || error.is_unavailable() { index + 1 } else { index });
                     return Err(error);
                 }
             }
