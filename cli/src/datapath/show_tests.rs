@@ -22,6 +22,7 @@ pub(in crate::datapath) fn kernel() -> Report {
         engine: None,
         traffic: Vec::new(),
         knows_drops: false,
+        shortcut: None,
     }
 }
 

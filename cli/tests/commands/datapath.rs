@@ -57,6 +57,7 @@ fn report(datapath: Kind, engine: Option<Engine>) -> Report {
         engine,
         traffic: Vec::new(),
         knows_drops: false,
+        shortcut: None,
     }
 }
 

@@ -39,6 +39,7 @@ impl DeviceStatus {
             engine: None,
             traffic: Vec::new(),
             knows_drops: false,
+            shortcut: None,
         }))
     }
 

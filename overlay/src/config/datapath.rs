@@ -24,6 +24,8 @@ pub struct DatapathOptions {
     pub cpus: Vec<usize>,
     /// `-datapath-source-check`: whether only known peers at their own underlay address are listened to.
     pub source_check: bool,
+    /// `-datapath-shortcut`: whether packets of running flows may skip the host's bridge, packet filter and routing.
+    pub shortcut: bool,
     /// Flags that were given and have no effect any more.
     pub without_effect: Vec<&'static str>,
 }
@@ -39,6 +41,7 @@ impl Default for DatapathOptions {
             queues: 1,
             cpus: Vec::new(),
             source_check: true,
+            shortcut: true,
             without_effect: Vec::new(),
         }
     }
@@ -57,6 +60,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
+        shortcut: parsed.bool("datapath-shortcut"),
         without_effect: WITHOUT_EFFECT.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
     })
 }

@@ -117,6 +117,12 @@ pub const FLAGS: &[Flag] = &[
         "true",
         "rust data path: accept packets only from known peers at their own underlay address",
     ),
+    flag(
+        "datapath-shortcut",
+        Kind::Bool,
+        "true",
+        "rust data path: let packets of running flows skip the host's bridge, packet filter and routing",
+    ),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
     flag(

@@ -105,6 +105,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         queues: 2,
         cpus: vec![0, 2],
         source_check: false,
+        shortcut: true,
         without_effect: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);

@@ -13,6 +13,7 @@ pub mod server;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +61,35 @@ pub struct Report {
     /// Whether `traffic` has what was dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_drops: bool,
+    /// `None` if the shortcut through the host was not asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortcut: Option<ShortcutReport>,
+}
+
+/// The shortcut that packets of running flows take through this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShortcutReport {
+    /// Whether packets may take it now.
+    pub on: bool,
+    /// Why none may; or, if it is `on`, which may not and why. Empty if there is nothing to say.
+    pub reason: String,
+    /// The names of the containers' ports that have it.
+    pub ports: Vec<String>,
+    /// Those that do not, because they have a queue or a filter of traffic control.
+    pub shaped_ports: Vec<String>,
+    /// From `ports` to other hosts' containers.
+    pub sent: Share,
+    /// The other way.
+    pub received: Share,
+}
+
+/// Packets as on the wire, by the way that they took through the host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Share {
+    pub shortcut: u64,
+    pub ordinary: u64,
 }
 
 /// What overlayd's own data path counts and has found.
@@ -206,6 +236,12 @@ pub trait Source: Send + Sync {
 
     /// A capture has begun. Whoever does not see the packets anyway has to look for them now.
     fn capturing(&self) {}
+
+    /// Has all packets take the ordinary way through the host for this long from now on, in the place of an earlier pause. Returns
+    /// whether there is a shortcut to pause.
+    fn pause_shortcut(&self, _time: Duration) -> bool {
+        false
+    }
 }
 
 /// Reports and a source for tests.
@@ -231,6 +267,7 @@ pub(crate) mod doubles {
             engine: None,
             traffic: Vec::new(),
             knows_drops: false,
+            shortcut: None,
         }
     }
 
