@@ -12,7 +12,8 @@
 //! | [`backend`] | the ways to carry packets between hosts: sets up the one that the network config names, and keeps it working |
 //! | [`leftovers`] | removes what an earlier run has made there for another network |
 //! | [`netconf`] | the network config |
-//! | [`datapath`] | our own data path: VXLAN in user space |
+//! | [`datapath`] | our own data path: loads the BPF programs of [`overlay_bpf`], and carries VXLAN in user space where there can be none |
+//! | [`shortcut`] | keeps the programs in their places that take running flows past the host's bridge, packet filter and routing |
 //! | [`twin`] | looks for another host with this host's addresses before a lease is asked for |
 //! | [`mesh`], [`probe`] | the probes of `cli ping-mesh` |
 //! | `diagnosis` | says why probes were lost, from what the kernel traces and counts |
@@ -56,6 +57,7 @@ mod rate_limit;
 pub mod registry;
 mod repeated_warning;
 mod service_manager;
+pub mod shortcut;
 pub mod twin;
 pub mod types;
 mod vitals;

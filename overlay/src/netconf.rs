@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use crate::alloc::Range;
 use crate::backend::{self, Backend, BackendError};
-use crate::types::{Family, Subnet, TypeError, number};
+use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
 use crate::wire::gojson;
 pub use crate::wire::gojson::JsonError;
 
@@ -26,6 +26,8 @@ pub struct NetworkConfig {
     /// The IPv6 network beside one of IPv4, and where in it subnets are leased.
     pub ipv6: Option<(Subnet, Range)>,
     pub backend: Arc<dyn Backend>,
+    /// `Backend.Datapath`.
+    pub datapath: Option<DatapathChoice>,
     /// Whether `Backend` is missing, so that `vxlan` is our choice.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: keep the packet filter rules with nftables even where `iptables` is installed.
@@ -107,7 +109,8 @@ impl NetworkConfig {
             (None, None) => return Err(ConfigError::NoFamily),
         };
         let is_backend_missing = gojson::field(&map, "Backend").is_none();
-        Ok(Self { network, range, ipv6, backend: backend(&map)?, is_backend_missing, nftables })
+        let (backend, datapath) = backend(&map)?;
+        Ok(Self { network, range, ipv6, backend, datapath, is_backend_missing, nftables })
     }
 }
 
@@ -244,9 +247,9 @@ impl FamilyKeys {
     }
 }
 
-fn backend(map: &Map<String, Value>) -> Result<Arc<dyn Backend>, ConfigError> {
+fn backend(map: &Map<String, Value>) -> Result<(Arc<dyn Backend>, Option<DatapathChoice>), ConfigError> {
     let options = match gojson::field(map, "Backend") {
-        None => return Ok(backend::read("vxlan", &Map::new())?),
+        None => return Ok((backend::read("vxlan", &Map::new())?, None)),
         Some(Value::Object(options)) => options,
         Some(other) => return Err(ConfigError::BackendNotObject(gojson::kind(other))),
     };
@@ -254,7 +257,9 @@ fn backend(map: &Map<String, Value>) -> Result<Arc<dyn Backend>, ConfigError> {
         .map_err(|_| ConfigError::BackendNotObject("a Type that is not a string"))?
         .unwrap_or_default()
         .to_lowercase();
-    Ok(backend::read(&kind, options)?)
+    let backend = backend::read(&kind, options)?;
+    let datapath = backend::datapath(options).map_err(|why| BackendError::Options { backend: "the", why })?;
+    Ok((backend, datapath))
 }
 
 #[cfg(test)]

@@ -41,7 +41,9 @@ use self::vxlan::rust::{HostOptions, RustVxlan};
 use crate::datapath::status::Source;
 use crate::iface::External;
 use crate::net::netlink::Netlink;
-use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, Wrapping};
+use crate::shortcut::Reach;
+use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Subnet, TypeError, Vni, Wrapping};
+use crate::wire::gojson;
 
 /// A backend with its options in the network config.
 pub trait Backend: fmt::Debug + Send + Sync {
@@ -151,6 +153,11 @@ pub trait DataPath: Send {
         None
     }
 
+    /// How far the shortcut may take packets.
+    fn reach(&self) -> Reach {
+        Reach::Device
+    }
+
     /// The MTU for containers.
     fn mtu(&self) -> Mtu;
 
@@ -223,4 +230,14 @@ pub fn read(kind: &str, options: &Map<String, Value>) -> Result<Arc<dyn Backend>
         other if OTHERS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
         _ => Err(BackendError::Unknown(kind.to_owned())),
     }
+}
+
+/// Reads `Datapath`, which every backend has. flannel ignores the key, so hosts of both kinds can share one config.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
+    let text = gojson::string(options, "Datapath").map_err(|error| error.to_string())?;
+    let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
+    choice.map_err(|error: TypeError| format!("Datapath: {error}"))
 }

@@ -21,6 +21,7 @@ use crate::net::own_routes::OwnRoute;
 use crate::networks::is_overlay_device;
 use crate::plan::Route;
 use crate::repeated_warning::should_log;
+use crate::shortcut::Reach;
 use crate::types::{Mtu, Peer, Subnet, Vni};
 
 /// How packets reach other hosts.
@@ -173,6 +174,14 @@ impl DataPath for Routed {
     fn uplink(&self) -> Option<&str> {
         let is_direct = matches!(self.way, Way::DirectOrTunnel | Way::Far { direct: true });
         is_direct.then_some(&self.host.external.name)
+    }
+
+    fn reach(&self) -> Reach {
+        match &self.tunnel {
+            Some(tunnel) => tunnel.reach(),
+            None if self.way == Way::Nowhere => Reach::Nowhere("the backend alloc carries no packets"),
+            None => Reach::Device,
+        }
     }
 
     fn mtu(&self) -> Mtu {

@@ -28,6 +28,7 @@ use crate::datapath::packet::checksum::Sum;
 use crate::datapath::status::Source;
 use crate::net::sysctl;
 use crate::plan::KindSpec;
+use crate::shortcut::Reach;
 use crate::types::{Family, Mtu, Peer, Subnet, Vni, Wrapping, ipv4};
 use crate::wire::gojson;
 
@@ -235,6 +236,10 @@ async fn arrive(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<R
 impl DataPath for Carrier {
     fn device(&self) -> &str {
         self.tunnel.device()
+    }
+
+    fn reach(&self) -> Reach {
+        Reach::Nowhere("with the backend udp overlayd carries the packets itself")
     }
 
     fn mtu(&self) -> Mtu {

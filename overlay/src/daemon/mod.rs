@@ -349,9 +349,10 @@ async fn start(
         // Containers have one MTU for both.
         mtu = mtu.min(stack.datapath.mtu());
         source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
-        carries.send_replace(Some(Arc::clone(&source)));
         stacks.push(stack);
     }
+    let source = setting_up.shortcut(&stacks, source, tasks)?;
+    carries.send_replace(Some(Arc::clone(&source)));
 
     let env = SubnetEnv { network: network.network, subnet: own, ipv6, mtu, ip_masq: config.ip_masq };
     write_atomically(&config.subnet_file, &env.render())

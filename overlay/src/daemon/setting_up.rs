@@ -1,4 +1,6 @@
-//! Sets up one address family, once this host has its subnet.
+//! Sets up each address family and the shortcut, once this host has its subnet.
+
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -9,14 +11,17 @@ use super::stack::Stack;
 use super::surroundings::HostWatch;
 use crate::backend::DataPath;
 use crate::config::Config;
+use crate::datapath::status::Source;
 use crate::lease::peers::ThisHost;
 use crate::masq::FirewallConfig;
 use crate::masq::basis::{Basis, BasisChoice};
 use crate::net::firewall::Firewall;
+use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::netconf::NetworkConfig;
 use crate::probe::{ProbeContext, SharedSenders};
-use crate::types::DeviceName;
+use crate::shortcut::{self, Half, Reach};
+use crate::types::{DatapathChoice, DeviceName, Subnet};
 use crate::wire::env::Previous;
 use crate::wire::lease::VXLAN;
 
@@ -78,5 +83,31 @@ impl SettingUp<'_> {
             targets: known_targets,
         };
         Ok((Stack::new(datapath, surroundings, us, targets, grounds), context))
+    }
+
+    /// Keeps the shortcut from now on if it is asked for, or removes what an earlier run has left of it. Returns `source` with what there
+    /// is to say about it.
+    pub(super) fn shortcut(
+        &self,
+        stacks: &[Stack],
+        source: Arc<dyn Source>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Arc<dyn Source>, DaemonError> {
+        let (options, vni, netlink) = (&self.config.datapath, self.network.backend.vni(), Netlink::open()?);
+        if options.choice.or(self.network.datapath) != Some(DatapathChoice::Rust) || !options.shortcut {
+            tasks.spawn(shortcut::remove(netlink, vni));
+            return Ok(source);
+        }
+        let half = |(stack, network): (&Stack, Subnet)| Half {
+            network,
+            own: stack.own(),
+            device: stack.datapath.device().to_owned(),
+            uplink: stack.surroundings.endpoint().external.name.clone(),
+        };
+        let halves = stacks.iter().zip(self.network.networks()).map(half).collect();
+        let reach = stacks.first().map_or(Reach::Device, |stack| stack.datapath.reach());
+        let (source, keeping) = shortcut::start(netlink, vni, halves, reach, source);
+        tasks.spawn(keeping);
+        Ok(source)
     }
 }

@@ -76,7 +76,7 @@ impl Stack {
         }
     }
 
-    fn own(&self) -> Subnet {
+    pub(super) fn own(&self) -> Subnet {
         self.us.name.subnet
     }
 

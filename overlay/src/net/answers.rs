@@ -129,7 +129,7 @@ fn address(value: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(value).ok().map(IpAddr::from).or_else(ipv6)
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u32> {
+pub(super) fn number(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 

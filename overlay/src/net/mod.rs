@@ -18,6 +18,7 @@ mod requests;
 pub mod sysctl;
 pub(crate) mod trace;
 pub(crate) mod trace_events;
-mod traffic_control;
+pub mod traffic_control;
 mod tunnel;
 pub mod wireguard;
+pub mod wiring;

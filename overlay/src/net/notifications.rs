@@ -1,6 +1,11 @@
 //! The kernel's notifications about changed links, addresses and filters.
 
+use std::io;
+
 use futures_util::StreamExt;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use nix::libc;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
@@ -54,6 +59,32 @@ pub async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
         }
     };
     tokio::select! { () = connection => {}, () = listen => {} }
+}
+
+/// The kernel's word that a link, an address, a queue or a filter has changed. What it says is not read: not every queue and filter can be.
+pub struct WiringChanges(TokioSocket);
+
+impl WiringChanges {
+    /// # Errors
+    /// When no socket can be had.
+    pub fn open() -> io::Result<Self> {
+        let groups =
+            libc::RTMGRP_LINK | libc::RTMGRP_TC | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+        socket.socket_mut().bind(&SocketAddr::new(0, groups.cast_unsigned()))?;
+        Ok(Self(socket))
+    }
+
+    /// Waits for a change. May be cancelled.
+    pub async fn next(&self) {
+        // An error says that some were lost.
+        let _ = self.0.recv_from(&mut Vec::with_capacity(16)).await;
+    }
+
+    /// Forgets the changes until now.
+    pub fn forget(&self) {
+        while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
+    }
 }
 
 /// Notifies, unless a notification is waiting already. Returns whether there is still a receiver.

@@ -24,6 +24,8 @@ const LIST_NEIGHBOURS: u16 = 30;
 const NEW_NEXT_HOP: u16 = 104;
 const DELETE_NEXT_HOP: u16 = 105;
 const LIST_NEXT_HOPS: u16 = 106;
+const LIST_QUEUES: u16 = 38;
+const LIST_FILTERS: u16 = 46;
 const TABLE_MAIN: u8 = 254;
 const PROTOCOL_BOOT: u8 = 3;
 const TYPE_UNICAST: u8 = 1;
@@ -61,6 +63,13 @@ pub(super) enum List {
     Fdb,
     /// IPv4 next hop objects.
     NextHops,
+    /// The queueing disciplines of all devices.
+    Queues,
+    /// The filters of a device, at this parent.
+    Filters {
+        device: u32,
+        parent: u32,
+    },
 }
 
 /// As the kernel calls a family.
@@ -79,6 +88,10 @@ impl List {
             Self::Neighbours => (LIST_NEIGHBOURS, code(family), &[0; 8]),
             Self::Fdb => (LIST_NEIGHBOURS, BRIDGE, &[0; 8]),
             Self::NextHops => (LIST_NEXT_HOPS, INET, &[0; 4]),
+            Self::Queues => (LIST_QUEUES, 0, &[0; 16]),
+            Self::Filters { device, parent } => {
+                (LIST_FILTERS, 0, &[device, 0, parent, 0].map(u32::to_ne_bytes).concat())
+            }
         };
         let mut requests = Requests::default();
         requests.start(kind, DUMP, number);

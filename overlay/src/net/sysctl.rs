@@ -68,6 +68,31 @@ pub fn accept_local(device: &str) -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
 
+/// Has connection tracking bear with TCP connections of which it sees a packet now and then. Returns what it has changed.
+///
+/// # Errors
+/// Names the parameter that cannot be written. One that this kernel does not have, or not yet, is no error.
+pub fn track_sampled_connections() -> Result<Vec<String>, String> {
+    let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
+    let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
+    let least = [
+        // A packet outside the window that it remembers would be INVALID, and so would a reset.
+        ("be_liberal", 1),
+        ("ignore_invalid_rst", 1),
+        // It sees data but not their acknowledgement, and would forget an idle connection after five minutes.
+        ("timeout_unacknowledged", read("timeout_established").unwrap_or(0)),
+    ];
+    let too_low = least.into_iter().filter(|(name, least)| read(name).is_some_and(|now| now < *least));
+    let raise = |(name, value): (&'static str, u64)| {
+        let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
+        match fs::write(path(name), value.to_string()) {
+            Ok(()) => Ok(setting),
+            Err(error) => Err(format!("overlayd cannot set {setting} ({error}): set it with sysctl")),
+        }
+    };
+    too_low.map(raise).collect()
+}
+
 /// This machine's host name; empty when it cannot be read.
 pub fn hostname() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).unwrap_or_default()

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
@@ -12,10 +12,49 @@ use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 
+use super::answers::{attribute, number};
 use super::netlink::{Netlink, NetlinkError, failed};
+use super::requests::List;
+use crate::types::Vni;
 
-/// The filters' priority, by which those of an earlier run are found and replaced.
-const PRIORITY: u16 = 8472;
+/// Which of a device's packets a program sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Side {
+    Arriving,
+    Leaving,
+}
+
+impl Side {
+    pub const BOTH: [Self; 2] = [Self::Arriving, Self::Leaving];
+
+    fn parent(self) -> TcHandle {
+        let minor = if self == Self::Leaving { TcHandle::MIN_EGRESS } else { TcHandle::MIN_INGRESS };
+        TcHandle { major: 0xffff, minor }
+    }
+}
+
+/// A filter's place among those of a device's side, by which that of an earlier run is found and replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Slot {
+    pub priority: u16,
+    pub handle: u32,
+}
+
+impl Slot {
+    /// That of the programs at the VXLAN device.
+    pub const TUNNEL: Self = Self { priority: 8472, handle: 1 };
+
+    /// That of a network's shortcut: after the source check, and after all that others are likely to add.
+    pub fn shortcut(vni: Vni) -> Self {
+        Self { priority: 65_472, handle: vni.get() + 1 }
+    }
+
+    /// Whether an overlayd has put the filter there.
+    pub fn is_ours(self) -> bool {
+        [Self::TUNNEL, Self::shortcut(Vni::DEFAULT)].iter().any(|ours| ours.priority == self.priority)
+    }
+}
+
 /// `ETH_P_ALL`: every packet.
 const ALL: u16 = 3;
 
@@ -33,11 +72,15 @@ fn queue(device: u32) -> RouteNetlinkMessage {
     RouteNetlinkMessage::NewQueueDiscipline(at(device, TcHandle::CLSACT, handle, "clsact"))
 }
 
-/// A filter that shows packets to `program`. `side` is [`TcHandle::MIN_EGRESS`] or [`TcHandle::MIN_INGRESS`].
-fn filter(device: u32, side: u16, program: BorrowedFd<'_>) -> RouteNetlinkMessage {
-    let parent = TcHandle { major: 0xffff, minor: side };
-    let mut filter = at(device, parent, TcHandle::from(1), TcFilterBpf::KIND);
-    filter.header.info = u32::from(PRIORITY) << 16 | u32::from(ALL.to_be());
+/// The place of a filter of ours.
+fn place(device: u32, side: Side, slot: Slot) -> TcMessage {
+    let mut filter = at(device, side.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
+    filter.header.info = u32::from(slot.priority) << 16 | u32::from(ALL.to_be());
+    filter
+}
+
+/// A filter that shows packets to `program`.
+fn filter(mut filter: TcMessage, program: BorrowedFd<'_>) -> RouteNetlinkMessage {
     let options = [
         TcFilterBpfOption::ProgFd(u32::try_from(program.as_raw_fd()).unwrap_or(0)),
         TcFilterBpfOption::ProgName("overlayd".to_owned()),
@@ -59,13 +102,9 @@ impl Netlink {
         leaving: BorrowedFd<'_>,
         arriving: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
-        match self.ask(queue(device), NLM_F_EXCL).await {
-            Err(error) if error.errno() != Some(Errno::EEXIST) => return Err(error),
-            _ => {}
-        }
         // What arrives first: it is what has to be checked.
-        self.ask(filter(device, TcHandle::MIN_INGRESS, arriving), 0).await?;
-        self.ask(filter(device, TcHandle::MIN_EGRESS, leaving), 0).await
+        self.add_filter(device, Side::Arriving, Slot::TUNNEL, arriving).await?;
+        self.add_filter(device, Side::Leaving, Slot::TUNNEL, leaving).await
     }
 
     /// Whether packets that leave by the device of this index, and those that come in by it, are shown to programs of ours.
@@ -73,22 +112,61 @@ impl Netlink {
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn shows_packets(&self, index: u32) -> Result<bool, NetlinkError> {
-        let filters = || self.handle.traffic_filter(i32::try_from(index).unwrap_or(0)).get();
-        for side in [filters().ingress(), filters().egress()] {
-            let priorities = side.execute().map_ok(|filter| filter.header.info >> 16);
-            let priorities: Vec<u32> =
-                priorities.try_collect().await.map_err(failed("list the device's filters"))?;
-            if !priorities.contains(&u32::from(PRIORITY)) {
+        for side in Side::BOTH {
+            if !self.filters(index, side).await?.contains(&Slot::TUNNEL) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
+    /// Shows a side's packets to a program, in the place of the one that is in this slot.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub async fn add_filter(
+        &self,
+        device: u32,
+        side: Side,
+        slot: Slot,
+        program: BorrowedFd<'_>,
+    ) -> Result<(), NetlinkError> {
+        match self.ask(queue(device), NLM_F_CREATE | NLM_F_EXCL).await {
+            Err(error) if error.errno() != Some(Errno::EEXIST) => return Err(error),
+            _ => {}
+        }
+        self.ask(filter(place(device, side, slot), program), NLM_F_CREATE).await
+    }
+
+    /// # Errors
+    /// When there is no filter in this slot.
+    pub async fn remove_filter(&self, device: u32, side: Side, slot: Slot) -> Result<(), NetlinkError> {
+        self.ask(RouteNetlinkMessage::DelTrafficFilter(place(device, side, slot)), 0).await
+    }
+
+    /// The filters of a side, of whatever kind.
+    pub(super) async fn filters(&self, device: u32, side: Side) -> Result<Vec<Slot>, NetlinkError> {
+        // `struct tcmsg`: family, device, handle, parent, and the priority above the protocol.
+        let slot = |body: &[u8]| {
+            Some(Slot { priority: u16::try_from(number(body, 16)? >> 16).ok()?, handle: number(body, 8)? })
+        };
+        let list = List::Filters { device, parent: side.parent().into() };
+        Ok(self.bulk.list((list, self.family), slot).await?)
+    }
+
+    /// The devices that can have filters, and for each whether that holds for both sides (`clsact`) or only for what arrives (`ingress`).
+    pub(super) async fn filtering_devices(&self) -> Result<Vec<(u32, bool)>, NetlinkError> {
+        let device = |body: &[u8]| {
+            let is_for_filters = number(body, 12)? == u32::from(TcHandle::CLSACT);
+            is_for_filters.then_some((number(body, 4)?, attribute(body, 20, 1)?.starts_with(b"clsact")))
+        };
+        Ok(self.bulk.list((List::Queues, self.family), device).await?)
+    }
+
     async fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {
-        let failed = || failed("put a BPF program at the device");
+        let failed = || failed("change the BPF programs at the device");
         let mut request = NetlinkMessage::from(message);
-        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | flags;
+        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
         let mut answers = self.handle.clone().request(request).map_err(failed())?;
         while let Some(answer) = answers.next().await {
             if let NetlinkPayload::Error(error) = answer.payload {

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use crate::backend::BackendError;
-use crate::types::{DatapathChoice, Mtu, TypeError, Vni};
+use crate::backend::{self, BackendError};
+use crate::types::{DatapathChoice, Mtu, Vni};
 use crate::wire::gojson;
 use crate::wire::vxlan::LINUX_PORT;
 
@@ -20,8 +20,7 @@ pub struct VxlanConfig {
     pub learning: bool,
     /// `MTU` of the external interface, where it should not be the interface's own (newer flannels).
     pub mtu: Option<Mtu>,
-    /// `Datapath`: what carries packets on hosts without the flag `-datapath`. flannel ignores the key, so
-    /// hosts of both kinds can share one config.
+    /// `Datapath`: what carries packets on hosts without the flag `-datapath`.
     pub datapath: Option<DatapathChoice>,
     /// `DirectRouting`: no tunnel to hosts in the same LAN.
     pub direct_routing: bool,
@@ -60,10 +59,7 @@ impl VxlanConfig {
             .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
         let mtu =
             unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
-        let datapath =
-            gojson::string(options, "Datapath").map_err(|e| wrong(&e))?.filter(|text| !text.is_empty());
-        let datapath = datapath.map(|text| text.parse()).transpose();
-        let datapath = datapath.map_err(|e: TypeError| wrong(&format!("Datapath: {e}")))?;
+        let datapath = backend::datapath(options).map_err(|e| wrong(&e))?;
         Ok(Self {
             vni,
             port: port.filter(|p| *p > 0),

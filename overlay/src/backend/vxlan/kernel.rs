@@ -10,12 +10,14 @@
 )]
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
+use overlay_bpf::vxlan::End;
 use serde_json::Value;
 use tracing::{info, warn};
 
@@ -33,7 +35,9 @@ use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::plan::{KindSpec, LinkSpec, VxlanSpec};
 use crate::repeated_warning::should_log;
+use crate::shortcut::Reach;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
+use crate::wire::vxlan::LINUX_PORT;
 
 /// A `flannel.<VNI>` device and what hangs on it.
 pub struct KernelVxlan {
@@ -260,6 +264,17 @@ impl KernelVxlan {
 impl DataPath for KernelVxlan {
     fn device(&self) -> &str {
         self.device.name()
+    }
+
+    fn reach(&self) -> Reach {
+        let VxlanSpec { vni, port, local, .. } = self.options;
+        let peers = lock(&self.status.tunnel).as_ref().map(Tunnel::peer_map);
+        match (local, peers) {
+            (IpAddr::V4(local), Some(peers)) => {
+                Reach::Uplink { end: End::new(local.octets(), port.unwrap_or(LINUX_PORT), vni.get()), peers }
+            }
+            _ => Reach::Device,
+        }
     }
 
     fn mtu(&self) -> Mtu {

@@ -1,12 +1,13 @@
-//! TAP devices, UDP sockets, and the system calls below them. What happens to a packet is decided in
-//! [`crate::datapath::packet`].
+//! BPF programs, TAP devices, UDP sockets, and the system calls below them. What happens to a packet is decided in
+//! [`overlay_bpf`] and [`crate::datapath::packet`].
 
-mod assembler;
 pub mod left;
 pub(crate) mod message;
 pub mod observer;
 mod port;
+mod programs;
 pub(crate) mod shared_files;
+pub mod shortcut;
 pub mod socket;
 mod socket_abi;
 pub mod socket_holder;

@@ -2,7 +2,7 @@
 //! one than that of IPv4.
 //!
 //! Their sockets form a group (`SO_REUSEPORT`), over which the kernel would spread datagrams by their addresses. A BPF
-//! program on the group ([`choose_socket`]) looks the datagram's VNI up instead, in two maps that all
+//! program on the group looks the datagram's VNI up instead, in two maps that all
 //! processes of the group fill:
 //!
 //! ```text
@@ -20,25 +20,27 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
-use super::assembler::{
-    BpfAssembler, If, Instruction, Math, R0, R1, R2, R3, R4, R5, R6, R7, R8, STACK, Size, helper,
-};
+use overlay_bpf::tunnel::SOCKETS_EACH;
+
+use super::programs;
 use super::shared_files::{self, SharedFiles};
-use super::sys::bpf::{self, MapKind, Purpose};
+use super::sys::bpf::{self, Map, MapKind, MapSpec, Purpose};
 use crate::types::{Family, Vni};
 
-/// Networks, running or gone, for which there is room, and sockets.
-const NETWORKS: u32 = 256;
-const SOCKETS: u32 = 1024;
+/// With room for 256 networks, running or gone.
+const NUMBERS: MapSpec = MapSpec { kind: MapKind::HASH, name: "numbers", entries: 256 * SOCKETS_EACH };
+const SOCKETS: MapSpec = MapSpec { kind: MapKind::SOCKETS, name: "sockets", entries: 1024 };
 /// The longest that the kernel is given to remove a socket from a map.
 const REMOVAL: Duration = Duration::from_millis(500);
+
+type Numbers = Map<u32, u32>;
 
 /// The maps of a port, and this process's part in them.
 #[derive(Debug)]
 pub(super) struct SharedPort {
     at: (Family, u16),
-    numbers: OwnedFd,
-    sockets: OwnedFd,
+    numbers: Numbers,
+    sockets: Numbers,
     offered: Option<SharedFiles>,
 }
 
@@ -48,9 +50,7 @@ impl SharedPort {
     /// # Errors
     /// When BPF is not to be had: not in this kernel, or not for this process.
     pub(super) fn make(at: (Family, u16)) -> io::Result<Self> {
-        let numbers = bpf::create_map(MapKind::Numbers, NETWORKS * SPREAD)?;
-        let sockets = bpf::create_map(MapKind::Sockets, SOCKETS)?;
-        Ok(Self { at, numbers, sockets, offered: None })
+        Ok(Self { at, numbers: Map::create(NUMBERS)?, sockets: Map::create(SOCKETS)?, offered: None })
     }
 
     /// The maps of those who have the port; `None` if they share it with nobody.
@@ -70,25 +70,21 @@ impl SharedPort {
     }
 
     /// The maps that another process has given, if they are such maps.
-    fn checked(files: Vec<OwnedFd>) -> io::Result<(OwnedFd, OwnedFd)> {
+    fn checked(files: Vec<OwnedFd>) -> io::Result<(Numbers, Numbers)> {
         let [numbers, sockets] = <[OwnedFd; 2]>::try_from(files).map_err(|_| ErrorKind::InvalidData)?;
-        let are_ours = bpf::is_map(numbers.as_fd(), MapKind::Numbers, NETWORKS * SPREAD)?
-            && bpf::is_map(sockets.as_fd(), MapKind::Sockets, SOCKETS)?;
-        if are_ours { Ok((numbers, sockets)) } else { Err(ErrorKind::InvalidData.into()) }
+        Ok((Map::adopt(numbers, NUMBERS)?, Map::adopt(sockets, SOCKETS)?))
     }
 
     /// The maps that a data path has left, with its sockets in them. `None` if these files are not such maps.
     pub(super) fn adopt(at: (Family, u16), mut maps: Vec<OwnedFd>) -> Option<Self> {
-        maps.sort_by_key(|map| {
-            !bpf::is_map(map.as_fd(), MapKind::Numbers, NETWORKS * SPREAD).unwrap_or(false)
-        });
+        maps.sort_by_key(|map| !Numbers::is(map.as_fd(), NUMBERS).unwrap_or(false));
         let (numbers, sockets) = Self::checked(maps).ok()?;
         Some(Self { at, numbers, sockets, offered: None })
     }
 
     /// What [`SharedPort::adopt`] needs.
     pub(super) fn into_maps(self) -> [OwnedFd; 2] {
-        [self.numbers, self.sockets]
+        [self.numbers.into(), self.sockets.into()]
     }
 
     pub(super) fn maps(&self) -> [BorrowedFd<'_>; 2] {
@@ -100,8 +96,9 @@ impl SharedPort {
     /// # Errors
     /// When the kernel refuses it.
     pub(super) fn direct(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let program = choose_socket(self.at.0, self.numbers.as_fd(), self.sockets.as_fd());
-        bpf::attach_port(socket, bpf::load(Purpose::Port, &program)?.as_fd())
+        let name = if self.at.0 == Family::V4 { "choose_socket_ipv4" } else { "choose_socket_ipv6" };
+        let maps = [("NUMBERS", self.numbers.as_fd()), ("SOCKETS", self.sockets.as_fd())];
+        bpf::attach_port(socket, programs::load(Purpose::PORT, name, &maps)?.as_fd())
     }
 
     /// Lets others find the maps.
@@ -109,14 +106,14 @@ impl SharedPort {
     /// # Errors
     /// `AddrInUse` when another data path has this VNI.
     pub(super) fn offer(&mut self, vni: Vni) -> io::Result<()> {
-        let maps = vec![self.numbers.try_clone()?, self.sockets.try_clone()?];
+        let maps = self.maps().iter().map(BorrowedFd::try_clone_to_owned).collect::<io::Result<_>>()?;
         self.offered = Some(SharedFiles::offer(&format!("{}{vni}", start(self.at)), maps)?);
         Ok(())
     }
 
     /// Puts a socket into a place that is free. The kernel takes a moment to remove it from a map that was closed, and allows only one.
     fn put(&self, number: u32, socket: u32) -> io::Result<()> {
-        let put = || bpf::set(self.sockets.as_fd(), number, socket, true);
+        let put = || self.sockets.set_new(number, socket);
         let is_decided = |outcome: &io::Result<()>| {
             let is_busy = matches!(outcome, Err(error) if error.kind() == ErrorKind::ResourceBusy);
             if is_busy {
@@ -133,7 +130,7 @@ impl SharedPort {
     /// As [`SharedPort::offer`]; also when there is no room, or the kernel refuses.
     pub(super) fn enter(&mut self, vni: Vni, own: &[BorrowedFd<'_>]) -> io::Result<()> {
         self.offer(vni)?;
-        let mut free = 0..SOCKETS;
+        let mut free = 0..SOCKETS.entries;
         let mut numbers = Vec::with_capacity(own.len());
         for socket in own {
             let file = u32::try_from(socket.as_raw_fd()).map_err(|_| ErrorKind::InvalidInput)?;
@@ -143,63 +140,11 @@ impl SharedPort {
             });
             numbers.push(number.ok_or(ErrorKind::QuotaExceeded)??);
         }
-        for (slot, number) in (0..SPREAD).zip(numbers.iter().cycle()) {
-            bpf::set(self.numbers.as_fd(), vni.get() << 8 | slot, *number, false)?;
+        for (slot, number) in (0..SOCKETS_EACH).zip(numbers.iter().cycle()) {
+            self.numbers.set(vni.get() << 8 | slot, *number)?;
         }
         Ok(())
     }
-}
-
-/// The VNI and the reserved byte behind it are the last 4 of the 8 bytes behind the UDP header.
-const VNI_AT: i32 = 8 + 4;
-/// `BPF_HDR_START_NET`: counted from the beginning of the IP header.
-const FROM_IP: i32 = 1;
-/// `SK_PASS`. Without a choice the kernel makes one by the hash, and whoever gets the datagram counts it as dropped.
-const PASS: i32 = 1;
-
-/// Sockets of a network among which its datagrams are spread.
-const SPREAD: u32 = 16;
-
-/// Looks up VNI and sender, `VNI << 8 | the last bits of its address`, in `numbers`, and what it finds there in `sockets`.
-fn choose_socket(family: Family, numbers: BorrowedFd<'_>, sockets: BorrowedFd<'_>) -> Vec<Instruction> {
-    // The last four bytes of the sender's address.
-    let sender_at = match family {
-        Family::V4 => 12,
-        Family::V6 => 8 + 12,
-    };
-    let mut program = BpfAssembler::default();
-    let pass = program.label();
-    program
-        .math_with(Math::Set, R6, R1)
-        .store_number(Size::Word, STACK, -4, 0)
-        .math(Math::Set, R2, VNI_AT)
-        .read(-4, 4, pass) // too short
-        .load(Size::Word, R7, STACK, -4)
-        .swap(R7, 32)
-        .math(Math::And, R7, -256)
-        .math_with(Math::Set, R1, R6)
-        .math(Math::Set, R2, sender_at)
-        .math_with(Math::Set, R3, STACK)
-        .math(Math::Add, R3, -4)
-        .math(Math::Set, R4, 4)
-        .math(Math::Set, R5, FROM_IP)
-        .call(helper::LOAD_BYTES_RELATIVE)
-        .jump(If::Differs, R0, 0, pass)
-        .load(Size::Word, R8, STACK, -4)
-        .swap(R8, 32)
-        .math(Math::And, R8, SPREAD.cast_signed() - 1)
-        .math_with(Math::Or, R7, R8)
-        .store(Size::Word, STACK, -4, R7)
-        .look_up(numbers, -4, pass) // no such network
-        .math_with(Math::Set, R3, R0)
-        .math_with(Math::Set, R1, R6)
-        .map(R2, sockets)
-        .math(Math::Set, R4, 0)
-        .call(helper::SELECT_SOCKET)
-        .here(pass)
-        .math(Math::Set, R0, PASS)
-        .exit();
-    program.finish()
 }
 
 fn start((family, port): (Family, u16)) -> String {
@@ -255,11 +200,13 @@ mod tests {
     #[test]
     fn files_that_are_no_such_maps_are_not_written_to() {
         let made = SharedPort::make((Family::V4, 8472)).expect("BPF (these tests need root)");
-        let files = |of: [&OwnedFd; 2]| Vec::from(of.map(|file| file.try_clone().expect("a file")));
-        assert!(SharedPort::checked(files([&made.numbers, &made.sockets])).is_ok());
-        assert!(SharedPort::checked(files([&made.sockets, &made.numbers])).is_err());
-        let file = tempfile::tempfile().expect("a file").into();
-        assert!(SharedPort::checked(files([&file, &made.sockets])).is_err());
+        let [numbers, sockets] = made.maps();
+        let files =
+            |of: [BorrowedFd<'_>; 2]| Vec::from(of.map(|file| file.try_clone_to_owned().expect("a file")));
+        assert!(SharedPort::checked(files([numbers, sockets])).is_ok());
+        assert!(SharedPort::checked(files([sockets, numbers])).is_err());
+        let file = tempfile::tempfile().expect("a file");
+        assert!(SharedPort::checked(files([file.as_fd(), sockets])).is_err());
         assert!(SharedPort::checked(Vec::new()).is_err());
     }
 }

@@ -6,7 +6,7 @@
 //!   its own segment size and ECN bits; and a call must not allocate.
 //! * `IP_MTU_DISCOVER` and `IPV6_MTU_DISCOVER`, which allow fragmentation: neither `nix` nor `socket2` has it.
 //! * files that come from another process: `nix` passes them on as numbers that nobody owns.
-//! * [`bpf`]: loads and attaches programs of a few instructions. The crates for it load the output of a BPF compiler.
+//! * [`bpf`]: loads and attaches programs, and fills their maps. ADR 10 says why no crate does that.
 //!
 //! Everything else (`read`, `writev`, `ppoll`, eventfd, affinity, the other socket options) comes from the standard
 //! library, `nix` and `socket2`.

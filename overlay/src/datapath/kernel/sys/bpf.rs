@@ -1,14 +1,15 @@
 //! The system call `bpf`: programs, and the maps that they look things up in.
 
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::marker::PhantomData;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr;
 
 use nix::libc;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+use overlay_bpf::Plain;
 
 use super::{INT_BYTES, check};
-use crate::datapath::kernel::assembler::Instruction;
 
 /// Commands of `enum bpf_cmd`.
 const MAP_CREATE: libc::c_long = 0;
@@ -18,61 +19,58 @@ const MAP_DELETE: libc::c_long = 3;
 const PROG_LOAD: libc::c_long = 5;
 const PROG_TEST_RUN: libc::c_long = 10;
 const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
+const PROG_QUERY: libc::c_long = 16;
+const LINK_CREATE: libc::c_long = 28;
 
-/// `BPF_F_NO_PREALLOC`: a map takes memory for the entries that it has.
-const AS_NEEDED: u32 = 1;
 /// Room for what the kernel finds wrong with a program.
-const LOG_BYTES: usize = 64 << 10;
+const LOG_BYTES: usize = 1 << 20;
 /// `SO_ATTACH_REUSEPORT_EBPF`, Linux 4.19 for programs that choose by a map.
 const SO_ATTACH_REUSEPORT_EBPF: libc::c_int = 52;
 
-/// What a program is for: its type and where it will be attached.
+/// `struct bpf_insn`.
+pub(in crate::datapath::kernel) type Instruction = [u8; 8];
+
+/// What a program is for: `enum bpf_prog_type`, and `enum bpf_attach_type`.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::datapath::kernel) enum Purpose {
-    /// Packets at the overlay's device.
-    Tunnel,
-    /// The choice among the sockets of a UDP port.
-    Port,
-}
+pub(in crate::datapath::kernel) struct Purpose(u32, u32);
 
 impl Purpose {
-    /// `enum bpf_prog_type`, `enum bpf_attach_type`, and the name in `bpftool prog`.
-    fn numbers(self) -> (u32, u32, [u8; 16]) {
-        match self {
-            Self::Tunnel => (3, 0, *b"weft_tunnel\0\0\0\0\0"),
-            Self::Port => (21, 39, *b"weft_port\0\0\0\0\0\0\0"),
-        }
-    }
+    /// Packets at a device.
+    pub(in crate::datapath::kernel) const DEVICE: Self = Self(3, 0);
+    /// The choice among the sockets of a UDP port.
+    pub(in crate::datapath::kernel) const PORT: Self = Self(21, 39);
 }
 
-/// The kinds of map that are used here.
+/// The kinds of map that are used here: `enum bpf_map_type`, and the map's flags.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::datapath::kernel) enum MapKind {
-    /// Any keys, with numbers of four bytes.
-    Numbers,
-    /// From zero up, with sockets of one UDP port. A socket leaves it when it is closed.
-    Sockets,
-    /// Eight bytes for each peer, with what is known of it.
-    Peers,
-}
+pub(in crate::datapath::kernel) struct MapKind(u32, u32);
 
 impl MapKind {
-    /// `enum bpf_map_type`, and the name in `bpftool map`.
-    fn numbers(self) -> (u32, [u8; 16]) {
-        match self {
-            Self::Numbers => (1, *b"weft_numbers\0\0\0\0"),
-            Self::Sockets => (20, *b"weft_sockets\0\0\0\0"),
-            Self::Peers => (1, *b"weft_peers\0\0\0\0\0\0"),
-        }
-    }
+    /// Any keys.
+    pub(in crate::datapath::kernel) const HASH: Self = Self(1, 0);
+    /// The same, with memory only for the entries that it has.
+    pub(in crate::datapath::kernel) const SPARSE: Self = Self(1, 1);
+    /// Any keys; when it is full, the one that was idle longest goes.
+    pub(in crate::datapath::kernel) const RECENT: Self = Self(9, 0);
+    /// Keys from zero up.
+    pub(in crate::datapath::kernel) const ARRAY: Self = Self(2, 0);
+    /// The same with sockets of one UDP port. A socket leaves it when it is closed.
+    pub(in crate::datapath::kernel) const SOCKETS: Self = Self(20, 0);
+}
 
-    /// Bytes of a key and of a value, and the map's flags.
-    fn sizes(self) -> (usize, usize, u32) {
-        match self {
-            Self::Numbers | Self::Sockets => (4, 4, 0),
-            Self::Peers => (8, size_of::<PeerNumbers>(), AS_NEEDED),
-        }
-    }
+/// How a map is made.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::datapath::kernel) struct MapSpec {
+    pub(in crate::datapath::kernel) kind: MapKind,
+    pub(in crate::datapath::kernel) name: &'static str,
+    pub(in crate::datapath::kernel) entries: u32,
+}
+
+/// What `bpftool` shows: as much of `weft_<name>` as the kernel keeps.
+fn label(name: &str) -> [u8; 16] {
+    let mut label = [0; 16];
+    label[..15].iter_mut().zip(format!("weft_{name}").bytes()).for_each(|(place, byte)| *place = byte);
+    label
 }
 
 /// The beginning of `union bpf_attr` for `BPF_PROG_LOAD`; the kernel takes what follows as zero.
@@ -142,7 +140,27 @@ struct UpdateMap {
     flags: u64,
 }
 
-/// The same for `BPF_OBJ_GET_INFO_BY_FD`.
+/// The same for `BPF_LINK_CREATE`.
+#[repr(C, align(8))]
+struct CreateLink {
+    program: u32,
+    device: u32,
+    hook: u32,
+    flags: u32,
+}
+
+/// All of it for `BPF_PROG_QUERY`, because the kernel writes to the end.
+#[repr(C, align(8))]
+#[derive(Default)]
+struct QueryPrograms {
+    device: u32,
+    hook: u32,
+    flags_and_list: [u32; 4],
+    count: u32,
+    rest: [u32; 9],
+}
+
+/// The beginning of `union bpf_attr` for `BPF_OBJ_GET_INFO_BY_FD`.
 #[repr(C, align(8))]
 struct GetInfo {
     object: u32,
@@ -151,24 +169,33 @@ struct GetInfo {
 }
 
 /// Loads a program. The error has what the kernel found wrong with it.
-pub(in crate::datapath::kernel) fn load(purpose: Purpose, program: &[Instruction]) -> io::Result<OwnedFd> {
-    load_with_log(purpose, program, &mut []).map_err(|error| {
+pub(in crate::datapath::kernel) fn load(
+    purpose: Purpose,
+    name: &str,
+    program: &[Instruction],
+) -> io::Result<OwnedFd> {
+    load_with_log(purpose, name, program, &mut []).map_err(|error| {
         // Only now, because it takes the kernel a while to write.
         let mut log = vec![0; LOG_BYTES];
-        let _ = load_with_log(purpose, program, &mut log);
+        let _ = load_with_log(purpose, name, program, &mut log);
         let said = log.split(|&byte| byte == 0).next().unwrap_or_default();
         let said = String::from_utf8_lossy(said);
         let last = said.lines().rev().find(|line| !line.is_empty() && !line.starts_with("processed"));
         tracing::debug!(log = %said, "the kernel refuses a BPF program");
         match last {
-            Some(why) => io::Error::new(error.kind(), format!("{error}: {why}")),
+            Some(why) => io::Error::new(error.kind(), format!("{name}: {error}: {why}")),
             None => error,
         }
     })
 }
 
-fn load_with_log(purpose: Purpose, program: &[Instruction], log: &mut [u8]) -> io::Result<OwnedFd> {
-    let (kind, expected_attach, name) = purpose.numbers();
+fn load_with_log(
+    purpose: Purpose,
+    name: &str,
+    program: &[Instruction],
+    log: &mut [u8],
+) -> io::Result<OwnedFd> {
+    let (Purpose(kind, expected_attach), name) = (purpose, label(name));
     let attributes = LoadProgram {
         kind,
         instructions: u32::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?,
@@ -184,7 +211,7 @@ fn load_with_log(purpose: Purpose, program: &[Instruction], log: &mut [u8]) -> i
         expected_attach,
     };
     // SAFETY: `code` and `license` point to `program`, whose length is given, and to a constant that ends with a zero;
-    // both live until the call returns and are only read. `Instruction` is laid out as the kernel's `bpf_insn`. At most
+    // both live until the call returns and are only read. At most
     // `log_bytes` bytes are written to `log`, which has as many and is borrowed for the call. The command makes a file.
     unsafe { file(PROG_LOAD, &attributes) }
 }
@@ -229,102 +256,120 @@ fn set_program(socket: BorrowedFd<'_>, option: libc::c_int, program: BorrowedFd<
     .map(drop)
 }
 
-/// Makes a map with room for so many entries.
-pub(in crate::datapath::kernel) fn create_map(kind: MapKind, entries: u32) -> io::Result<OwnedFd> {
-    let (key, value, flags) = kind.sizes();
-    let (kind, name) = kind.numbers();
-    let bytes = |size| u32::try_from(size).map_err(|_| io::ErrorKind::InvalidInput);
-    let (key_bytes, value_bytes) = (bytes(key)?, bytes(value)?);
-    let attributes = CreateMap { kind, key_bytes, value_bytes, entries, flags, inner: 0, node: 0, name };
+/// `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
+fn hook(is_leaving: bool) -> u32 {
+    46 + u32::from(is_leaving)
+}
+
+/// Shows a program what leaves by a device, or what comes in by it, after all other such programs and before traffic control. That lasts
+/// until the file is closed. Linux 6.6. Both take some milliseconds.
+pub(in crate::datapath::kernel) fn link(
+    program: BorrowedFd<'_>,
+    device: u32,
+    is_leaving: bool,
+) -> io::Result<OwnedFd> {
+    let attributes = CreateLink { program: number(program)?, device, hook: hook(is_leaving), flags: 0 };
     // SAFETY: the attributes hold no pointer, and the command makes a file.
-    let create = || unsafe { file(MAP_CREATE, &attributes) };
-    match create() {
-        // Before Linux 5.11 a map counts as locked memory, of which a process may have little.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).map_err(|_| error)?;
-            create()
-        }
-        made => made,
-    }
+    unsafe { file(LINK_CREATE, &attributes) }
 }
 
-/// Sets an entry: a number, or the file number of a socket. `AlreadyExists` if it is to be `new` and is not.
-pub(in crate::datapath::kernel) fn set(
-    map: BorrowedFd<'_>,
-    key: u32,
-    value: u32,
-    new: bool,
-) -> io::Result<()> {
-    let attributes = UpdateMap {
-        map: number(map)?,
-        _pad: 0,
-        key: ptr::from_ref(&key).expose_provenance() as u64,
-        value: ptr::from_ref(&value).expose_provenance() as u64,
-        flags: u64::from(new),
-    };
-    // SAFETY: `key` and `value` have four bytes, as in every map of `create_map`, live until the call returns and are
-    // only read.
-    unsafe { call(MAP_UPDATE, &attributes) }.map(drop)
+/// How many programs a device has that were put there as by [`link`].
+pub(in crate::datapath::kernel) fn linked(device: u32, is_leaving: bool) -> io::Result<u32> {
+    let mut query = QueryPrograms { device, hook: hook(is_leaving), ..QueryPrograms::default() };
+    // SAFETY: all pointers in the attributes are null, and they consist of integers.
+    unsafe { call_and_answer(PROG_QUERY, &mut query) }?;
+    Ok(query.count)
 }
 
-/// What a map of [`Peers`] has for each.
-pub(in crate::datapath::kernel) type PeerNumbers = [u64; 9];
-
-/// What is known of peers, by their hardware addresses and two more bytes.
+/// A map with keys and values of these types.
 #[derive(Debug)]
-pub(in crate::datapath::kernel) struct Peers(OwnedFd);
+pub(in crate::datapath::kernel) struct Map<K, V>(OwnedFd, PhantomData<fn(K) -> V>);
 
-impl Peers {
-    pub(in crate::datapath::kernel) fn create(entries: u32) -> io::Result<Self> {
-        create_map(MapKind::Peers, entries).map(Self)
+impl<K, V> Map<K, V> {
+    fn attributes(MapSpec { kind: MapKind(kind, flags), name, entries }: MapSpec) -> io::Result<CreateMap> {
+        let bytes = |size| u32::try_from(size).map_err(|_| io::ErrorKind::InvalidInput);
+        let (key_bytes, value_bytes) = (bytes(size_of::<K>())?, bytes(size_of::<V>())?);
+        Ok(CreateMap { kind, key_bytes, value_bytes, entries, flags, inner: 0, node: 0, name: label(name) })
     }
 
-    /// Sets what is known of a peer.
-    pub(in crate::datapath::kernel) fn set(&self, key: [u8; 8], mut known: PeerNumbers) -> io::Result<()> {
-        self.call(MAP_UPDATE, key, Some(&mut known))
+    pub(in crate::datapath::kernel) fn create(spec: MapSpec) -> io::Result<Self> {
+        let attributes = Self::attributes(spec)?;
+        // SAFETY: the attributes hold no pointer, and the command makes a file.
+        let create = || unsafe { file(MAP_CREATE, &attributes) };
+        let made = match create() {
+            // Before Linux 5.11 a map counts as locked memory, of which a process may have little.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).map_err(|_| error)?;
+                create()
+            }
+            made => made,
+        };
+        Ok(Self(made?, PhantomData))
     }
 
-    /// What is known of a peer, with its counts. `NotFound` if there is nothing.
-    pub(in crate::datapath::kernel) fn get(&self, key: [u8; 8]) -> io::Result<PeerNumbers> {
-        let mut known = PeerNumbers::default();
-        self.call(MAP_LOOK_UP, key, Some(&mut known))?;
-        Ok(known)
+    /// Whether a file is a map as [`Self::create`] makes it.
+    pub(in crate::datapath::kernel) fn is(map: BorrowedFd<'_>, spec: MapSpec) -> io::Result<bool> {
+        let (found, wanted) = (info(map)?, Self::attributes(spec)?);
+        Ok((found.kind, found.name, found.key_bytes, found.value_bytes, found.entries)
+            == (wanted.kind, wanted.name, wanted.key_bytes, wanted.value_bytes, wanted.entries))
     }
 
-    /// Forgets a peer. `NotFound` if there is none.
-    pub(in crate::datapath::kernel) fn remove(&self, key: [u8; 8]) -> io::Result<()> {
-        self.call(MAP_DELETE, key, None)
+    /// The map that another process has made. `InvalidData` if the file is something else.
+    pub(in crate::datapath::kernel) fn adopt(map: OwnedFd, spec: MapSpec) -> io::Result<Self> {
+        if Self::is(map.as_fd(), spec)? {
+            Ok(Self(map, PhantomData))
+        } else {
+            Err(io::ErrorKind::InvalidData.into())
+        }
+    }
+}
+
+impl<K: Plain, V: Plain> Map<K, V> {
+    pub(in crate::datapath::kernel) fn set(&self, key: K, mut value: V) -> io::Result<()> {
+        self.call(MAP_UPDATE, key, Some(&mut value), 0)
     }
 
-    fn call(&self, command: libc::c_long, key: [u8; 8], known: Option<&mut PeerNumbers>) -> io::Result<()> {
+    /// `AlreadyExists` if the key has a value.
+    pub(in crate::datapath::kernel) fn set_new(&self, key: K, mut value: V) -> io::Result<()> {
+        self.call(MAP_UPDATE, key, Some(&mut value), 1)
+    }
+
+    /// `NotFound` if there is nothing.
+    pub(in crate::datapath::kernel) fn get(&self, key: K) -> io::Result<V> {
+        let mut value = V::default();
+        self.call(MAP_LOOK_UP, key, Some(&mut value), 0)?;
+        Ok(value)
+    }
+
+    /// `NotFound` if there is nothing.
+    pub(in crate::datapath::kernel) fn remove(&self, key: K) -> io::Result<()> {
+        self.call(MAP_DELETE, key, None, 0)
+    }
+
+    fn call(&self, command: libc::c_long, key: K, value: Option<&mut V>, flags: u64) -> io::Result<()> {
         let attributes = UpdateMap {
             map: number(self.0.as_fd())?,
             _pad: 0,
-            key: key.as_ptr().expose_provenance() as u64,
-            value: known.map_or(0, |known| ptr::from_mut(known).expose_provenance() as u64),
-            flags: 0,
+            key: ptr::from_ref(&key).expose_provenance() as u64,
+            value: value.map_or(0, |value| ptr::from_mut(value).expose_provenance() as u64),
+            flags,
         };
-        // SAFETY: key and value have the sizes that `create` has given the map, live until the call returns, and the value,
-        // which some commands write to, holds numbers only. The command that takes no value is called without.
+        // SAFETY: key and value have the sizes that the map was made with or checked for, and live until the call returns. They are
+        // `Plain`, so all their bytes may be read, and any may be written. The command that takes no value is called without.
         unsafe { call(command, &attributes) }.map(drop)
     }
 }
 
-impl std::os::fd::AsFd for Peers {
+impl<K, V> AsFd for Map<K, V> {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-/// Whether this is a map as [`create_map`] makes it with this kind and size.
-pub(in crate::datapath::kernel) fn is_map(
-    map: BorrowedFd<'_>,
-    kind: MapKind,
-    entries: u32,
-) -> io::Result<bool> {
-    let found = info(map)?;
-    Ok((found.kind, found.name) == kind.numbers()
-        && (found.key_bytes, found.value_bytes, found.entries) == (4, 4, entries))
+impl<K, V> From<Map<K, V>> for OwnedFd {
+    fn from(map: Map<K, V>) -> Self {
+        map.0
+    }
 }
 
 /// What is known of a map. Of a program only the number is right.

@@ -1,0 +1,76 @@
+//! overlayd's BPF programs. `overlay/bpf/build` compiles them to `programs.o`, which lies in the repository.
+//!
+//! What they decide is in plain functions, which tests call on the host. overlayd takes the types of the maps from here.
+//!
+//! | module | holds |
+//! |---|---|
+//! | [`packet`] | reads a packet's flow, and changes its header as a router does |
+//! | [`vxlan`] | reads and writes the outer headers |
+//! | [`way`] | what the shortcut asks of the host, what it learns, and when it uses that |
+//! | [`shortcut`] | what overlayd tells the shortcut, and what that counts |
+//! | [`tunnel`] | the same for the programs at the VXLAN device, and the source check |
+//! | `programs` | the entry points |
+//! | `kernel` | the kernel's packets, maps and helpers as safe types |
+
+#![cfg_attr(not(test), no_std)]
+#![deny(unsafe_code)]
+#![allow(missing_docs, reason = "a comment that repeats a name says nothing")]
+
+#[cfg(any(target_arch = "bpf", clippy))]
+pub mod kernel;
+pub mod packet;
+#[cfg(any(target_arch = "bpf", clippy))]
+pub mod programs;
+pub mod shortcut;
+pub mod tunnel;
+pub mod vxlan;
+pub mod way;
+
+/// The compiled programs: an ELF object with a section for each.
+#[cfg(not(target_arch = "bpf"))]
+pub const OBJECT: &[u8] = include_bytes!("../programs.o");
+
+/// A type that overlayd and the programs exchange through a map.
+///
+/// # Safety
+/// It has the layout of C without padding, and any bytes are a value.
+#[allow(unsafe_code, reason = "the compiler cannot check a layout")]
+pub unsafe trait Plain: Copy + Default {}
+
+#[allow(unsafe_code, reason = "the compiler cannot check a layout")]
+mod plain {
+    use crate::{Plain, shortcut, tunnel};
+
+    macro_rules! plain {
+        ($($name:ty: $bytes:literal,)+) => {$(
+            const _: () = assert!(size_of::<$name>() == $bytes);
+            // SAFETY: it is `repr(C)` and consists of integers, whose sizes add up to its own.
+            unsafe impl Plain for $name {}
+        )+};
+    }
+
+    plain! {
+        u32: 4,
+        shortcut::Settings: 192,
+        shortcut::ProcessorBytes: 512,
+        tunnel::Settings: 32,
+        tunnel::PeerKey: 8,
+        tunnel::KnownPeer: 72,
+    }
+}
+
+/// `N` bytes from this place on. The programs give only constants for it, so the compiler sees that they are there.
+fn at<const N: usize>(bytes: &[u8], place: usize) -> [u8; N] {
+    let mut part = [0; N];
+    part.copy_from_slice(&bytes[place..place + N]);
+    part
+}
+
+/// Writes bytes to this place, which is a constant as well.
+fn put<const N: usize>(bytes: &mut [u8], place: usize, part: [u8; N]) {
+    bytes[place..place + N].copy_from_slice(&part);
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod decisions_tests;

@@ -1,0 +1,368 @@
+//! The shortcut: at each end of the host one program sends packets on or asks for their way, and one sees what the host has answered.
+//!
+//! ```text
+//!             from_container  ----------------------------------->  leaving
+//! container                     bridge, packet filter, routes                  overlay's device, uplink
+//!             to_container    <-----------------------------------  arriving
+//! ```
+
+use super::{PEERS, count};
+use crate::kernel::{self, Map, Refused, Skb, Verdict, given, programs};
+use crate::packet::{
+    ETHER_IPV4, ETHERNET_BYTES, HEAD_BYTES, HOP_BYTES, IPV4_BYTES, IPV6_HOP_IN_SUM, Packet, Size, one_hop_on,
+};
+use crate::shortcut::{Direction, ProcessorBytes, QUESTIONS_EACH, Settings, Tally};
+use crate::tunnel::{KnownPeer, PeerKey, Underlay};
+use crate::vxlan::{self, ENVELOPE_BYTES, Envelope, OVERHEAD_BYTES};
+use crate::way::{Exit, Key, Origin, Question, Step, Way, fits, step};
+use crate::{at, put};
+
+given! {
+    SETTINGS: Settings;
+    WAYS: Map<Key, Way>;
+    /// By ticket. Each processor writes to its own, in turn, so nobody can replace the question of a packet that is passing the host.
+    QUESTIONS: Map<u32, Question>;
+    PROCESSORS: Map<u32, Processor>;
+}
+
+/// The ticket of a packet that has no question, and of one that is on the shortcut.
+const NO_TICKET: u32 = 0;
+const ON_SHORTCUT: u32 = 0xffff;
+
+/// What the programs keep for each processor. They work here and not on the stack, where the kernel makes the processor wait after each
+/// write unless overlayd has `CAP_PERFMON`.
+#[repr(C)]
+struct Processor {
+    /// First, because overlayd reads no more.
+    tally: Tally,
+    key: Key,
+    packet: Packet,
+    /// The way that is being learnt.
+    way: Way,
+    peer: PeerKey,
+    asked: u32,
+    ticket: u32,
+    frame: Frame,
+}
+
+// The next processor's begins in another line of the cache.
+const _: () = assert!(size_of::<Processor>() + 64 <= size_of::<ProcessorBytes>());
+
+/// The beginning of a frame.
+#[repr(C)]
+struct Frame([u8; ENVELOPE_BYTES + HEAD_BYTES]);
+
+impl Frame {
+    fn envelope(&self) -> &Envelope {
+        self.0.first_chunk().unwrap_or(&[0; ENVELOPE_BYTES])
+    }
+
+    /// The packet behind headers of this length.
+    fn head(&self, headers: usize) -> &[u8; HEAD_BYTES] {
+        self.0[headers..].first_chunk().unwrap_or(&[0; HEAD_BYTES])
+    }
+}
+
+/// What is before a packet at a device.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Ethernet,
+    Bare,
+    Vxlan,
+}
+
+impl Link {
+    fn bytes(self) -> u32 {
+        match self {
+            Self::Ethernet => 14,
+            Self::Bare => 0,
+            Self::Vxlan => 64,
+        }
+    }
+
+    /// Where the packet is in a [`Frame`].
+    fn place(self) -> usize {
+        if self == Self::Vxlan { ENVELOPE_BYTES } else { ETHERNET_BYTES }
+    }
+}
+
+programs! {
+    /// For what comes in by a container's port.
+    fn from_container(skb: &mut Skb) {
+        send(skb).unwrap_or(Verdict::GO_ON)
+    }
+
+    /// For what leaves by the uplink, or by the overlay's device.
+    fn leaving(skb: &mut Skb) {
+        see_leaving(skb, Link::Ethernet);
+        Verdict::GO_ON
+    }
+
+    /// The same for a device without Ethernet headers.
+    fn leaving_bare(skb: &mut Skb) {
+        see_leaving(skb, Link::Bare);
+        Verdict::GO_ON
+    }
+
+    /// For what comes in by the uplink, or by the overlay's device.
+    fn arriving(skb: &mut Skb) {
+        receive(skb, Link::Ethernet).unwrap_or(Verdict::GO_ON)
+    }
+
+    /// The same for a device without Ethernet headers.
+    fn arriving_bare(skb: &mut Skb) {
+        receive(skb, Link::Bare).unwrap_or(Verdict::GO_ON)
+    }
+
+    /// For what leaves by a port whose other end is a device in another network namespace.
+    fn to_container(skb: &mut Skb) {
+        see_arriving(skb, Exit::Container);
+        Verdict::GO_ON
+    }
+
+    /// For what leaves by any other port.
+    fn to_port(skb: &mut Skb) {
+        see_arriving(skb, Exit::Frame);
+        Verdict::GO_ON
+    }
+
+    /// overlayd runs it on a frame that is not sent. Returns 1 if the kernel takes the flags for wrapping, plus 2 if those for unwrapping.
+    fn try_flags(skb: &mut Skb) {
+        let unwraps = skb.adjust_room(-i32::from(OVERHEAD_BYTES), SETTINGS.unwrap_flags).is_ok();
+        let wraps = skb.adjust_room(OVERHEAD_BYTES.into(), SETTINGS.wrap_flags).is_ok();
+        Verdict(i64::from(wraps) + 2 * i64::from(unwraps))
+    }
+}
+
+fn send(skb: &mut Skb) -> Option<Verdict> {
+    let here = Processor::with(skb, Link::Ethernet)?;
+    here.read(skb, Link::Ethernet, Direction::Out)?;
+    let verdict = here.forward(skb, Link::Ethernet, Direction::Out);
+    let (share, segments) = (&mut here.tally.sent, u64::from(here.packet.segments));
+    match verdict {
+        Some(_) => share.shortcut += segments,
+        None => share.ordinary += segments,
+    }
+    verdict
+}
+
+fn receive(skb: &mut Skb, link: Link) -> Option<Verdict> {
+    if skb.addressee() != 0 {
+        return None;
+    }
+    let here = Processor::with(skb, link)?;
+    let verdict = if link == Link::Ethernet
+        && SETTINGS.tunnel.receives(here.frame.envelope(), inner_bytes(skb))
+    {
+        here.read(skb, Link::Vxlan, Direction::In)?;
+        here.packet.is_plain &= !vxlan::is_marked(here.frame.envelope(), here.frame.head(ENVELOPE_BYTES)[1]);
+        here.forward(skb, Link::Vxlan, Direction::In)
+    } else {
+        here.read(skb, link, Direction::In)?;
+        // The program at the uplink waits for the answer, which makes the way shorter still.
+        let asked = here.question(skb, Direction::In, 0);
+        if asked.is_some_and(|question| question.key.origin.device != skb.device()) {
+            return None;
+        }
+        here.forward(skb, link, Direction::In)
+    }?;
+    here.tally.received.shortcut += u64::from(here.packet.segments);
+    Some(verdict)
+}
+
+fn see_leaving(skb: &Skb, link: Link) -> Option<()> {
+    if matches!(skb.ticket(), NO_TICKET | ON_SHORTCUT) {
+        return None;
+    }
+    let here = Processor::with(skb, link)?;
+    let exit = if link == Link::Bare {
+        here.read(skb, link, Direction::Out).map(|()| Exit::Bare)
+    } else if SETTINGS.tunnel.sends(here.frame.envelope(), inner_bytes(skb))
+        && here.read(skb, Link::Vxlan, Direction::Out).is_some()
+    {
+        Some(Exit::Tunnel)
+    } else {
+        here.read(skb, link, Direction::Out).map(|()| Exit::Frame)
+    }?;
+    let question = here.question(skb, Direction::Out, 1)?;
+    here.learn(skb, question, exit);
+    // From the overlay's device it may go on to the uplink, and answer again.
+    if exit != Exit::Frame {
+        question.close();
+    }
+    Some(())
+}
+
+fn see_arriving(skb: &Skb, exit: Exit) -> Option<()> {
+    if skb.ticket() == ON_SHORTCUT {
+        return None;
+    }
+    let here = Processor::with(skb, Link::Ethernet)?;
+    here.read(skb, Link::Ethernet, Direction::In)?;
+    here.tally.received.ordinary += u64::from(here.packet.segments);
+    let question = here.question(skb, Direction::In, 1)?;
+    here.learn(skb, question, exit);
+    question.close();
+    Some(())
+}
+
+/// How long the packet is if the frame is VXLAN.
+fn inner_bytes(skb: &Skb) -> u32 {
+    skb.bytes().saturating_sub(Link::Vxlan.bytes())
+}
+
+impl Processor {
+    /// This processor's, with the beginning of the frame.
+    fn with(skb: &Skb, link: Link) -> Option<&'static mut Self> {
+        let here = PROCESSORS.get(&kernel::processor())?;
+        let room = if link == Link::Bare { &mut here.frame.0[ETHERNET_BYTES..] } else { &mut here.frame.0 };
+        let bytes = room.len().min(skb.bytes() as usize);
+        (bytes >= IPV4_BYTES && skb.read(0, &mut room[..bytes]).is_ok()).then_some(here)
+    }
+
+    /// Reads the packet in the frame, if it goes this way.
+    fn read(&mut self, skb: &Skb, link: Link, direction: Direction) -> Option<()> {
+        let size = Size { bytes: skb.bytes().checked_sub(link.bytes())?, segment: skb.segment_bytes() };
+        let ether_type = if link == Link::Vxlan { ETHER_IPV4 } else { skb.ether_type() };
+        let is_ip = self.packet.read(ether_type, self.frame.head(link.place()), size);
+        // A mark says that the host has plans for it.
+        self.packet.is_plain &= skb.mark() | skb.has_vlan_tag() == 0;
+        (is_ip && SETTINGS.goes(&self.packet.flow, direction)).then_some(())
+    }
+
+    /// Sends the packet on if its way is known. `None` leaves it to the host.
+    fn forward(&mut self, skb: &mut Skb, link: Link, direction: Direction) -> Option<Verdict> {
+        let (device, envelope) = (skb.device(), self.frame.envelope());
+        self.key.flow = self.packet.flow;
+        self.key.origin = match link {
+            Link::Ethernet => Origin { addresses: at(envelope, 0), device, ..Origin::default() },
+            Link::Bare => Origin { device, ..Origin::default() },
+            Link::Vxlan => Origin {
+                addresses: vxlan::inner_addresses(envelope),
+                device,
+                host: vxlan::sender(envelope),
+                is_wrapped: 1,
+            },
+        };
+        skb.set_ticket(NO_TICKET);
+        let way = WAYS.get(&self.key);
+        if link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined() {
+            // With all packets of its flow, so that they keep their order.
+            if let Some(way) = way {
+                way.leave(&SETTINGS, kernel::ticks());
+            }
+            return None;
+        }
+        match (step(&self.packet, way.as_deref(), &SETTINGS, kernel::ticks()), way) {
+            (Step::Shortcut, Some(way)) => return self.take(skb, link, way),
+            (Step::Pass, _) => {}
+            (step, way) => {
+                if let Some(way) = way {
+                    way.end();
+                }
+                if step == Step::Ask {
+                    self.ask(skb, direction);
+                }
+            }
+        }
+        None
+    }
+
+    fn ask(&mut self, skb: &mut Skb, direction: Direction) {
+        // A way for decrypted packets would let in the same ones unencrypted.
+        if skb.has_ipsec() || kernel::nanoseconds() >= SETTINGS.learns_until {
+            return;
+        }
+        self.asked = self.asked.wrapping_add(1);
+        self.ticket = 1 + kernel::processor() * QUESTIONS_EACH + self.asked % QUESTIONS_EACH;
+        let now = kernel::ticks();
+        if let Some(question) = QUESTIONS.get(&self.ticket) {
+            *question = Question::new(&self.key, &self.packet, direction, &SETTINGS, now);
+            skb.set_ticket(self.ticket);
+        }
+    }
+
+    /// The question about this packet, which has passed so many routers since.
+    fn question(&mut self, skb: &Skb, direction: Direction, routers: u8) -> Option<&'static mut Question> {
+        self.ticket = Some(skb.ticket()).filter(|ticket| *ticket != NO_TICKET)?;
+        QUESTIONS.get(&self.ticket).filter(|question| question.is_about(&self.packet, direction, routers))
+    }
+
+    fn learn(&mut self, skb: &Skb, question: &Question, exit: Exit) {
+        if skb.has_ipsec() {
+            return;
+        }
+        self.way.learn(question, exit, skb.device(), skb.priority());
+        self.way.headers = *self.frame.envelope();
+        // Far from the numbers of the host's own packets, and of other flows.
+        self.way.id = kernel::random();
+        WAYS.set(&question.key, &self.way);
+    }
+
+    /// Gives the packet the headers of its way, and hands it over. `None` if it is as it was.
+    fn take(&mut self, skb: &mut Skb, link: Link, way: &mut Way) -> Option<Verdict> {
+        let bytes = skb.bytes().wrapping_sub(link.bytes());
+        if !fits(way.exit, bytes) {
+            return None;
+        }
+        let head = one_hop_on(at(self.frame.head(link.place()), 0));
+        let written = match (link, way.exit) {
+            (Link::Ethernet, Exit::Tunnel) => {
+                let peer = self.peer(at(&vxlan::inner_addresses(&way.headers), 0))?;
+                skb.adjust_room(OVERHEAD_BYTES.into(), SETTINGS.wrap_flags).ok()?;
+                count(
+                    &mut peer.sent,
+                    self.packet.segments,
+                    self.packet.wire_bytes + 14 * self.packet.segments,
+                );
+                put(&mut self.frame.0, ENVELOPE_BYTES, head);
+                let envelope = self.frame.0.first_chunk_mut()?;
+                *envelope = way.headers;
+                vxlan::fill_in(envelope, bytes, head[1], way.id);
+                way.id = way.id.wrapping_add(u16::try_from(self.packet.segments).unwrap_or(1));
+                skb.write(&self.frame.0[..ENVELOPE_BYTES + HOP_BYTES])
+            }
+            (Link::Ethernet, _) => self.write_frame(skb, way, head),
+            (Link::Bare, _) => {
+                skb.add_header(ETHERNET_BYTES).ok()?;
+                self.write_frame(skb, way, head)
+            }
+            (Link::Vxlan, _) => {
+                let peer = self.peer(at(&self.key.origin.addresses, 6))?;
+                skb.adjust_room(-i32::from(OVERHEAD_BYTES), SETTINGS.unwrap_flags).ok()?;
+                skb.drop_checked_checksum();
+                count(&mut peer.received, self.packet.segments, bytes + 14);
+                self.write_frame(skb, way, head)
+            }
+        };
+        if written.is_err() {
+            return Some(Verdict::DROP);
+        }
+        skb.set_priority(way.priority);
+        skb.set_ticket(ON_SHORTCUT);
+        Some(match way.exit {
+            // Before Linux 5.13 the kernel would lose the header that was just added.
+            Exit::Container if link != Link::Bare => kernel::arrive_behind(way.device),
+            Exit::Bare if SETTINGS.needs_route != 0 => kernel::route_by(way.device),
+            _ => kernel::send_by(way.device),
+        })
+    }
+
+    /// Writes the way's Ethernet header, which a bare device takes off again, and the beginning of the packet.
+    fn write_frame(&mut self, skb: &mut Skb, way: &Way, head: [u8; HOP_BYTES]) -> Result<(), Refused> {
+        if way.exit != Exit::Bare {
+            put(&mut self.frame.0, 0, at::<ETHERNET_BYTES>(&way.headers, 0));
+        }
+        put(&mut self.frame.0, ETHERNET_BYTES, head);
+        if self.packet.flow.version == 6 {
+            skb.add_to_sum(IPV6_HOP_IN_SUM);
+        }
+        skb.write(&self.frame.0[..ETHERNET_BYTES + HOP_BYTES])
+    }
+
+    /// The programs at the overlay's device decide about the packets of a host that is no peer.
+    fn peer(&mut self, address: [u8; 6]) -> Option<&'static mut KnownPeer> {
+        self.peer = PeerKey::new(address, Underlay::V4);
+        PEERS.get(&self.peer)
+    }
+}

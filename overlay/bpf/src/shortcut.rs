@@ -1,0 +1,143 @@
+//! What overlayd tells the shortcut's programs, and what they count.
+
+use core::net::IpAddr;
+
+use crate::packet::{Address, Flow};
+use crate::{at, vxlan};
+
+/// Flows that the shortcut knows at once, each direction by itself. The one that was idle longest makes room.
+pub const WAYS: u32 = 1 << 16;
+/// Questions that each processor remembers, and the processors that can ask.
+pub const QUESTIONS_EACH: u32 = 128;
+pub const PROCESSORS: u32 = 511;
+
+/// A range of addresses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Prefix {
+    base: Address,
+    mask: Address,
+}
+
+impl Prefix {
+    /// All addresses that begin with the first `bits` of `base`.
+    pub fn new(base: IpAddr, bits: u8) -> Self {
+        let mask = !u128::MAX.checked_shr(bits.into()).unwrap_or(0);
+        let base = match base {
+            IpAddr::V4(ip) => u128::from(ip.to_bits()) << 96,
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        let words =
+            |number: u128| [0, 4, 8, 12].map(|place| u32::from_ne_bytes(at(&number.to_be_bytes(), place)));
+        Self { base: words(base & mask), mask: words(mask) }
+    }
+
+    fn contains(&self, address: &Address) -> bool {
+        (0..4).fold(0, |differ, word| differ | (address[word] & self.mask[word]) ^ self.base[word]) == 0
+    }
+}
+
+/// The overlay's addresses of one family. The default has nothing that is not this host's.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Addresses {
+    pub network: Prefix,
+    pub own: Prefix,
+}
+
+impl Addresses {
+    fn is_elsewhere(&self, address: &Address) -> bool {
+        self.network.contains(address) && !self.own.contains(address)
+    }
+}
+
+/// Where a packet goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Direction {
+    /// From a container to another host's subnet.
+    Out = 1,
+    /// From another host's subnet to this host's.
+    In = 2,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Settings {
+    /// Nothing is learnt after this time, in nanoseconds of the monotonic clock. overlayd puts it off while it watches the host.
+    pub learns_until: u64,
+    /// What was learnt with another number no longer counts.
+    pub epoch: u32,
+    /// For how many ticks of the kernel's clock an answer counts.
+    pub ticks: u32,
+    pub ipv4: Addresses,
+    pub ipv6: Addresses,
+    pub tunnel: vxlan::End,
+    /// The flags of `bpf_skb_adjust_room` that this kernel takes, for putting the tunnel's headers on and for taking them off.
+    pub wrap_flags: u64,
+    pub unwrap_flags: u64,
+    /// Not 0 if TCP may take the shortcut.
+    pub has_tcp: u64,
+    /// Not 0 if a device without Ethernet headers needs a route with each packet, as `ipip` does.
+    pub needs_route: u64,
+}
+
+/// `BPF_F_ADJ_ROOM_FIXED_GSO`: segments keep their length. The containers' MTU leaves room for the headers.
+const SAME_SEGMENTS: u64 = 1;
+/// `BPF_F_ADJ_ROOM_ENCAP_L3_IPV4`, `_L4_UDP`, and 14 bytes of `_L2`.
+const IN_UDP: u64 = 2 | 0x10 | 14 << 56;
+/// `BPF_F_ADJ_ROOM_ENCAP_L2_ETH`, Linux 5.13. Without it most cards leave it to the kernel to cut the packet.
+const AROUND_ETHERNET: u64 = 0x40;
+/// `BPF_F_ADJ_ROOM_NO_CSUM_RESET`: what the card has checked stays checked.
+const STAYS_CHECKED: u64 = 0x20;
+/// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`: the kernel forgets that the packet was in a tunnel.
+const OUT_OF_UDP: u64 = 0x400;
+
+impl Settings {
+    /// What to try for `wrap_flags`, the best first.
+    pub const WRAP_FLAGS: [u64; 2] = [SAME_SEGMENTS | IN_UDP | AROUND_ETHERNET, SAME_SEGMENTS | IN_UDP];
+    /// The same for `unwrap_flags`.
+    pub const UNWRAP_FLAGS: [u64; 2] =
+        [SAME_SEGMENTS | STAYS_CHECKED | OUT_OF_UDP, SAME_SEGMENTS | STAYS_CHECKED];
+
+    /// Whether packets that the host has joined (GRO) can be taken out of the tunnel. Otherwise the kernel would still take them for the
+    /// tunnel's, and cut them wrongly if the container passes them on.
+    pub fn unwraps_joined(&self) -> bool {
+        self.unwrap_flags & OUT_OF_UDP != 0
+    }
+
+    /// Whether the packets of a flow go this way.
+    pub fn goes(&self, flow: &Flow, direction: Direction) -> bool {
+        let goes = |addresses: &Addresses| match direction {
+            Direction::Out => addresses.is_elsewhere(&flow.destination),
+            Direction::In => {
+                addresses.own.contains(&flow.destination) && addresses.is_elsewhere(&flow.source)
+            }
+        };
+        if flow.version == 4 { goes(&self.ipv4) } else { goes(&self.ipv6) }
+    }
+}
+
+/// Packets as on the wire, by the way that they took through the host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Share {
+    pub shortcut: u64,
+    pub ordinary: u64,
+}
+
+/// What one processor has counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Tally {
+    pub sent: Share,
+    pub received: Share,
+}
+
+/// What the programs keep for each processor, as overlayd sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct ProcessorBytes {
+    pub tally: Tally,
+    workspace: [[u64; 6]; 10],
+}

@@ -1,0 +1,81 @@
+//! Lists the host's devices with their bridges, queues and filters.
+
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt as _;
+use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
+
+use super::decode::{interface, link_state, local_address};
+use super::netlink::{Netlink, NetlinkError, failed};
+use super::traffic_control::{Side, Slot};
+
+/// A device, as far as it bears on the way of a packet through the host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wired {
+    pub index: u32,
+    pub name: String,
+    /// As `ip link` calls it: `veth`, `bridge`, `ipip`...
+    pub kind: String,
+    pub is_ethernet: bool,
+    /// The bridge or bond that it is a port of.
+    pub master: Option<u32>,
+    /// Whether its other end is in another network namespace.
+    pub leads_elsewhere: bool,
+    pub addresses: Vec<IpAddr>,
+    /// Whether packets wait in a queue before they leave. Virtual devices have none unless somebody shapes their traffic.
+    pub has_queue: bool,
+    /// Whether it has the queueing discipline `ingress`, which leaves no room for `clsact`.
+    pub has_ingress_queue: bool,
+    pub filters: Vec<(Side, Slot)>,
+    pub received_packets: u64,
+}
+
+impl Netlink {
+    /// All devices.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn wiring(&self) -> Result<Vec<Wired>, NetlinkError> {
+        let links: Vec<LinkMessage> =
+            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
+        let addresses: Vec<AddressMessage> =
+            self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
+        let filtering = self.filtering_devices().await?;
+        let mut devices: Vec<Wired> = links.iter().map(wired).collect();
+        for device in &mut devices {
+            let own = addresses.iter().filter(|address| address.header.index == device.index);
+            device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
+            let Some((_, has_both)) = filtering.iter().find(|(index, _)| *index == device.index) else {
+                continue;
+            };
+            device.has_ingress_queue = !has_both;
+            for side in Side::BOTH.into_iter().filter(|side| *has_both || *side == Side::Arriving) {
+                let slots = self.filters(device.index, side).await?;
+                device.filters.extend(slots.into_iter().map(|slot| (side, slot)));
+            }
+        }
+        Ok(devices)
+    }
+}
+
+fn wired(link: &LinkMessage) -> Wired {
+    let mut device = Wired {
+        index: link.header.index,
+        name: interface(link).name,
+        kind: link_state(link).kind.name().to_owned(),
+        is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
+        ..Wired::default()
+    };
+    for attribute in &link.attributes {
+        match attribute {
+            LinkAttribute::Controller(master) => device.master = Some(*master),
+            LinkAttribute::LinkNetNsId(_) => device.leads_elsewhere = true,
+            // The second is that of a device that has never been up.
+            LinkAttribute::Qdisc(name) => device.has_queue = !["noqueue", "noop"].contains(&name.as_str()),
+            LinkAttribute::Stats64(counted) => device.received_packets = counted.rx_packets,
+            _ => {}
+        }
+    }
+    device
+}

@@ -1,0 +1,116 @@
+//! The shortcut through the host: BPF programs watch what the host does with a flow's packet, and do the same to its next ones for a
+//! second. `docs/shortcut.md` says what users see of it.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `places` | decides at which devices the programs belong |
+//! | `keeper` | puts them there while containers come and go |
+//! | `switch` | turns them on and off, and reports |
+
+mod keeper;
+mod places;
+mod switch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use overlay_bpf::vxlan::End;
+use tracing::warn;
+
+use self::keeper::Keeper;
+use self::places::Places;
+use self::switch::Switch;
+use crate::datapath::kernel::shortcut::Programs;
+use crate::datapath::kernel::tunnel::PeerMap;
+use crate::datapath::status::Source;
+use crate::net::netlink::Netlink;
+use crate::net::notifications::WiringChanges;
+use crate::net::traffic_control::{Side, Slot};
+use crate::net::wiring::Wired;
+use crate::types::{Subnet, Vni};
+
+/// How far a data path lets the shortcut take packets.
+#[derive(Debug, Clone)]
+pub enum Reach {
+    /// There can be none, for this reason.
+    Nowhere(&'static str),
+    /// To the device or the uplink that the host's routes lead them to.
+    Device,
+    /// Past that device too, which is one of VXLAN over IPv4.
+    Uplink { end: End, peers: PeerMap },
+}
+
+/// What a network has on this host for one address family.
+#[derive(Debug, Clone)]
+pub struct Half {
+    pub network: Subnet,
+    pub own: Subnet,
+    /// The names of the device that packets for other hosts leave by, and of the interface below it.
+    pub device: String,
+    pub uplink: String,
+}
+
+/// Returns the data path's status with its shortcut, and the work that keeps the shortcut for as long as it goes on.
+pub fn start(
+    netlink: Netlink,
+    vni: Vni,
+    halves: Vec<Half>,
+    reach: Reach,
+    source: Arc<dyn Source>,
+) -> (Arc<dyn Source>, impl Future<Output = ()> + Send + 'static) {
+    let switch = Arc::new(Switch::new(source, "overlayd is starting"));
+    let source = Arc::clone(&switch) as Arc<dyn Source>;
+    let keeping = async move {
+        match prepare(reach).await {
+            Ok((programs, tunnel, changes)) => {
+                let (slot, places, placed) = (Slot::shortcut(vni), Places::default(), BTreeMap::new());
+                let keeper =
+                    Keeper { netlink, slot, halves, tunnel, programs, switch, places, placed, said: None };
+                keeper.run(changes).await;
+            }
+            Err(why) => {
+                warn!(
+                    "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
+                );
+                switch.turn_off(&why);
+                remove(netlink, vni).await;
+            }
+        }
+    };
+    (source, keeping)
+}
+
+async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChanges), String> {
+    let (tunnel, peers) = match reach {
+        Reach::Nowhere(why) => return Err(why.to_owned()),
+        Reach::Device => (None, PeerMap::default()),
+        Reach::Uplink { end, peers } => (Some(end), peers),
+    };
+    let loaded = tokio::task::spawn_blocking(move || Programs::load(&peers)).await;
+    let programs =
+        loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| match error.kind() {
+            ErrorKind::PermissionDenied => format!("it needs Linux 5.10, and root or CAP_BPF: {error}"),
+            _ => format!("it needs Linux 5.10: {error}"),
+        })?;
+    let changes =
+        WiringChanges::open().map_err(|error| format!("the kernel does not report new ports: {error}"))?;
+    Ok((Arc::new(programs), tunnel, changes))
+}
+
+/// Removes the filters that an earlier run has left. They have done nothing since it ended.
+pub async fn remove(netlink: Netlink, vni: Vni) {
+    let (slot, devices) = (Slot::shortcut(vni), netlink.wiring().await.unwrap_or_default());
+    for (device, side) in filters_in(&devices, slot) {
+        let _ = netlink.remove_filter(device, side, slot).await;
+    }
+}
+
+/// Where there are filters in this slot.
+fn filters_in(devices: &[Wired], slot: Slot) -> BTreeSet<(u32, Side)> {
+    let of = |device: &Wired| {
+        let sides = device.filters.iter().filter(|(_, found)| *found == slot);
+        sides.map(|(side, _)| (device.index, *side)).collect::<Vec<_>>()
+    };
+    devices.iter().flat_map(of).collect()
+}
