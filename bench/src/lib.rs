@@ -5,12 +5,13 @@
 //! | `store` | three Weft stores with three members of Debian's etcd, under the same load |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | how fast thousands of leases are programmed, with what the kernel itself takes for them |
-//! | `datapath` | overlayd's own data path with the kernel's VXLAN device |
+//! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
 //!
 //! Each prints a table; `--json FILE` also writes the result of every round. To run one:
 //! `cargo bench -p weft-bench -- store`. It is a bench and not a program, because `cargo install --git` wants all programs
 //! in one package.
 
+mod by_hand;
 mod datapath;
 mod entries;
 mod leases;
@@ -51,7 +52,7 @@ enum Benchmark {
     Overlay(overlay::OverlayArgs),
     /// From the start of overlayd until thousands of leases are programmed (needs root).
     Leases(leases::LeasesArgs),
-    /// Our own data plane beside the kernel's vxlan device, pair by pair in turns (needs root and iperf3).
+    /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool and redis-server).
     Datapath(datapath::DatapathBenchArgs),
 }
 

@@ -15,12 +15,8 @@ use weft_tests::programs;
 use weft_tests::wait::wait_for;
 
 use crate::report::{BenchMachine, BenchReport, median};
-use crate::traffic;
+use crate::{by_hand, traffic};
 
-/// flannel's MTU on an underlay of 1500.
-const MTU: u32 = 1450;
-/// The subnets of the two hosts with the manually configured device.
-const BY_HAND: [&str; 2] = ["172.18.1", "172.18.2"];
 /// The hosts of each pair.
 const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
 
@@ -77,7 +73,7 @@ pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
         ours.push(Network::new(fabric, backend, has_ipv6).with_context(|| format!("backend {backend}"))?);
     }
     let hand = Fabric::new(&HOSTS)?;
-    let reference = vxlan_by_hand(&hand)?;
+    let reference = by_hand::flannel([&hand.hosts[0], &hand.hosts[1]], "vxlan", 1500)?;
     let mut paths = Vec::new();
     for (Network { containers: [from, to], .. }, backend) in ours.iter().zip(&args.backends) {
         paths.push(NamedPath::new(format!("overlayd, {backend}"), [from, to], to.address));
@@ -126,46 +122,11 @@ impl<'f> Network<'f> {
     }
 }
 
-/// The same network, configured with `ip` and `bridge` as flannel's vxlan backend configures it.
-fn vxlan_by_hand(fabric: &Fabric) -> Result<Vec<Container>> {
-    let macs = ["02:00:00:00:00:01", "02:00:00:00:00:02"];
-    let mut containers = Vec::new();
-    for (n, host) in fabric.hosts.iter().enumerate() {
-        let (subnet, peer) = (BY_HAND[n], 1 - n);
-        host.ns.ip(&format!(
-            "link add flannel.1 address {} type vxlan id 1 dev eth0 local {} dstport 8472 nolearning",
-            macs[n], host.address
-        ))?;
-        host.ns.ip(&format!("address add {subnet}.0/32 dev flannel.1"))?;
-        host.ns.ip("link set flannel.1 up")?;
-        let (base, mac) = (format!("{}.0", BY_HAND[peer]), macs[peer]);
-        host.ns.ip(&format!("neigh add {base} lladdr {mac} dev flannel.1 nud permanent"))?;
-        let underlay = fabric.hosts[peer].address;
-        host.ns.run("bridge", &format!("fdb add {mac} dev flannel.1 dst {underlay} self permanent"))?.ok()?;
-        host.ns.ip(&format!("route add {base}/24 via {base} dev flannel.1 onlink"))?;
-        // flannel's packet filter rules, because connection tracking costs time and flannel's users have it too.
-        for rule in [
-            "-t nat -A POSTROUTING -s 172.18.0.0/16 -d 172.18.0.0/16 -j RETURN".to_owned(),
-            "-t nat -A POSTROUTING -s 172.18.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE".to_owned(),
-            format!("-t nat -A POSTROUTING ! -s 172.18.0.0/16 -d {subnet}.0/24 -j RETURN"),
-            "-t nat -A POSTROUTING ! -s 172.18.0.0/16 -d 172.18.0.0/16 -j MASQUERADE".to_owned(),
-            "-A FORWARD -s 172.18.0.0/16 -j ACCEPT".to_owned(),
-            "-A FORWARD -d 172.18.0.0/16 -j ACCEPT".to_owned(),
-        ] {
-            host.ns.run("iptables", &format!("--wait {rule}"))?.ok()?;
-        }
-        let bip = format!("{subnet}.1/24");
-        host.add_docker0(&bip, MTU)?;
-        containers.push(host.add_container(&format!("hand{n}"), &bip, MTU)?);
-    }
-    Ok(containers)
-}
-
 fn one_turn<'a>(args: &OverlayArgs, round: u32, path: &'a NamedPath<'_>) -> Result<PathMeasurement<'a>> {
     Ok(PathMeasurement {
         round,
         path: &path.name,
-        gbit_per_second: traffic::tcp(path.path, 1, args.seconds)?.gbit_per_second,
+        gbit_per_second: traffic::tcp(path.path, 1, args.seconds)?,
         round_trip_us: traffic::flood_ping_us(path.path)?,
     })
 }

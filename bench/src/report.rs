@@ -52,6 +52,11 @@ impl BenchMachine {
             profile: if cfg!(debug_assertions) { "DEBUG BUILD, figures do not count" } else { "release" },
         }
     }
+
+    /// The same where the kernel does the work that is measured, so that the figures of a debug build count too.
+    pub(crate) fn with_any_build() -> Self {
+        Self { profile: if cfg!(debug_assertions) { "debug build" } else { "release" }, ..Self::here() }
+    }
 }
 
 impl fmt::Display for BenchMachine {

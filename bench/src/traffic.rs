@@ -1,4 +1,4 @@
-//! Sends traffic between two namespaces with iperf3 and ping, and reads their results.
+//! Sends traffic between two namespaces with iperf3, ping and Redis, and reads their results.
 
 use std::time::Duration;
 
@@ -6,44 +6,50 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weft_tests::command;
 use weft_tests::flows::Path;
-use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::programs;
 
-/// The result of a TCP transfer, as the receiver counted it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Transfer {
-    /// Throughput of all streams together, payload only.
-    pub(crate) gbit_per_second: f64,
-    /// Payload bytes.
-    pub(crate) bytes: f64,
-}
-
-/// Runs `streams` TCP streams of iperf3 for `seconds`.
+/// Runs `streams` TCP streams of iperf3 for `seconds`; returns the Gbit/s of payload that have arrived.
 ///
 /// # Errors
 /// When iperf3 fails.
-pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<Transfer> {
+pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
     let json = iperf3(path, seconds, &["-P", &streams.to_string()])?;
     let received = &json["end"]["sum_received"];
-    let number = |name: &str| received[name].as_f64().with_context(|| format!("iperf3's {name}: {received}"));
-    Ok(Transfer { gbit_per_second: number("bits_per_second")? / 1e9, bytes: number("bytes")? })
+    Ok(received["bits_per_second"].as_f64().with_context(|| format!("iperf3's result: {received}"))? / 1e9)
 }
 
-/// Sends UDP packets of `payload_bytes` as fast as one iperf3 can, for `seconds`; returns how many arrived per
-/// second. The count is the receiving kernel's (`InDatagrams`), because iperf3's is wrong when packets are
-/// reordered.
+/// Has `clients` clients of Redis read one key, `requests` times in all; returns the requests per second.
 ///
 /// # Errors
-/// When iperf3 fails.
-pub(crate) fn udp(path: Path<'_>, payload_bytes: u32, seconds: u64) -> Result<f64> {
-    let before = datagrams_received(path.to)?;
-    let json = iperf3(path, seconds, &["-u", "-b", "0", "--length", &payload_bytes.to_string()])?;
-    let arrived = datagrams_received(path.to)? - before;
-    let sum = &json["end"]["sum"];
-    let took = sum["seconds"].as_f64().with_context(|| format!("iperf3's seconds: {sum}"))?;
-    ensure!(arrived > 0, "not one datagram of {payload_bytes} bytes arrived: {sum}");
-    Ok(f64::from(u32::try_from(arrived)?) / took)
+/// When Redis is not installed, or fails.
+pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<f64> {
+    let (address, folder) = (path.address.to_string(), tempfile::tempdir()?);
+    let mut server =
+        path.to.command(programs::tool("redis-server").context("run `apt-get install redis-server`")?)?;
+    server.args(["--bind", &address, "--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
+    let mut server = Process::spawn("redis-server", server, &folder.path().join("log"))?;
+    server.wait_until("Redis to take a key", Duration::from_secs(10), |_| {
+        path.from.run("redis-cli", &format!("-e -h {address} set key:__rand_int__ xxx"))?.ok().map(drop)
+    })?;
+    let mut client = path.from.command(programs::tool("redis-benchmark")?)?;
+    client.args([
+        "-h",
+        &address,
+        "-t",
+        "get",
+        "--csv",
+        "-c",
+        &clients.to_string(),
+        "-n",
+        &requests.to_string(),
+    ]);
+    // A path that carries less than a thousand a second is broken.
+    let limit = command::DEFAULT_LIMIT + Duration::from_millis(u64::try_from(requests)?);
+    let out = command::run_with(&mut client, b"", limit)?;
+    let rate =
+        out.ok()?.lines().find_map(|line| line.strip_prefix(r#""GET",""#)?.split('"').next()?.parse().ok());
+    rate.filter(|rate: &f64| rate.is_finite()).with_context(|| format!("no rate in {out}"))
 }
 
 /// The average round trip in microseconds of 2,000 echo requests, each sent when the last is answered.
@@ -83,31 +89,4 @@ fn iperf3_with_log(path: Path<'_>, seconds: u64, args: &[&str], log: &std::path:
     let out = command::run_with(&mut client, b"", Duration::from_secs(seconds + 20))?;
     drop(server);
     serde_json::from_str(out.ok()?).context("iperf3 -J")
-}
-
-fn datagrams_received(ns: &Namespace) -> Result<u64> {
-    // Not /proc/net, which belongs to the main thread's namespace.
-    let text = ns.enter(|| std::fs::read_to_string("/proc/thread-self/net/snmp"))??;
-    in_datagrams(&text).with_context(|| format!("InDatagrams in {text}"))
-}
-
-/// `InDatagrams` in `/proc/net/snmp`: a line of names, then a line of values.
-fn in_datagrams(snmp: &str) -> Option<u64> {
-    let mut lines = snmp.lines().filter_map(|l| l.strip_prefix("Udp:"));
-    let (names, values) = (lines.next()?, lines.next()?);
-    let column = names.split_ascii_whitespace().position(|n| n == "InDatagrams")?;
-    values.split_ascii_whitespace().nth(column)?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_column_is_found_by_its_name() {
-        let text =
-            "Tcp: A B\nTcp: 1 2\nUdp: NoPorts InDatagrams\nUdp: 7 42\nUdpLite: InDatagrams\nUdpLite: 9\n";
-        assert_eq!(in_datagrams(text), Some(42));
-        assert_eq!(in_datagrams("Tcp: A\nTcp: 1\n"), None);
-    }
 }

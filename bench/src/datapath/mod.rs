@@ -1,223 +1,192 @@
-//! Compares overlayd's own data path with the kernel's VXLAN device: a pair of nodes with each, which take turns.
+//! Compares `-datapath=rust` with flannel's set-up and with the hosts alone, which take turns.
 //!
 //! | module | pure | holds |
 //! |---|---|---|
-//! | [`metric`] | yes | the metrics, their targets, and medians over the rounds |
+//! | [`metric`] | yes | the rows, and their medians over the rounds |
 //! | [`chart`] | yes | the bar chart |
-//! | [`testbed`] | no | the four nodes, and one measurement of a pair |
-//! | [`pingpong`] | no | round trips of single bytes over TCP |
-//! | [`cpu`] | no | processor time of the machine |
+//! | [`testbed`] | no | the hosts, daemons and containers |
+//! | [`cost`] | no | the processor time of one exchange |
 
 mod chart;
-mod cpu;
+mod cost;
 mod metric;
-mod pingpong;
 mod testbed;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::{Args, ValueEnum};
+use clap::Args;
+use nix::time::ClockId;
 use serde_json::json;
-use weft_tests::fabric::Fabric;
-use weft_tests::programs;
+use weft_tests::flows::Path;
+use weft_tests::process::raise_files;
 use weft_tests::wait::not_interrupted;
 
-use self::metric::{DatapathSide, METRICS, Measurement, Metric, Sample, Summary};
+use self::cost::Exchange;
+use self::metric::{Metric, Sample, Summary};
 use self::testbed::Testbed;
 use crate::report::{BenchMachine, BenchReport};
+use crate::traffic;
 
 /// What to measure.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
 pub(crate) struct DatapathBenchArgs {
-    /// How often both pairs have their turn; the table shows medians.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
+    /// How often each path has its turn; the table shows medians.
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// Length of one measurement in seconds.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
-    seconds: u64,
+    /// Length of one turn, such as 0.2. TCP streams and 1,000 flows take at least 1.
+    #[arg(long, default_value = "1", value_parser = seconds)]
+    seconds: Duration,
     /// Measure only these, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Measurement>,
+    #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
+    only: Vec<Metric>,
+    /// The backend of both set-ups.
+    #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "host-gw"])]
+    backend: String,
+    /// Have the hosts' uplinks cut packets to the MTU, as most network cards do: the default.
+    #[arg(long, conflicts_with = "whole")]
+    cut: bool,
+    /// Let packets cross the uplinks whole.
+    #[arg(long)]
+    whole: bool,
+    /// Run overlayd with all capabilities, and not only with those of the packaged service.
+    #[arg(long)]
+    root: bool,
+    /// Refuse overlayd its BPF programs, so that its workers carry the packets of vxlan. Needs a release build.
+    #[arg(long)]
+    workers: bool,
+    /// A further flag for overlayd, such as --rust-flag=-datapath-shortcut=false; repeatable.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    rust_flag: Vec<String>,
+    /// The same as --rust-flag=-datapath=kernel.
+    #[arg(long, hide = true)]
+    both_kernel: bool,
     /// Draw the ratios as a bar chart.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// A further flag for the Rust pair's overlayd, such as --rust-flag=-datapath-queues=2; repeatable.
-    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
-    rust_flag: Vec<String>,
-    /// Have the hosts' uplinks cut packets to the MTU before they leave, as most network cards do.
-    #[arg(long)]
-    cut: bool,
-    /// Both pairs on the kernel's device: shows how much of a difference is noise.
-    #[arg(long, hide = true)]
-    both_kernel: bool,
+}
+
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let number = text.parse().ok().filter(|number| (0.05..=600.0).contains(number));
+    number.map(Duration::from_secs_f64).ok_or("give a number from 0.05 to 600")
 }
 
 impl DatapathBenchArgs {
-    /// The measurements to make on an underlay with this MTU, in the order of [`Measurement`].
-    fn wanted(&self, mtu: u32) -> Vec<Measurement> {
-        let asked = |m: &Measurement| self.only.is_empty() || self.only.contains(m);
-        let jumbo = |m: &Measurement| matches!(m, Measurement::Jumbo1 | Measurement::Jumbo4);
-        let all = Measurement::value_variants().iter().copied();
-        all.filter(|m| asked(m) && jumbo(m) == (mtu == JUMBO_MTU)).collect()
+    /// Those of overlayd that the command line chooses.
+    fn flags(&self) -> Vec<&str> {
+        let datapath = if self.both_kernel { "-datapath=kernel" } else { "-datapath=rust" };
+        std::iter::once(datapath).chain(self.rust_flag.iter().map(String::as_str)).collect()
     }
 }
-
-const ETHERNET_MTU: u32 = 1500;
-const JUMBO_MTU: u32 = 9000;
 
 /// Runs the whole comparison.
 ///
 /// # Errors
 /// When not root, a program is missing, or a path carries no traffic.
 pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
-    programs::tool("iperf3")?;
-    let mut samples = Vec::new();
-    for mtu in [ETHERNET_MTU, JUMBO_MTU] {
-        let wanted = args.wanted(mtu);
-        if !wanted.is_empty() {
-            one_underlay(args, mtu, &wanted, &mut samples)?;
+    raise_files()?;
+    let (mut samples, mut method) = (Vec::new(), method(args));
+    for metrics in args.only.chunk_by(|a, b| a.mtu() == b.mtu()) {
+        let mtu = metrics[0].mtu();
+        let hosts = [testbed::hosts(mtu, args.whole)?, testbed::hosts(mtu, args.whole)?];
+        let testbed = Testbed::new(args, mtu, &hosts)?;
+        for round in 1..=args.rounds {
+            for &metric in metrics {
+                samples.push(take_turns(args, &testbed, metric, round)?);
+            }
         }
+        method.extend(testbed.obstacle()?.map(|reason| format!("overlayd says of its shortcut: {reason}")));
     }
-    let report = report(args, &samples);
+    let summaries: Vec<_> = args.only.iter().map(|&metric| Summary::new(metric, &samples)).collect();
+    let machine = if args.workers { BenchMachine::here() } else { BenchMachine::with_any_build() };
     if let Some(path) = &args.svg {
-        std::fs::write(path, picture(&report.machine, &samples))
+        std::fs::write(path, chart::svg(&machine.to_string(), &summaries))
             .with_context(|| format!("--svg {}", path.display()))?;
     }
-    Ok(report)
+    Ok(BenchReport {
+        method,
+        machine,
+        columns: ["", "flannel", "", "rust", "shortcut", "hosts alone"].map(str::to_owned).to_vec(),
+        rows: summaries.iter().map(row).collect(),
+        rounds: json!({"samples": samples, "summary": summaries}),
+    })
 }
 
-/// Runs all rounds on an underlay with this MTU.
-fn one_underlay(
-    args: &DatapathBenchArgs,
-    mtu: u32,
-    wanted: &[Measurement],
-    samples: &mut Vec<Sample>,
-) -> Result<()> {
-    let fabric = Fabric::with_mtu(&testbed::HOSTS, mtu)?;
-    if args.cut {
-        testbed::have_uplinks_cut(&fabric)?;
+/// Measures each path once.
+fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, metric: Metric, round: u32) -> Result<Sample> {
+    let (title, unit) = metric.title_and_unit();
+    let (paths, mut figures) = (testbed.paths(), [0.0; 3]);
+    let before = testbed.packets()?;
+    // The order changes, because a turn may leave the machine in another state. flannel's stays next to both others.
+    for n in if round % 2 == 1 { [1, 0, 2] } else { [2, 0, 1] } {
+        not_interrupted()?;
+        figures[n] = measure(args, metric, paths[n])
+            .with_context(|| format!("round {round}, {title}, {}", ["flannel", "rust", "hosts alone"][n]))?;
     }
-    let mut testbed = Testbed::new(&fabric, args.both_kernel, &args.rust_flag)?;
-    for round in 1..=args.rounds {
-        eprintln!("round {round} of {}, underlay of {mtu}", args.rounds);
-        for &what in wanted {
-            // Memory is read once, after all the load.
-            if what == Measurement::Memory && round < args.rounds {
-                continue;
-            }
-            // The pairs take turns to go first, because the first may leave the machine in another state for
-            // the second.
-            let sides =
-                if round % 2 == 1 { DatapathSide::BOTH } else { [DatapathSide::Rust, DatapathSide::Kernel] };
-            for side in sides {
-                not_interrupted()?;
-                let figures = testbed
-                    .measure(what, side, args.seconds)
-                    .with_context(|| format!("round {round}, {what:?}, {side:?} pair"))?;
-                for (metric, value) in figures {
-                    eprintln!("  {metric} {side:?} {value:.3}");
-                    samples.push(Sample { round, side, metric, value });
-                }
-            }
+    let after = testbed.packets()?;
+    let [shortcut, ordinary] = [after[0] - before[0], after[1] - before[1]];
+    let share = (shortcut + ordinary > 0.0).then(|| shortcut / (shortcut + ordinary));
+    let [flannel, rust, hosts] = figures;
+    eprintln!(
+        "round {round} of {}, {title}: flannel {flannel:.2}, rust {rust:.2}, hosts {hosts:.2} {unit}",
+        args.rounds
+    );
+    Ok(Sample { round, metric, flannel, rust, hosts, share })
+}
+
+/// One turn, in the metric's unit.
+fn measure(args: &DatapathBenchArgs, metric: Metric, path: Path<'_>) -> Result<f64> {
+    let (length, whole_seconds) = (args.seconds, args.seconds.as_secs().max(1));
+    // The time of workers is not that of the thread which sends.
+    let clock = if args.workers { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_THREAD_CPUTIME_ID };
+    let cost = |exchange, length| cost::microseconds(path, exchange, clock, length);
+    // redis-benchmark takes no time limit, so it gets about as many requests as fit.
+    let redis = |clients, each_ms| Ok(traffic::redis_get(path, clients, length.as_millis() * each_ms)? / 1e3);
+    match metric {
+        Metric::Redis1 => redis(1, 15),
+        Metric::Redis50 => redis(50, 50),
+        Metric::Tcp1 | Metric::Jumbo1 => traffic::tcp(path, 1, whole_seconds),
+        Metric::Tcp4 | Metric::Jumbo4 => traffic::tcp(path, 4, whole_seconds),
+        Metric::Tcp16 => traffic::tcp(path, 16, whole_seconds),
+        Metric::Ping => traffic::flood_ping_us(path),
+        Metric::Pingpong => cost(Exchange::RoundTrip, length),
+        Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, length),
+        Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, length),
+        Metric::Bulk => cost(Exchange::Bulk, length),
+        Metric::Connect => cost(Exchange::Connection, length),
+        // Once a second each flow goes the ordinary way again, which belongs to the cost.
+        Metric::Flows => {
+            cost(Exchange::Datagram { bytes: 64, flows: 1000 }, Duration::from_secs(whole_seconds))
         }
     }
-    Ok(())
 }
 
-fn summaries(samples: &[Sample]) -> Vec<(&'static Metric, Summary)> {
-    METRICS.iter().filter_map(|m| Some((m, metric::summary(m, samples)?))).collect()
-}
-
-fn report(args: &DatapathBenchArgs, samples: &[Sample]) -> BenchReport {
-    let summaries = summaries(samples);
-    let rows = summaries.iter().map(|(metric, s)| row(metric, s)).collect();
-    let flags = match (args.both_kernel, args.rust_flag.join(" ")) {
-        (true, _) => "; BOTH PAIRS ON THE KERNEL'S DEVICE".to_owned(),
-        (false, none) if none.is_empty() => String::new(),
-        (false, flags) => format!("; Rust pair with {flags}"),
-    };
-    let cut = if args.cut { "; the uplinks cut packets to the MTU" } else { "" };
-    BenchReport {
-        method: vec![
-            format!(
-                "two overlayd with -datapath=kernel and two with -datapath=rust in one overlay, in turns; {} rounds of \
-                 {} s{flags}",
-                args.rounds, args.seconds
-            ),
-            "kernel, rust: medians of the figures; ratio: median of the rounds' ratios, rust to kernel, and their range"
-                .to_owned(),
-            format!(
-                "hosts and containers are namespaces on one machine, joined by veth and a bridge{cut}; iperf3 between \
-                 containers"
-            ),
-        ],
-        machine: BenchMachine::here(),
-        columns: ["", "kernel", "rust", "", "ratio", "range", "target", "met"].map(str::to_owned).to_vec(),
-        rows,
-        rounds: json!({
-            "samples": samples,
-            "summary": summaries.iter().map(|(_, s)| s).collect::<Vec<_>>(),
-        }),
-    }
-}
-
-fn row(metric: &Metric, s: &Summary) -> Vec<String> {
-    let absolute = |value: f64| format!("{value:.0$}", metric.digits);
-    let ratio = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |v| format!("{v:.2}"));
+fn method(args: &DatapathBenchArgs) -> Vec<String> {
+    let DatapathBenchArgs { rounds, seconds, backend, .. } = args;
+    let packets = if args.whole { "stay whole" } else { "are cut to the MTU" };
+    let rights = if args.root { "all" } else { "the packaged service's" };
+    let (workers, time) = if args.workers { (", workers", "elapsed") } else { ("", "processor") };
     vec![
-        metric.title.to_owned(),
-        absolute(s.kernel),
-        absolute(s.rust),
-        metric.unit.to_owned(),
-        ratio(s.ratio),
-        format!("{}..{}", ratio(s.lowest), ratio(s.highest)),
-        metric::target_text(metric),
-        s.met.map_or("", |met| if met { "yes" } else { "no" }).to_owned(),
+        format!("hosts with Docker's rules are namespaces on one machine; {backend}; packets {packets}"),
+        format!("rust: overlayd {} with {rights} capabilities{workers}", args.flags().join(" ")),
+        format!("cost: {time} time of one thread that plays both ends"),
+        format!(
+            "times as good as flannel's set-up: median and range of {rounds} rounds, turns of {seconds:?}"
+        ),
     ]
 }
 
-fn picture(machine: &BenchMachine, samples: &[Sample]) -> String {
-    let summaries = summaries(samples);
-    let bars = |more_is_better: bool| -> Vec<chart::Bar> {
-        let of_kind = summaries.iter().filter(|(m, _)| m.more_is_better == more_is_better);
-        of_kind.filter_map(|(metric, s)| chart::Bar::new(metric, s)).collect()
-    };
-    chart::svg(
-        "Rust data plane against the kernel's vxlan device",
-        &machine.to_string(),
-        &[("More is better", bars(true)), ("Less is better", bars(false))],
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: DatapathBenchArgs,
-    }
-
-    fn wanted(line: &str) -> [Vec<Measurement>; 2] {
-        let words = std::iter::once("bench").chain(line.split_ascii_whitespace());
-        let args = Line::try_parse_from(words).unwrap().args;
-        [args.wanted(ETHERNET_MTU), args.wanted(JUMBO_MTU)]
-    }
-
-    #[test]
-    fn each_measurement_belongs_to_one_underlay_and_only_selects() {
-        let [ethernet, jumbo] = wanted("");
-        assert_eq!(ethernet.len() + jumbo.len(), Measurement::value_variants().len());
-        assert_eq!(jumbo, [Measurement::Jumbo1, Measurement::Jumbo4]);
-        assert_eq!(ethernet.last(), Some(&Measurement::Memory), "memory is looked at after the load");
-        assert_eq!(
-            wanted("--only udp64,tcp1,jumbo4"),
-            [vec![Measurement::Tcp1, Measurement::Udp64], vec![Measurement::Jumbo4]]
-        );
-    }
+fn row(summary: &Summary) -> Vec<String> {
+    let (title, unit) = summary.metric.title_and_unit();
+    vec![
+        title.to_owned(),
+        format!("{:.2}", summary.flannel),
+        unit.to_owned(),
+        summary.rust.to_string(),
+        summary.share.map_or_else(|| "-".to_owned(), |share| format!("{:.1}%", share * 100.0)),
+        summary.hosts.to_string(),
+    ]
 }

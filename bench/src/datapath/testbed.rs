@@ -1,206 +1,191 @@
-//! The testbed: two pairs of nodes in one overlay, one with the kernel's data path and one with overlayd's own.
+//! The testbed: two pairs of hosts with Docker's rules, and a container on each host.
 //!
 //! ```text
-//!   fabric: bridge, store
-//!     .65 overlayd -datapath=kernel, container      .67 overlayd -datapath=rust, container
-//!     .66 overlayd -datapath=kernel, container      .68 overlayd -datapath=rust, container
+//!   container - docker0 - flannel's set-up - eth0 === eth0 - flannel's set-up - docker0 - container
+//!   container - docker0 - overlayd, store  - eth0 === eth0 - overlayd         - docker0 - container
 //! ```
+//!
+//! A veth pair joins two hosts directly, because the work of a bridge between them would count as theirs.
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use weft_tests::fabric::{Container, Fabric, ping};
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::fabric::{Container, Host, ping};
 use weft_tests::flows::Path;
-use weft_tests::nodes::{Node, Overlay, overlayd_knows};
+use weft_tests::nodes::{CONFIG_KEY, READY_LIMIT};
+use weft_tests::ns::Namespace;
+use weft_tests::older_kernel::without_tunnel_programs;
+use weft_tests::process::Process;
+use weft_tests::stage::SubnetEnv;
 use weft_tests::wait::wait_for;
+use weft_tests::{command, http, programs};
 
-use super::metric::{DatapathSide, FLANNEL_UDP_GBIT_PER_SECOND, Measurement};
-use super::{cpu, pingpong};
-use crate::traffic;
+use super::DatapathBenchArgs;
+use crate::by_hand;
 
-/// The hosts: the kernel pair, then the Rust pair.
-pub(super) const HOSTS: [Ipv4Addr; 4] = [
-    Ipv4Addr::new(192, 168, 31, 65),
-    Ipv4Addr::new(192, 168, 31, 66),
-    Ipv4Addr::new(192, 168, 31, 67),
-    Ipv4Addr::new(192, 168, 31, 68),
-];
-const NETWORK_CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-const KIB: f64 = 1024.0;
+/// What a veth sends is cut to the MTU first, and what arrives is joined again if it can be.
+const LIKE_CARDS: &str =
+    "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
+/// Those of `packaging/overlayd.service`. The kernel adds barriers against speculation to the programs of a process that has no more.
+const CAPABILITIES: &str = "--bounding-set=-all,+net_admin,+net_raw,+bpf";
 
-/// The nodes with their containers, and the store that they share.
-pub(super) struct Testbed<'f> {
-    kernel: NodePair<'f>,
-    rust: NodePair<'f>,
-    _overlay: Overlay<'f>,
-}
-
-/// Makes both ends of each host's link behave like network cards: what they send is cut first, and what comes is joined again if it can be.
+/// Makes two hosts with Docker's rules, on an underlay with this MTU.
 ///
 /// # Errors
-/// When ethtool fails.
-pub(super) fn have_uplinks_cut(fabric: &Fabric) -> Result<()> {
-    const LIKE_CARDS: &str =
-        "tso off gso off gro on tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off";
-    for host in &fabric.hosts {
-        host.ns.run("ethtool", &format!("-K eth0 {LIKE_CARDS}"))?.ok()?;
-        fabric.outside.run("ethtool", &format!("-K {} {LIKE_CARDS}", host.port))?.ok()?;
+/// When not root, or a device or rule cannot be made.
+pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
+    let host = |last| -> Result<Host> {
+        Ok(Host {
+            ns: Namespace::new("host")?,
+            address: Ipv4Addr::new(192, 168, 31, last),
+            port: String::new(),
+        })
+    };
+    let hosts = [host(65)?, host(66)?];
+    let other = hosts[1].ns.name();
+    hosts[0]
+        .ns
+        .ip(&format!("link add eth0 mtu {mtu} up type veth peer name eth0 mtu {mtu} netns {other}"))?;
+    for Host { ns, address, .. } in &hosts {
+        ns.ip(&format!("address add {address}/24 dev eth0"))?;
+        ns.ip("link set eth0 up")?;
+        if !stay_whole {
+            ns.run("ethtool", &format!("-K eth0 {LIKE_CARDS}"))?.ok()?;
+        }
+        ns.sysctl("net/bridge/bridge-nf-call-iptables", "1").context("run `modprobe br_netfilter`")?;
+        let mut restore = ns.command(programs::tool("iptables-restore")?)?;
+        command::run_with(&mut restore, include_bytes!("../../hosts/docker.rules"), command::DEFAULT_LIMIT)?
+            .ok()?;
     }
-    Ok(())
+    Ok(hosts)
 }
 
-/// Two nodes with the same data path, and a container on each.
-struct NodePair<'f> {
-    nodes: Vec<Node<'f>>,
-    containers: Vec<Container>,
+/// The containers and daemons on both pairs of hosts.
+pub(super) struct Testbed<'h> {
+    flannel_hosts: &'h [Host; 2],
+    flannel: [Container; 2],
+    rust: [Node; 2],
+    _store: Cluster<'h>,
 }
 
-impl<'f> Testbed<'f> {
-    /// Starts the store, four daemons and four containers, and waits until all can reach each other. With
-    /// `both_kernel` the Rust pair is a kernel pair as well, which shows how much of a difference is noise.
+impl<'h> Testbed<'h> {
+    /// Sets up both pairs, and waits until their containers reach each other.
     ///
     /// # Errors
-    /// When something does not start, or overlayd has no data plane of its own.
-    pub(super) fn new(fabric: &'f Fabric, both_kernel: bool, rust_flags: &[String]) -> Result<Self> {
-        let overlay = Overlay::new(fabric, NETWORK_CONFIG)?;
-        let known = overlayd_knows("datapath")?;
-        if !known && !both_kernel {
-            bail!("this overlayd has no flag -datapath: build one that has");
-        }
-        let kernel_flags: &[&str] = if known { &["-datapath=kernel"] } else { &[] };
-        let mut of_rust = vec!["-datapath=rust"];
-        of_rust.extend(rust_flags.iter().map(String::as_str));
-        let testbed = Self {
-            kernel: NodePair::new(&overlay, [0, 1], kernel_flags)?,
-            rust: NodePair::new(&overlay, [2, 3], if both_kernel { kernel_flags } else { &of_rust })?,
-            _overlay: overlay,
-        };
-        for path in [
-            testbed.within(DatapathSide::Kernel),
-            testbed.within(DatapathSide::Rust),
-            testbed.rust_to_kernel(),
-            testbed.kernel_to_rust(),
-        ] {
+    /// When something does not start, or a path carries nothing.
+    pub(super) fn new(
+        args: &DatapathBenchArgs,
+        mtu: u32,
+        [theirs, ours]: &'h [[Host; 2]; 2],
+    ) -> Result<Self> {
+        let flannel = by_hand::flannel(theirs.each_ref(), &args.backend, mtu)?;
+        let mut store = Cluster::single(&ours[0].ns, Server::Weft, ours[0].address)?;
+        store.start()?;
+        let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": args.backend}});
+        store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
+        let node = |host| Node::start(args, host, ours[0].address);
+        let rust = [node(&ours[0])?, node(&ours[1])?];
+        let testbed = Self { flannel_hosts: theirs, flannel, rust, _store: store };
+        for path in testbed.paths() {
+            // Linux's default, whatever this machine has: BBR sends from timers, which no thread's time includes.
+            for ns in [path.from, path.to] {
+                let routes = ns.ip("route show")?;
+                for route in routes.lines().filter(|route| route.contains("dev eth0")) {
+                    ns.ip(&format!("route change {} congctl cubic", route.replace("linkdown", "")))?;
+                }
+            }
             wait_for("the first echo", Duration::from_secs(15), || ping(path.from, path.address, 56))?;
+        }
+        for (node, peer) in testbed.rust.iter().zip(testbed.rust.iter().rev()) {
+            wait_for("the shortcut at the container's port", Duration::from_secs(15), || {
+                let status = node.shortcut()?;
+                // Before Linux 6.6 a port gets it only after its first packets.
+                ping(&node.container.ns, peer.container.address, 56)?;
+                ensure!(status["on"] != true || status["ports"][0].is_string(), "overlayd says {status}");
+                Ok(())
+            })?;
         }
         Ok(testbed)
     }
 
-    fn pair(&mut self, side: DatapathSide) -> &mut NodePair<'f> {
-        match side {
-            DatapathSide::Kernel => &mut self.kernel,
-            DatapathSide::Rust => &mut self.rust,
-        }
+    /// Between flannel's containers, between overlayd's, and between flannel's hosts.
+    pub(super) fn paths(&self) -> [Path<'_>; 3] {
+        let (flannel, hosts) = (&self.flannel, self.flannel_hosts);
+        let [from, to] = self.rust.each_ref().map(|node| &node.container);
+        [
+            Path { from: &flannel[0].ns, to: &flannel[1].ns, address: flannel[1].address.into() },
+            Path { from: &from.ns, to: &to.ns, address: to.address.into() },
+            Path { from: &hosts[0].ns, to: &hosts[1].ns, address: hosts[1].address.into() },
+        ]
     }
 
-    /// Between the two containers of a pair.
-    fn within(&self, side: DatapathSide) -> Path<'_> {
-        let pair = match side {
-            DatapathSide::Kernel => &self.kernel,
-            DatapathSide::Rust => &self.rust,
-        };
-        between(&pair.containers[0], &pair.containers[1])
-    }
-
-    /// From a Rust node's container to a kernel node's.
-    fn rust_to_kernel(&self) -> Path<'_> {
-        between(&self.rust.containers[0], &self.kernel.containers[1])
-    }
-
-    /// From a kernel node's container to a Rust node's.
-    fn kernel_to_rust(&self) -> Path<'_> {
-        between(&self.kernel.containers[0], &self.rust.containers[1])
-    }
-
-    /// Measures one pair once; returns the figures with the keys of their metrics.
+    /// The packets that both overlayd have counted so far, sent and received: those on the shortcut, and the others.
     ///
     /// # Errors
-    /// When no traffic gets through or a daemon is gone.
-    pub(super) fn measure(
-        &mut self,
-        what: Measurement,
-        side: DatapathSide,
-        seconds: u64,
-    ) -> Result<Vec<(&'static str, f64)>> {
-        let path = self.within(side);
-        let stream =
-            |path, streams| Ok::<_, anyhow::Error>(traffic::tcp(path, streams, seconds)?.gbit_per_second);
-        Ok(match what {
-            Measurement::Tcp1 => {
-                let speed = stream(path, 1)?;
-                vec![("tcp1", speed), ("tcp1_flannel_udp", speed / FLANNEL_UDP_GBIT_PER_SECOND)]
-            }
-            Measurement::Tcp4 => return self.four_streams(side, seconds),
-            Measurement::Tcp16 => vec![("tcp16", stream(path, 16)?)],
-            Measurement::Jumbo1 => vec![("jumbo1", stream(path, 1)?)],
-            Measurement::Jumbo4 => vec![("jumbo4", stream(path, 4)?)],
-            Measurement::Udp64 => vec![("udp64", traffic::udp(path, 64, seconds)?)],
-            Measurement::Udp1400 => vec![("udp1400", traffic::udp(path, 1400, seconds)?)],
-            Measurement::Ping => vec![("ping", traffic::flood_ping_us(path)?)],
-            Measurement::Pingpong => {
-                let took = pingpong::run(path, Duration::from_secs(seconds))?;
-                vec![("pingpong_p50", took.p50_us), ("pingpong_p99", took.p99_us)]
-            }
-            Measurement::Interop => match side {
-                // Both directions are compared with the speed between the two kernel nodes.
-                DatapathSide::Kernel => {
-                    let speed = stream(path, 1)?;
-                    vec![("interop_out", speed), ("interop_in", speed)]
-                }
-                DatapathSide::Rust => {
-                    vec![
-                        ("interop_out", stream(self.rust_to_kernel(), 1)?),
-                        ("interop_in", stream(self.kernel_to_rust(), 1)?),
-                    ]
-                }
-            },
-            Measurement::Memory => self.memory(side)?,
+    /// When one does not answer.
+    pub(super) fn packets(&self) -> Result<[f64; 2]> {
+        let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
+        let shares = || both.iter().flat_map(|status| [&status["sent"], &status["received"]]);
+        Ok(["shortcut", "ordinary"].map(|way| shares().filter_map(|share| share[way].as_f64()).sum()))
+    }
+
+    /// Why packets cannot take the shortcut, if an overlayd says so.
+    ///
+    /// # Errors
+    /// When one does not answer.
+    pub(super) fn obstacle(&self) -> Result<Option<String>> {
+        let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
+        Ok(both
+            .iter()
+            .filter_map(|status| status["reason"].as_str())
+            .find(|it| !it.is_empty())
+            .map(str::to_owned))
+    }
+}
+
+/// An overlayd, and the container on its host.
+struct Node {
+    container: Container,
+    socket: PathBuf,
+    _process: Process,
+    _folder: TempDir,
+}
+
+impl Node {
+    fn start(args: &DatapathBenchArgs, host: &Host, store: Ipv4Addr) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let (env, log) = (folder.path().join("subnet.env"), folder.path().join("log"));
+        let mut command = host.ns.command(programs::tool("setpriv")?)?;
+        command.args((!args.root).then_some(CAPABILITIES)).arg(programs::ours("overlayd")?);
+        command.args([
+            format!("-etcd-endpoints=http://{store}:2379"),
+            format!("-subnet-file={}", env.display()),
+        ]);
+        command.args(["-iface=eth0", "-ip-masq"]).args(args.flags());
+        let spawn = || Process::spawn("overlayd", command, &log);
+        let mut process = if args.workers { without_tunnel_programs(spawn) } else { spawn() }?;
+        process.wait_for_log("ready subnet", READY_LIMIT)?;
+        let SubnetEnv { bip, mtu, .. } = SubnetEnv::read(&env)?;
+        host.add_docker0(&bip, mtu)?;
+        let container = host.add_container("box", &bip, mtu)?;
+        Ok(Self {
+            container,
+            socket: folder.path().join("overlayd.sock"),
+            _process: process,
+            _folder: folder,
         })
     }
 
-    fn four_streams(&mut self, side: DatapathSide, seconds: u64) -> Result<Vec<(&'static str, f64)>> {
-        let (machine, daemons) = (cpu::machine_busy()?, self.pair(side).cpu_time()?);
-        let moved = traffic::tcp(self.within(side), 4, seconds)?;
-        let machine = cpu::machine_busy()?.saturating_sub(machine);
-        let daemons = self.pair(side).cpu_time()?.saturating_sub(daemons);
-        let gigabytes = moved.bytes / 1e9;
-        Ok(vec![
-            ("tcp4", moved.gbit_per_second),
-            ("cpu_machine", machine.as_secs_f64() / gigabytes),
-            ("cpu_daemons", daemons.as_secs_f64() / gigabytes),
-        ])
+    /// That part of its status; null if it has no shortcut.
+    fn shortcut(&self) -> Result<Value> {
+        let request = http::Request { target: "/v1/datapath", ..Default::default() };
+        let reply = http::send_unix(&self.socket, &request, Duration::from_secs(5))?;
+        ensure!(reply.status == 200, "overlayd's status: {} {}", reply.status, reply.text());
+        Ok(reply.json()?["shortcut"].clone())
     }
-
-    /// The memory of that daemon of the pair which uses more, in MB (10^6 bytes).
-    fn memory(&mut self, side: DatapathSide) -> Result<Vec<(&'static str, f64)>> {
-        let (mut peak, mut end) = (0.0_f64, 0.0_f64);
-        for node in &mut self.pair(side).nodes {
-            let process = node.process()?;
-            let megabytes = |kib: u64| Ok::<_, anyhow::Error>(f64::from(u32::try_from(kib)?) * KIB / 1e6);
-            peak = peak.max(megabytes(process.peak_kib()?)?);
-            end = end.max(megabytes(process.resident_kib()?)?);
-        }
-        Ok(vec![("memory_peak", peak), ("memory_end", end)])
-    }
-}
-
-impl<'f> NodePair<'f> {
-    fn new(overlay: &Overlay<'f>, hosts: [usize; 2], flags: &[&str]) -> Result<Self> {
-        let mut pair = Self { nodes: Vec::new(), containers: Vec::new() };
-        for host in hosts {
-            let node = overlay.node(host, flags).with_context(|| format!("overlayd {}", flags.join(" ")))?;
-            pair.containers.push(node.container(&format!("box{host}"))?);
-            pair.nodes.push(node);
-        }
-        Ok(pair)
-    }
-
-    fn cpu_time(&mut self) -> Result<Duration> {
-        self.nodes.iter_mut().map(|n| n.process()?.cpu_time()).sum()
-    }
-}
-
-fn between<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
-    Path { from: &from.ns, to: &to.ns, address: to.address.into() }
 }
