@@ -55,10 +55,11 @@ macro_rules! fields {
     )+};
 }
 
-/// `struct bpf_tunnel_key`.
+/// `struct bpf_tunnel_key`, from `vni` on. The compiler copies addresses in words of 8 bytes, which the kernel wants aligned on the stack.
 #[derive(Debug, Default)]
-#[repr(C)]
+#[repr(C, align(8))]
 pub struct TunnelKey {
+    pub before: u32,
     pub vni: u32,
     pub remote: Address,
     /// Type of service, time to live and flow label: 0 for the kernel's choice.
@@ -66,7 +67,8 @@ pub struct TunnelKey {
     pub local: Address,
 }
 
-/// Its length before Linux 6.0, without `local`.
+/// Its length; and that before Linux 6.0, without `local`.
+const TUNNEL_KEY: usize = 44;
 const SHORT_TUNNEL_KEY: usize = 28;
 
 #[allow(clippy::missing_errors_doc, reason = "`Refused` says it")]
@@ -149,7 +151,7 @@ impl Skb {
     /// The tunnel that it has come through, if that is of this family.
     pub fn tunnel(&self, underlay: Underlay, key: &mut TunnelKey) -> Result<(), Refused> {
         done(
-            helper!(20, fn(self => *const Self, key => *mut TunnelKey, SHORT_TUNNEL_KEY => usize, underlay as u64 => u64) -> i64),
+            helper!(20, fn(self => *const Self, ptr::from_mut(key).byte_add(4) => *mut TunnelKey, SHORT_TUNNEL_KEY => usize, underlay as u64 => u64) -> i64),
         )
     }
 
@@ -163,8 +165,10 @@ impl Skb {
         // `BPF_F_ZERO_CSUM_TX`. The kernel's devices take no IPv6 packets without a checksum.
         const WITHOUT_CHECKSUM: u64 = 2;
         let flags = if underlay == Underlay::V4 { WITHOUT_CHECKSUM } else { underlay as u64 };
-        let bytes = if with_local { size_of::<TunnelKey>() } else { SHORT_TUNNEL_KEY };
-        done(helper!(21, fn(self => *mut Self, key => *const TunnelKey, bytes => usize, flags => u64) -> i64))
+        let bytes = if with_local { TUNNEL_KEY } else { SHORT_TUNNEL_KEY };
+        done(
+            helper!(21, fn(self => *mut Self, ptr::from_ref(key).byte_add(4) => *const TunnelKey, bytes => usize, flags => u64) -> i64),
+        )
     }
 }
 

@@ -55,12 +55,12 @@ impl Settings {
 
 /// The hardware address of a peer's VXLAN device, and the family of its underlay address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[repr(C, align(8))]
-pub struct PeerKey([u8; 8]);
+#[repr(C)]
+pub struct PeerKey(u64);
 
 impl PeerKey {
     pub fn new([a, b, c, d, e, f]: [u8; 6], underlay: Underlay) -> Self {
-        Self([a, b, c, d, e, f, underlay as u8, 0])
+        Self(u64::from_le_bytes([a, b, c, d, e, f, underlay as u8, 0]))
     }
 
     /// Where packets are counted that no peer has to do with: those for a single station, or those for a group.

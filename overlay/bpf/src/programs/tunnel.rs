@@ -44,7 +44,7 @@ programs! {
             }
             return Verdict::DROP;
         };
-        let key = TunnelKey { vni: settings.vni, remote: peer.address, outer: [0; 2], local: settings.local };
+        let key = TunnelKey { vni: settings.vni, remote: peer.address, local: settings.local, ..TunnelKey::default() };
         if skb.set_tunnel(underlay, &key, settings.names_local != 0).is_err() {
             return Verdict::DROP;
         }
