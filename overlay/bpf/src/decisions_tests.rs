@@ -1,1 +1,335 @@
+//! The programs' decisions, on packets that `etherparse` makes and reads.
 
+use core::net::IpAddr;
+
+use etherparse::{
+    IpHeaders, Ipv4Header, Ipv6Header, NetSlice, PacketBuilder, SlicedPacket, TcpHeader, TransportSlice,
+};
+use proptest::prelude::*;
+
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, HOP_BYTES, Packet, Size, one_hop_on};
+use crate::shortcut::{Addresses, Direction, Prefix, Settings};
+use crate::tunnel::{self, Source, check_source, in_tunnel};
+use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope};
+use crate::way::{Exit, Key, Question, Step, Way, fits, step};
+use crate::{at, put};
+
+const NOW: u64 = 1000;
+const TICKS: u32 = 237;
+
+fn prefix(text: &str) -> Prefix {
+    let (base, bits) = text.split_once('/').unwrap();
+    Prefix::new(base.parse().unwrap(), bits.parse().unwrap())
+}
+
+fn settings() -> Settings {
+    Settings {
+        ticks: TICKS,
+        has_tcp: 1,
+        ipv4: Addresses { network: prefix("172.20.0.0/14"), own: prefix("172.21.1.128/25") },
+        ipv6: Addresses { network: prefix("fd00:17::/48"), own: prefix("fd00:17:0:1::/64") },
+        ..Settings::default()
+    }
+}
+
+/// An IP packet: TCP with this header, or else UDP.
+fn ip(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
+    let headers = match (from.parse().unwrap(), to.parse().unwrap()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => IpHeaders::Ipv4(
+            Ipv4Header {
+                source: from.octets(),
+                destination: to.octets(),
+                time_to_live: 64,
+                ..Ipv4Header::default()
+            },
+            etherparse::Ipv4Extensions::default(),
+        ),
+        (IpAddr::V6(from), IpAddr::V6(to)) => IpHeaders::Ipv6(
+            Ipv6Header {
+                source: from.octets(),
+                destination: to.octets(),
+                hop_limit: 64,
+                ..Ipv6Header::default()
+            },
+            etherparse::Ipv6Extensions::default(),
+        ),
+        ends => panic!("{ends:?}"),
+    };
+    let (builder, mut bytes, payload) = (PacketBuilder::ip(headers), Vec::new(), vec![7; payload]);
+    match tcp {
+        Some(tcp) => builder.tcp_header(tcp).write(&mut bytes, &payload).unwrap(),
+        None => builder.udp(4000, 53).write(&mut bytes, &payload).unwrap(),
+    }
+    bytes
+}
+
+fn segment() -> TcpHeader {
+    TcpHeader { ack: true, acknowledgment_number: 99, ..TcpHeader::new(4000, 80, 1234, 512) }
+}
+
+/// TCP and UDP in both families, each with the length of its IP header.
+fn outgoing(payload: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
+    let ends = [("172.21.1.130", "172.22.2.2", 20), ("fd00:17:0:1::2", "fd00:17:0:2::2", 40)];
+    ends.into_iter().flat_map(move |(from, to, header)| {
+        [Some(segment()), None].map(|tcp| (ip(from, to, tcp, payload), header))
+    })
+}
+
+/// As the programs read it: what follows a short packet is left from an earlier one.
+fn read_with(bytes: &[u8], segment: u32, stale: u8) -> Option<Packet> {
+    let mut head = [stale; HEAD_BYTES];
+    head.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
+    let ether_type = if head[0] >> 4 == 6 { ETHER_IPV6 } else { ETHER_IPV4 };
+    let mut packet = Packet::default();
+    packet.read(ether_type, &head, Size { bytes: bytes.len().try_into().unwrap(), segment }).then_some(packet)
+}
+
+fn read(bytes: &[u8]) -> Packet {
+    read_with(bytes, 0, 0xee).unwrap()
+}
+
+fn forwarded(bytes: &[u8]) -> Vec<u8> {
+    [&one_hop_on(at(bytes, 0))[..], &bytes[HOP_BYTES..]].concat()
+}
+
+fn question(bytes: &[u8]) -> Question {
+    let packet = read(bytes);
+    Question::new(&Key { flow: packet.flow, ..Key::default() }, &packet, Direction::Out, &settings(), NOW)
+}
+
+fn way(bytes: &[u8]) -> Way {
+    let mut way = Way {
+        headers: [0; 64],
+        until: 0,
+        epoch: 0,
+        longest: 0,
+        device: 0,
+        priority: 0,
+        exit: Exit::Later,
+        id: 0,
+    };
+    way.learn(&question(bytes), Exit::Frame, 5, 0);
+    way
+}
+
+#[test]
+fn only_packets_between_this_hosts_subnet_and_another_go_a_way() {
+    for (from, to, out, inward) in [
+        ("172.21.1.130", "172.22.2.2", true, false),
+        ("172.21.1.130", "172.21.1.127", true, false),
+        ("172.21.1.130", "172.21.1.131", false, false),
+        ("172.21.1.130", "172.24.0.1", false, false),
+        ("172.23.255.254", "172.21.1.130", false, true),
+        ("192.0.2.1", "172.21.1.130", false, false),
+        ("fd00:17:0:1::2", "fd00:17:0:2::2", true, false),
+        ("fd00:17:0:1::2", "fd00:18::2", false, false),
+        ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
+    ] {
+        let flow = read(&ip(from, to, None, 0)).flow;
+        let goes = |settings: Settings| [Direction::Out, Direction::In].map(|way| settings.goes(&flow, way));
+        assert_eq!(goes(settings()), [out, inward], "from {from} to {to}");
+        assert_eq!(goes(Settings::default()), [false, false], "a family that the network does not have");
+    }
+}
+
+#[test]
+fn the_host_sees_whatever_is_not_plain() {
+    let tcp = |tcp| ip("172.21.1.130", "172.22.2.2", Some(tcp), 30);
+    let changed = |mut bytes: Vec<u8>, place: usize, to: &[u8]| {
+        bytes[place..place + to.len()].copy_from_slice(to);
+        bytes
+    };
+    let (plain, ipv6) = (tcp(segment()), ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30));
+    for (what, bytes) in [
+        ("SYN", tcp(TcpHeader { syn: true, ..segment() })),
+        ("FIN", tcp(TcpHeader { fin: true, ..segment() })),
+        ("RST", tcp(TcpHeader { rst: true, ..segment() })),
+        ("IP options", changed(plain.clone(), 0, &[0x46])),
+        ("a first fragment", changed(plain.clone(), 6, &[0x20, 0])),
+        ("a later fragment", changed(plain.clone(), 6, &[0, 1])),
+        ("the last hop", changed(plain.clone(), 8, &[1])),
+        ("ICMP", changed(plain.clone(), 9, &[1])),
+        ("a TCP header that is too short", changed(plain.clone(), 32, &[0x40])),
+        ("one that is longer than the packet", changed(plain.clone(), 32, &[0xf0])),
+        ("less than it says", plain[..60].to_vec()),
+        ("more than it says", [&plain[..], &[0; 4]].concat()),
+        ("an extension header", changed(ipv6.clone(), 6, &[44])),
+        ("UDP without a checksum", changed(ipv6.clone(), 46, &[0, 0])),
+    ] {
+        assert_eq!(step(&read(&bytes), Some(&way(&plain)), &settings(), NOW), Step::Show, "{what}");
+    }
+    let padded = [&ip("172.21.1.130", "172.22.2.2", Some(segment()), 0)[..], &[0; 6]].concat();
+    assert_eq!(step(&read(&padded), Some(&way(&plain)), &settings(), NOW), Step::Shortcut);
+    let only_udp = Settings { has_tcp: 0, ..settings() };
+    assert_eq!(
+        [&plain, &ipv6].map(|bytes| step(&read(bytes), None, &only_udp, NOW)),
+        [Step::Show, Step::Ask]
+    );
+}
+
+#[test]
+fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
+    for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
+        let (packet, mut way, last) = (read(&bytes), way(&bytes), NOW + u64::from(TICKS) - 1);
+        let step_at = |way: &Way, now| step(&packet, Some(way), &settings(), now);
+        assert_eq!(step(&packet, None, &settings(), NOW), Step::Ask);
+        assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Shortcut, Step::Ask]);
+        assert_eq!(step(&packet, Some(&way), &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
+        assert_eq!(step(&read(&longer), Some(&way), &settings(), NOW), Step::Ask);
+        way.end();
+        assert_eq!(step_at(&way, NOW), Step::Ask);
+        way.leave(&settings(), NOW);
+        assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Pass, Step::Ask]);
+    }
+    for ((short, _), (longer, _)) in outgoing(0).zip(outgoing(400)) {
+        assert_eq!(step(&read(&longer), Some(&way(&short)), &settings(), NOW), Step::Shortcut);
+    }
+    assert_eq!([65_485, 65_486].map(|bytes| fits(Exit::Tunnel, bytes)), [true, false]);
+}
+
+#[test]
+fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
+    let packet = read_with(&ip("172.21.1.130", "172.22.2.2", Some(segment()), 2821), 1410, 0).unwrap();
+    assert_eq!((packet.longest, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
+}
+
+/// Every bit of the headers, but for lengths, checksums and flags that change when segments are joined.
+#[test]
+fn a_packet_that_the_host_has_changed_is_no_answer() {
+    for (bytes, ip_bytes) in outgoing(30) {
+        let (mut question, passed) = (question(&bytes), forwarded(&bytes));
+        let answers = |question: &Question, bytes: &[u8], direction| {
+            read_with(bytes, 0, 0).is_some_and(|packet| question.is_about(&packet, direction, 1))
+        };
+        assert!(answers(&question, &passed, Direction::Out));
+        assert!(!answers(&question, &passed, Direction::In) && !answers(&question, &bytes, Direction::Out));
+        let transport = if read(&bytes).flow.protocol == 6 { 16 } else { 4 };
+        for (place, bit) in (0..ip_bytes + transport).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
+            let is_checksum = ip_bytes == 20 && (place == 10 || place == 11);
+            let is_psh_or_cwr = place == ip_bytes + 13 && (bit == 3 || bit == 7);
+            let mut changed = passed.clone();
+            changed[place] ^= 1 << bit;
+            let is_answer = answers(&question, &changed, Direction::Out);
+            assert_eq!(is_answer, is_checksum || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
+        }
+        question.close();
+        assert!(!answers(&question, &passed, Direction::Out));
+    }
+}
+
+/// What a VXLAN device at 192.0.2.1 puts before a packet for 192.0.2.2.
+fn envelope(inner: &[u8]) -> Envelope {
+    let payload = [&[8, 0, 0, 0, 0, 0, 7, 0][..], &[4; 6], &[6; 6], &[8, 0], inner].concat();
+    let mut frame = Vec::new();
+    let builder =
+        PacketBuilder::ethernet2([2; 6], [8; 6]).ipv4([192, 0, 2, 1], [192, 0, 2, 2], 64).udp(50_000, 8472);
+    builder.write(&mut frame, &payload).unwrap();
+    put(&mut frame, 40, [0; 2]);
+    at(&frame, 0)
+}
+
+#[test]
+fn only_whole_packets_of_this_tunnel_are_unwrapped() {
+    let (good, end) = (envelope(&[0; 100]), End::new([192, 0, 2, 2], 8472, 7));
+    assert!(end.receives(&good, 100) && end.sends(&good, 100));
+    assert_eq!(
+        (vxlan::sender(&good), vxlan::inner_addresses(&good)[5..7].to_vec()),
+        ([192, 0, 2, 1], vec![4, 6])
+    );
+    let others = [
+        End::new([192, 0, 2, 3], 8472, 7),
+        End::new([192, 0, 2, 2], 4789, 7),
+        End::new([192, 0, 2, 2], 8472, 8),
+    ];
+    assert!(!end.receives(&good, 99) && others.iter().all(|other| !other.receives(&good, 100)));
+    for (what, place, byte) in [
+        ("not IPv4", 12, 0x86),
+        ("options", 14, 0x46),
+        ("a fragment", 20, 0x20),
+        ("TCP", 23, 6),
+        ("another UDP length", 39, 1),
+        ("a group policy", 42, 0x88),
+        ("a tag inside", 62, 0x81),
+    ] {
+        let mut other = good;
+        other[place] = byte;
+        assert!(!end.receives(&other, 100) && !end.sends(&other, 100), "{what}");
+    }
+    let mut checked = good;
+    checked[41] = 1;
+    assert!(end.receives(&checked, 100) && !end.sends(&checked, 100), "a checksum cannot be repeated");
+    let mut blank = good;
+    blank[30..34].fill(0);
+    blank[36..38].fill(0);
+    blank[42..50].fill(0);
+    assert!(!End::default().receives(&blank, 100), "there is no tunnel");
+}
+
+#[test]
+fn congestion_bits_go_out_as_rfc_6040_says_and_marks_are_left_to_the_host() {
+    for (inner, outer) in [(0, 0), (1, 1), (2, 2), (3, 2)] {
+        let mut headers = envelope(&[]);
+        vxlan::fill_in(&mut headers, 100, 0xb8 | inner, 1);
+        assert_eq!(headers[15], outer);
+        for arriving in 0..4 {
+            headers[15] = arriving;
+            assert_eq!(vxlan::is_marked(&headers, inner), arriving != 0 && arriving != outer);
+        }
+    }
+}
+
+#[test]
+fn the_source_check_lets_in_a_peer_from_its_own_host() {
+    let [peer, other] = ["192.0.2.1", "c000:201::1"].map(|address| in_tunnel(address.parse().unwrap()));
+    let cases = [(Some(&peer), &peer), (Some(&peer), &other), (None, &peer)];
+    let judged = |checks_source| {
+        let settings = tunnel::Settings { checks_source, ..tunnel::Settings::default() };
+        cases.map(|(peer, sender)| check_source(&settings, peer, sender))
+    };
+    assert_eq!(judged(1), [Source::Accepted, Source::Spoofed, Source::Unknown]);
+    assert_eq!(judged(0), [Source::Accepted; 3]);
+}
+
+proptest! {
+    #[test]
+    fn a_hop_keeps_the_checksum_right(id: u16, hops in 2_u8.., source: [u8; 4], payload in 0_u16..9000) {
+        let mut header = Ipv4Header::new(payload, hops, etherparse::IpNumber::UDP, source, [10, 0, 0, 1]).unwrap();
+        header.identification = id;
+        header.header_checksum = header.calc_header_checksum();
+        let (after, _) = Ipv4Header::from_slice(&forwarded(&header.to_bytes())).map(|(header, _)| (header, ())).unwrap();
+        prop_assert_eq!((after.time_to_live, after.header_checksum), (hops - 1, after.calc_header_checksum()));
+    }
+
+    #[test]
+    fn the_headers_of_one_packet_fit_any_other(bytes in 20..=vxlan::LONGEST, class: u8, id: u16) {
+        let mut headers = envelope(&[0; 77]);
+        vxlan::fill_in(&mut headers, bytes, class, id);
+        prop_assert!(End::new([0; 4], 8472, 7).sends(&headers, bytes));
+        let frame = [&headers[..], &vec![0; bytes as usize]].concat();
+        let sliced = SlicedPacket::from_ethernet(&frame).unwrap();
+        let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Udp(udp))) = (sliced.net, sliced.transport) else {
+            panic!("no UDP")
+        };
+        let header = ip.header().to_header();
+        prop_assert_eq!((header.identification, header.header_checksum), (id, header.calc_header_checksum()));
+        prop_assert_eq!(udp.payload(), &frame[ENVELOPE_BYTES - 22..]);
+    }
+
+    /// The programs read into a buffer that still has the packet before.
+    #[test]
+    fn what_follows_a_packet_does_not_decide(
+        which in 0_usize..4,
+        changes in prop::collection::vec((0_usize..HEAD_BYTES, any::<u8>()), 0..4),
+        length in 1_usize..80,
+        segment in 0_u32..70_000,
+    ) {
+        let (mut bytes, ip_bytes) = outgoing(80).nth(which).unwrap();
+        let stated = if ip_bytes == 20 { (2, length) } else { (4, length.saturating_sub(40)) };
+        put(&mut bytes, stated.0, u16::try_from(stated.1).unwrap().to_be_bytes());
+        for (place, byte) in changes {
+            bytes[place] = byte;
+        }
+        let [one, other] = [0, 0xff].map(|stale| read_with(&bytes[..length], segment, stale).filter(|packet| packet.is_plain));
+        prop_assert_eq!(one, other);
+    }
+}
