@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, VxlanPeer, number};
 
@@ -176,6 +176,31 @@ pub struct Route {
     pub next_hop: Option<u32>,
     /// The type of service that packets must have to take it; 0 for any.
     pub tos: u8,
+    pub tunnel: Option<RouteTunnel>,
+}
+
+/// The tunnel that a route names (`encap ip6`).
+///
+/// An `external` device notes the path's MTU in a packet's route, by which the host then tells the sender. A packet loses its route when a
+/// program names its tunnel. Outer packets of IPv4 are cut on the way then, but those of IPv6 would vanish. So their routes name it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteTunnel {
+    pub vni: u64,
+    pub from: Ipv6Addr,
+    pub to: Ipv6Addr,
+}
+
+impl RouteTunnel {
+    /// The one that the route to a peer needs.
+    fn to_peer(link: &LinkSpec, peer: &VxlanPeer) -> Option<Self> {
+        match (&link.kind, peer.public_ip) {
+            (
+                KindSpec::Vxlan(VxlanSpec { external: true, vni, local: IpAddr::V6(from), .. }),
+                IpAddr::V6(to),
+            ) => Some(Self { vni: vni.get().into(), from: *from, to }),
+            _ => None,
+        }
+    }
 }
 
 /// No packet has this type of service, as routes look at it: until Linux 6.18 they compare four of its bits, and later the code point 63,
@@ -185,13 +210,13 @@ const OF_NO_PACKET: u8 = 63 << 2;
 impl Route {
     /// The route flannel makes to a peer's subnet.
     pub fn to_peer(to: Subnet) -> Self {
-        Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0 }
+        Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0, tunnel: None }
     }
 
     /// A route that no packet takes. It keeps `network` free: dockerd gives its own networks no addresses to which the host has a route with
     /// the scope "link", which those to peers do not have.
     pub fn reserving(network: Subnet) -> Self {
-        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET }
+        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET, tunnel: None }
     }
 
     /// Whether there can be such a route. The kernel has none for IPv6, and dockerd takes no IPv6 network by itself.
@@ -221,7 +246,7 @@ impl Route {
 
     /// Whether packets take this route as they take flannel's.
     pub fn is_to_peer(&self) -> bool {
-        Self { next_hop: None, ..*self } == Self::to_peer(self.to)
+        Self { next_hop: None, tunnel: None, ..*self } == Self::to_peer(self.to)
     }
 
     /// Whether the next hop object is one that we make, and remove together with the route.
@@ -264,6 +289,15 @@ impl Observed {
             Change::SetFdb(mac, ip) => drop(self.fdb.insert(*mac, *ip)),
             Change::RemoveFdb(mac, _) => drop(self.fdb.remove(mac)),
             Change::SetRoute(route) => {
+                if route.tunnel.is_some() {
+                    let first = Route { tunnel: None, ..*route };
+                    let replaced = self
+                        .routes
+                        .range(first..)
+                        .next()
+                        .filter(|old| old.to == route.to && old.is_to_peer());
+                    replaced.copied().map(|old| self.routes.remove(&old));
+                }
                 self.routes.insert(*route);
                 self.next_hops.extend(route.next_hop);
             }
@@ -441,7 +475,7 @@ pub fn additions(link: &LinkSpec, new: &BTreeMap<Subnet, VxlanPeer>, observed: &
     }
     let is_plain = |route: &&Route| route.is_to_peer() && route.next_hop.is_none();
     let mut plain = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
-    changes.extend(new.keys().map(|subnet| missing_route(*subnet, &mut plain, observed)));
+    changes.extend(new.iter().map(|peer| missing_route(link, peer, &mut plain, observed)));
     changes
 }
 
@@ -499,9 +533,11 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     let (wrong, stale_fdb) = differences(&fdb, &observed.fdb);
     changes.extend(wrong.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
     let mut plain = routes.iter().filter(|r| r.next_hop.is_none()).count();
-    let routes: BTreeSet<Subnet> = routes.into_iter().map(|r| r.to).collect();
-    let missing = peers.keys().filter(|subnet| !routes.contains(subnet));
-    changes.extend(missing.map(|subnet| missing_route(*subnet, &mut plain, observed)));
+    let routes: BTreeSet<_> = routes.into_iter().map(|r| (r.to, r.tunnel)).collect();
+    let link = &desired.link;
+    let missing =
+        peers.iter().filter(|(to, peer)| !routes.contains(&(**to, RouteTunnel::to_peer(link, peer))));
+    changes.extend(missing.map(|peer| missing_route(link, peer, &mut plain, observed)));
 
     changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
     changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
@@ -520,10 +556,16 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
 }
 
 /// Makes a route to a new peer. `plain` counts those that name their next hop themselves.
-fn missing_route(subnet: Subnet, plain: &mut usize, observed: &Observed) -> Change {
-    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops;
+fn missing_route(
+    link: &LinkSpec,
+    (to, peer): (&Subnet, &VxlanPeer),
+    plain: &mut usize,
+    observed: &Observed,
+) -> Change {
+    let tunnel = RouteTunnel::to_peer(link, peer);
+    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops || tunnel.is_some();
     *plain += usize::from(is_plain);
-    Change::SetRoute(if is_plain { Route::to_peer(subnet) } else { Route::by_next_hop(subnet) })
+    Change::SetRoute(if is_plain { Route { tunnel, ..Route::to_peer(*to) } } else { Route::by_next_hop(*to) })
 }
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;

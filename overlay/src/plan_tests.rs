@@ -206,6 +206,23 @@ fn a_peer_that_moved_leaves_nothing_stale_behind() {
 }
 
 #[test]
+fn over_ipv6_the_route_through_an_external_device_names_its_peer_wherever_that_is() {
+    let (from, to) = ("fd99::1".parse().unwrap(), "fd00:2::/64".parse().unwrap());
+    let mut wanted = desired(&[]);
+    wanted.link.kind = KindSpec::Vxlan(VxlanSpec { external: true, local: IpAddr::V6(from), ..vxlan_spec() });
+    // An earlier release has left one without.
+    let mut state = settle(&wanted, Observed::default());
+    state.routes.insert(Route::to_peer(to));
+    for host in ["fd99::2", "fd99::3", "fd99::2"].map(|host| host.parse().unwrap()) {
+        wanted.peers.insert(to, VxlanPeer { mac: mac(2), public_ip: IpAddr::V6(host) });
+        plan(&wanted, &state).iter().for_each(|change| state.note(change));
+        let tunnel = Some(RouteTunnel { vni: 1, from, to: host });
+        assert_eq!(state.routes, [Route { tunnel, ..Route::to_peer(to) }].into());
+        assert_eq!(plan(&wanted, &state), []);
+    }
+}
+
+#[test]
 fn a_departed_peer_loses_its_route_first() {
     let state = settle(&desired(&[3, 4]), Observed::default());
     let expected = vec![

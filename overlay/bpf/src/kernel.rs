@@ -148,7 +148,7 @@ impl Skb {
             == 0
     }
 
-    /// The tunnel that it has come through, if that is of this family.
+    /// The tunnel that it has come through or that its route names, if that is of this family.
     pub fn tunnel(&self, underlay: Underlay, key: &mut TunnelKey) -> Result<(), Refused> {
         done(
             helper!(20, fn(self => *const Self, ptr::from_mut(key).byte_add(4) => *mut TunnelKey, SHORT_TUNNEL_KEY => usize, underlay as u64 => u64) -> i64),

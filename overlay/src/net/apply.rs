@@ -147,7 +147,7 @@ impl Netlink {
                 change => requests.push(number, index, change),
             }
         }
-        let (hidden, refused): (Vec<_>, Vec<_>) =
+        let (hidden, mut refused): (Vec<_>, Vec<_>) =
             self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
                 *errno == Errno::EINVAL && of(changes, *number).is_some_and(is_by_ipv6_gateway)
             });
@@ -160,6 +160,14 @@ impl Netlink {
                 requests.push(number, index, change);
             }
         }
+        // A kernel without `CONFIG_LWTUNNEL` does with a route that names no tunnel.
+        refused.retain(|(number, errno)| match of(changes, *number) {
+            Some(Change::SetRoute(route)) if route.tunnel.is_some() && *errno == Errno::EOPNOTSUPP => {
+                requests.push(*number, index, &Change::SetRoute(Route::to_peer(route.to)));
+                false
+            }
+            _ => true,
+        });
         let refused =
             refused.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
                 let change = of(changes, number)?;

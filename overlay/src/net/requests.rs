@@ -11,7 +11,8 @@
 
 use std::net::IpAddr;
 
-use crate::plan::{Change, Route};
+use super::answers::TUNNEL_OVER_IPV6;
+use crate::plan::{Change, Route, RouteTunnel};
 use crate::types::{Family, Octets};
 
 // Of linux/rtnetlink.h.
@@ -38,6 +39,7 @@ const REPLACE: u16 = 0x100;
 const EXCLUSIVE: u16 = 0x200;
 const CREATE: u16 = 0x400;
 const DUMP: u16 = 0x300;
+const NESTED: u16 = 0x8000;
 
 // Of linux/neighbour.h.
 const PERMANENT: u16 = 0x80;
@@ -204,25 +206,45 @@ impl Requests {
         }
         self.body(&if route.onlink { ONLINK } else { 0 }.to_ne_bytes());
         let device = device.to_ne_bytes();
-        match route.gateway {
-            Some(gateway) => self.attributes(&[(1, &to), (4, &device), (5, &Octets::of(gateway))]),
-            None => self.attributes(&[(1, &to), (4, &device)]),
+        let (gateway, tunnel) = (route.gateway.map(Octets::of), route.tunnel.map(tunnel));
+        let over_ipv6 = TUNNEL_OVER_IPV6.to_ne_bytes();
+        let mut attributes: Vec<(u16, &[u8])> = vec![(1, &to), (4, &device)];
+        attributes.extend(gateway.as_deref().map(|gateway| (5, gateway)));
+        if let Some(tunnel) = &tunnel {
+            attributes.extend([(21, &over_ipv6[..]), (NESTED | 22, tunnel)]);
         }
+        self.attributes(&attributes);
     }
 
     /// Writes the attributes and with them ends the request.
     fn attributes(&mut self, attributes: &[(u16, &[u8])]) {
-        for (kind, value) in attributes {
-            let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-            self.body(&length.to_ne_bytes());
-            self.body(&kind.to_ne_bytes());
-            self.body(value);
-            self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
-        }
+        append(&mut self.bytes, attributes);
         let start = self.starts.last().copied().unwrap_or_default();
         let length = u32::try_from(self.bytes.len() - start).unwrap_or(u32::MAX);
         self.bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
     }
+}
+
+fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
+    for (kind, value) in attributes {
+        let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
+        bytes.extend(length.to_ne_bytes());
+        bytes.extend(kind.to_ne_bytes());
+        bytes.extend(*value);
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+}
+
+/// The attributes `LWTUNNEL_IP6_ID`, `_DST`, `_SRC` and `_FLAGS`.
+fn tunnel(RouteTunnel { vni, from, to }: RouteTunnel) -> Vec<u8> {
+    // Other hosts' devices take no IPv6 packets without one.
+    const WITH_CHECKSUM: [u8; 2] = [0, 1];
+    let mut bytes = Vec::new();
+    append(
+        &mut bytes,
+        &[(1, &vni.to_be_bytes()), (2, &to.octets()), (3, &from.octets()), (6, &WITH_CHECKSUM)],
+    );
+    bytes
 }
 
 #[cfg(test)]

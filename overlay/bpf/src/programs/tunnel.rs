@@ -44,9 +44,11 @@ programs! {
             }
             return Verdict::DROP;
         };
-        let key = TunnelKey { vni: settings.vni, remote: peer.address, local: settings.local, ..TunnelKey::default() };
-        if skb.set_tunnel(underlay, &key, settings.names_local != 0).is_err() {
-            return Verdict::DROP;
+        if !(underlay == Underlay::V6 && is_routed_to(skb, peer)) {
+            let key = TunnelKey { vni: settings.vni, remote: peer.address, local: settings.local, ..TunnelKey::default() };
+            if skb.set_tunnel(underlay, &key, settings.names_local != 0).is_err() {
+                return Verdict::DROP;
+            }
         }
         count_sent(skb, peer);
         Verdict::GO_ON
@@ -67,6 +69,14 @@ programs! {
             _ => Verdict::DROP,
         }
     }
+}
+
+/// Whether the packet's route names the right tunnel already. Then it keeps that route, in which the device notes the path's MTU.
+fn is_routed_to(skb: &Skb, peer: &KnownPeer) -> bool {
+    let mut named = TunnelKey::default();
+    skb.tunnel(Underlay::V6, &mut named).is_ok()
+        && named.vni == TUNNEL_SETTINGS.vni
+        && named.remote == peer.address
 }
 
 /// Checks and counts a frame that has come through a tunnel.
