@@ -17,10 +17,17 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
+use weft_tests::flows;
+use weft_tests::flows::stamped::{Stamped, arrive};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::programs;
+use weft_tests::scene::RUST;
+use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
 use weft_tests::wait::wait_for;
+
+use crate::shortcut::carries;
+use crate::shortcut_ports::passes_the_queue;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 /// Where Debian has the standard plugins.
@@ -68,14 +75,8 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     })?;
 
     let pod = Pod::new(overlay.file("flannel"), &fabric.hosts[1])?;
-    let config = json!({
-        "cniVersion": "0.3.1", "name": "cbr0", "type": "flannel", "subnetFile": overlay.file(&HOSTS[1].to_string()).join("subnet.env"),
-        "dataDir": pod.dir.join("data"), "ipam": {"dataDir": pod.dir.join("ipam")},
-        "delegate": {"hairpinMode": true, "isDefaultGateway": true},
-    });
-    let added: Value = serde_json::from_str(pod.call("ADD", &config)?.ok()?)?;
-    let address = added["ips"][0]["address"].as_str().context("an address")?;
-    let address: Ipv4Addr = address.split('/').next().unwrap_or_default().parse()?;
+    let config = pod.flannel_config(&overlay);
+    let (address, added) = pod.add(&config)?;
     ensure!(address.octets()[..3] == nodes[1].env.base.octets()[..3], "{added} outside {}", nodes[1].env.bip);
 
     // The other host sees the container's own address, because overlayd has put its rules before that one.
@@ -108,6 +109,51 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     })
 }
 
+#[test]
+fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.hosts.iter().try_for_each(Host::add_dockers_rules)?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let nodes = [overlay.node(0, RUST)?, overlay.node(1, RUST)?];
+    let host = &fabric.hosts[1];
+    host.ns.ip("link del docker0")?;
+    let container = nodes[0].container("box")?;
+    let pod = Pod::new(overlay.file("flannel"), host)?;
+    let config = pod.flannel_config(&overlay);
+    // The pod's paths to and from the other host, its port, and the plugin's answer.
+    let connect = || -> Result<_> {
+        let (address, added) = pod.add(&config)?;
+        let there = flows::Path { from: &container.ns, to: &pod.ns, address: address.into() };
+        let back = flows::Path { from: &pod.ns, to: &container.ns, address: container.address.into() };
+        let port = added["interfaces"][1]["name"].as_str().context("the port")?.to_owned();
+        Ok(([there, back], port, added))
+    };
+
+    let (paths, ..) = connect()?;
+    wait_for("the first echo", LIMIT, || ping(paths[0].from, paths[0].address, 56))?;
+    for path in paths {
+        carries(path, &through(&nodes), nodes[0].env.mtu)?;
+    }
+    pod.call("DEL", &config)?.ok()?;
+
+    let (paths, port, added) = connect()?;
+    // At worst overlayd comes between the two plugins. Without TCX it waits for the pod's packets.
+    if tcx_programs(&host.ns, &port)?.is_some() {
+        wait_listed(&nodes[1], "ports", &port)?;
+    }
+    let limits = json!({
+        "cniVersion": "0.3.1", "name": "cbr0", "type": "bandwidth", "prevResult": added,
+        "ingressRate": 80_000_000, "ingressBurst": 8_000_000, "egressRate": 80_000_000, "egressBurst": 8_000_000,
+    });
+    let (_, limited) = pod.add(&limits)?;
+    let ifb = limited["interfaces"][3]["name"].as_str().with_context(|| format!("an ifb in {limited}"))?;
+    wait_listed(&nodes[1], "shaped_ports", &port)?;
+    let flows = [Stamped::start(paths[0])?, Stamped::start(paths[1])?];
+    wait_taken(&through(&nodes[..1]), || arrive(&flows))?;
+    passes_the_queue(&host.ns, &port, &flows[0])?;
+    passes_the_queue(&host.ns, ifb, &flows[1])
+}
+
 /// A namespace that CNI plugins connect.
 struct Pod<'f> {
     ns: Namespace,
@@ -122,9 +168,27 @@ impl<'f> Pod<'f> {
         Ok(Self { ns: Namespace::new("pod")?, host, dir })
     }
 
-    /// Calls the plugin `flannel` as container runtimes do.
+    fn flannel_config(&self, overlay: &Overlay<'_>) -> Value {
+        json!({
+            "cniVersion": "0.3.1", "name": "cbr0", "type": "flannel",
+            "subnetFile": overlay.file(&self.host.address.to_string()).join("subnet.env"),
+            "dataDir": self.dir.join("data"), "ipam": {"dataDir": self.dir.join("ipam")},
+            "delegate": {"hairpinMode": true, "isDefaultGateway": true},
+        })
+    }
+
+    /// Connects it. Returns its address, and all that the plugin says.
+    fn add(&self, config: &Value) -> Result<(Ipv4Addr, Value)> {
+        let added: Value = serde_json::from_str(self.call("ADD", config)?.ok()?)?;
+        let address = added["ips"][0]["address"].as_str().context("an address")?;
+        Ok((address.split('/').next().unwrap_or_default().parse()?, added))
+    }
+
+    /// Calls the configuration's plugin as container runtimes do.
     fn call(&self, what: &str, config: &Value) -> Result<Output> {
-        let mut plugin = self.host.ns.command(self.dir.join("flannel"))?;
+        let name = config["type"].as_str().context("a plugin")?;
+        let dir = if name == "flannel" { &self.dir } else { Path::new(PLUGINS) };
+        let mut plugin = self.host.ns.command(dir.join(name))?;
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
         plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
         command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)

@@ -11,12 +11,14 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_tests::command;
 use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ping};
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{Stamped, arrive};
 use weft_tests::flows::{self, numbered::Numbered};
-use weft_tests::machine::Root;
+use weft_tests::machine::{Machine, Root};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
-use weft_tests::programs;
-use weft_tests::scene::SOON;
+use weft_tests::scene::{RUST, SOON};
+use weft_tests::shortcut::{in_a_second, through, wait_taken};
 use weft_tests::wait::wait_for;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -66,14 +68,8 @@ fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
     )
 }
 
-/// Gives a program of the host its input.
-fn feed(host: &Host, tool: &str, args: &[&str], input: &str) -> Result<()> {
-    let mut command = host.ns.command(programs::tool(tool)?)?;
-    command::run_with(command.args(args), input.as_bytes(), command::DEFAULT_LIMIT)?.ok().map(drop)
-}
-
 fn iptables(host: &Host, rules: &str) -> Result<()> {
-    feed(host, "iptables-restore", &["--noflush"], rules)
+    host.ns.feed("iptables-restore", &["--noflush"], rules)
 }
 
 /// Nodes on the first two hosts, with a container each.
@@ -255,7 +251,7 @@ fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
             tcp dport 22 accept
         }
     }\n";
-    feed(&fabric.hosts[1], "nft", &["-f", "-"], guard)?;
+    fabric.hosts[1].ns.nft(guard)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
     let cure = told(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
@@ -276,7 +272,7 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
             type filter hook input priority 0; policy drop;
         }
     }\n";
-    feed(host, "nft", &["-f", "-"], guard)?;
+    host.ns.nft(guard)?;
     let cure = told(&mut nodes[1], "nftables", "policy drop` in table bridge guard, chain input")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
     mend(&mut nodes[1], &cure)?;
@@ -296,7 +292,7 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
     }}\n",
         boxes[1].address
     );
-    feed(host, "nft", &["-f", "-"], &own)?;
+    host.ns.nft(&own)?;
     reach(&boxes)?;
 
     let guard = "table netdev guard {
@@ -306,12 +302,45 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
             ip protocol { tcp, icmp } accept
         }
     }\n";
-    feed(host, "nft", &["-f", "-"], guard)?;
+    host.ns.nft(guard)?;
     let what = "nftables drops what other hosts send through the tunnel: `policy drop` in table netdev guard, chain uplink";
     let line = nodes[1].process()?.wait_for_log(what, SOON)?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
     mend(&mut nodes[1], &cure_in(&line)?)?;
     reach(&boxes)
+}
+
+/// With `-datapath=rust` flows take the shortcut under the second host's firewall. Its command `shut` stops one that comes in, until `open`.
+fn decides_on_the_shortcut(
+    machine: &Machine,
+    nodes: &mut [Node<'_>],
+    boxes: &[Container],
+    shut: &str,
+    open: &str,
+) -> Result<()> {
+    for node in &mut *nodes {
+        node.stop()?;
+        node.start_with(RUST)?;
+    }
+    reach(boxes)?;
+    let [there, back] = [(&boxes[0], &boxes[1]), (&boxes[1], &boxes[0])].map(|(from, to)| flows::Path {
+        from: &from.ns,
+        to: &to.ns,
+        address: to.address.into(),
+    });
+    // These firewalls refuse what conntrack calls invalid, and it sees few packets of this connection.
+    let connection = Connection::open(there)?;
+    for _ in 0..2 {
+        wait_taken(&through(nodes), || connection.talk_until(in_a_second()))?;
+    }
+    let flows = [Stamped::start(there)?, Stamped::start(back)?];
+    wait_taken(&through(nodes), || arrive(&flows))?;
+    machine.run(shut)?.ok()?;
+    flows[0].is_stopped_after(in_a_second()).context(shut.to_owned())?;
+    machine.run(open)?.ok()?;
+    wait_taken(&through(nodes), || arrive(&flows))?;
+    connection.exchange(1 << 20)?;
+    connection.close()
 }
 
 /// firewalld as its package leaves it: the tunnel's port is shut, and what is forwarded is refused.
@@ -344,6 +373,8 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     }
     reach(&boxes)?;
     nodes[1].process()?.wait_for_log(MENDED, SOON)?;
+    let [shut, open] = ["firewall-cmd --remove-port=8472/udp", "firewall-cmd --reload"];
+    decides_on_the_shortcut(&machine, &mut nodes, &boxes, shut, open)?;
     machine.power_off()
 }
 
@@ -374,6 +405,9 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     // They last.
     machine.run("ufw reload")?.ok()?;
     reach(&boxes)?;
+    let rule = format!("deny proto udp from {}", boxes[0].address);
+    let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
+    decides_on_the_shortcut(&machine, &mut nodes, &boxes, &shut, &open)?;
     machine.power_off()
 }
 
@@ -424,7 +458,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
     stranger.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
     // And once more, when dockerd starts anew, with `--bridge-accept-fwmark=0x1/0x3`.
     for accepting in ["", "meta mark and 3 == 1 counter accept comment \"ALLOW FW MARK\""] {
-        feed(nodes[1].host, "nft", &["-f", "-"], &dockerd_29(boxes[1].address, accepting))?;
+        nodes[1].host.ns.nft(&dockerd_29(boxes[1].address, accepting))?;
         reach(&boxes)?;
         is_cut_off(&stranger.ns, &boxes[1])?;
     }
@@ -441,7 +475,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
     let outcome = Numbered::during(&[path], |sent| {
         for _ in 0..5 {
             sent[0].wait_more(100)?;
-            feed(nodes[1].host, "nft", &["-f", "-"], &others)?;
+            nodes[1].host.ns.nft(&others)?;
         }
         sent[0].wait_more(100)
     })?;

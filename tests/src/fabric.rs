@@ -12,13 +12,12 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command;
 use crate::ns::Namespace;
-use crate::programs;
 use crate::wait::wait_for;
 
 /// The underlay's router, which is the bridge itself.
@@ -27,6 +26,36 @@ pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
 /// The three hosts of the tutorial.
 pub const HOSTS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
+
+/// What dockerd 20 sets up with `--ip-masq=false`.
+const DOCKERS_RULES: &str = "*nat
+:DOCKER - [0:0]
+-A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
+-A DOCKER -i docker0 -j RETURN
+COMMIT
+*filter
+:FORWARD DROP [0:0]
+:DOCKER - [0:0]
+:DOCKER-USER - [0:0]
+:DOCKER-ISOLATION-STAGE-1 - [0:0]
+:DOCKER-ISOLATION-STAGE-2 - [0:0]
+-A FORWARD -j DOCKER-USER
+-A FORWARD -j DOCKER-ISOLATION-STAGE-1
+-A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A FORWARD -o docker0 -j DOCKER
+-A FORWARD -i docker0 ! -o docker0 -j ACCEPT
+-A FORWARD -i docker0 -o docker0 -j ACCEPT
+-A DOCKER-ISOLATION-STAGE-1 -i docker0 ! -o docker0 -j DOCKER-ISOLATION-STAGE-2
+-A DOCKER-ISOLATION-STAGE-1 -j RETURN
+-A DOCKER-ISOLATION-STAGE-2 -o docker0 -j DROP
+-A DOCKER-ISOLATION-STAGE-2 -j RETURN
+-A DOCKER-USER -j RETURN
+COMMIT
+";
+
+/// For [`Fabric::offloads`]: packets are cut to the MTU and joined again, as by network cards.
+pub const AS_CARDS: &str =
+    "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
 
 /// An underlay with hosts on it.
 #[derive(Debug)]
@@ -55,6 +84,13 @@ pub struct Container {
     pub address: Ipv4Addr,
     /// Its IPv6 address, if it has one.
     pub ipv6: Option<Ipv6Addr>,
+}
+
+impl Container {
+    /// The name of its port at the host's bridge.
+    pub fn port(&self) -> String {
+        format!("veth{}", self.address.octets()[3])
+    }
 }
 
 impl Fabric {
@@ -115,6 +151,18 @@ impl Fabric {
         Ok(())
     }
 
+    /// What `ethtool -K` shall say at both ends of each host's cable.
+    ///
+    /// # Errors
+    /// When ethtool fails.
+    pub fn offloads(&self, features: &str) -> Result<()> {
+        for host in &self.hosts {
+            host.ns.run("ethtool", &format!("-K eth0 {features}"))?.ok()?;
+            self.outside.run("ethtool", &format!("-K {} {features}", host.port))?.ok()?;
+        }
+        Ok(())
+    }
+
     /// Pulls the host's cable out, or puts it back: packets vanish, nobody is told.
     ///
     /// # Errors
@@ -150,7 +198,7 @@ impl Fabric {
                 "table {table} {{\n chain in {{ type filter hook input priority 0; }}\n}}\n\
                  add rule {table} in ip saddr {source} drop\n"
             );
-            self.hosts[to].nft(&rules)?;
+            self.hosts[to].ns.nft(&rules)?;
         }
         Ok(())
     }
@@ -162,14 +210,23 @@ impl Fabric {
     pub fn lose_nothing(&self) -> Result<()> {
         // `destroy` is not in every version of nft: what is made first can always be deleted.
         let rules = format!("table {0} {{}}\ndelete table {0}\n", Self::TABLE);
-        self.hosts.iter().try_for_each(|host| host.nft(&rules))
+        self.hosts.iter().try_for_each(|host| host.ns.nft(&rules))
     }
 }
 
 impl Host {
-    fn nft(&self, rules: &str) -> Result<()> {
-        let mut nft = self.ns.command(programs::tool("nft")?)?;
-        command::run_with(nft.args(["-f", "-"]), rules.as_bytes(), command::DEFAULT_LIMIT)?.ok()?;
+    /// Gives the host the packet filter of one with Docker: dockerd's rules for both families, which also see what the bridge passes on.
+    ///
+    /// # Errors
+    /// When the kernel lacks `br_netfilter`, or the rules are refused.
+    pub fn add_dockers_rules(&self) -> Result<()> {
+        if !Path::new("/proc/sys/net/bridge").exists() {
+            self.ns.run("modprobe", "br_netfilter")?.ok()?;
+        }
+        for program in ["iptables", "ip6tables"] {
+            self.ns.sysctl(&format!("net/bridge/bridge-nf-call-{program}"), "1")?;
+            self.ns.feed(&format!("{program}-restore"), &["--noflush"], DOCKERS_RULES)?;
+        }
         Ok(())
     }
 

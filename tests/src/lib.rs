@@ -24,6 +24,7 @@
 //! | [`tutorial`], [`systemd`] | the hand-installation guide's files, and what systemd would run for them |
 //! | [`nodes`] | overlay nodes with any flags and one store, for the data path's tests and measurements |
 //! | [`scene`] | such nodes with containers that reach each other |
+//! | [`shortcut`] | whether packets take the shortcut through a host |
 //! | [`older_kernel`] | programs that find a kernel without the newest parts |
 //! | [`flows`], [`vxlan`] | traffic whose every byte is checked; VXLAN made by hand |
 //! | [`tcpdump`] | tcpdump as a witness |
@@ -67,6 +68,7 @@ pub mod prepared;
 pub mod raw;
 pub mod relay;
 pub mod scene;
+pub mod shortcut;
 pub mod stage;
 pub mod systemd;
 pub mod tcpdump;

@@ -83,6 +83,33 @@ impl Namespace {
         Ok(command::run(&mut command)?.ok()?.to_owned())
     }
 
+    /// Runs one of Debian's programs inside with this input. It must succeed.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn feed(&self, tool: &str, args: &[&str], input: &str) -> Result<()> {
+        let mut command = self.command(programs::tool(tool)?)?;
+        command::run_with(command.args(args), input.as_bytes(), command::DEFAULT_LIMIT)?.ok().map(drop)
+    }
+
+    /// Has `nft` read these commands.
+    ///
+    /// # Errors
+    /// When it refuses them.
+    pub fn nft(&self, commands: &str) -> Result<()> {
+        self.feed("nft", &["-f", "-"], commands)
+    }
+
+    /// The packets that the first counter in a table of nftables has counted. `table` is its family and name.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn counted(&self, table: &str) -> Result<usize> {
+        let out = self.run("nft", &format!("list table {table}"))?;
+        let count = out.ok()?.split_once("counter packets ").and_then(|(_, rest)| rest.split(' ').next());
+        Ok(count.with_context(|| format!("no counter: {out}"))?.parse()?)
+    }
+
     /// Sets a kernel parameter of the namespace, named by its path below `/proc/sys`.
     ///
     /// # Errors

@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::fabric::{Container, Fabric, HOSTS, ping};
+use crate::fabric::{Container, Fabric, HOSTS, Host, ping};
 use crate::flows::Path;
+use crate::flows::stamped::{Shape, Stamped, arrive};
 use crate::nodes::{Node, Overlay};
+use crate::shortcut::{through, wait_taken};
 use crate::wait::wait_for;
 
 /// Place of the first node with our own data plane.
@@ -34,6 +36,13 @@ pub const TRIOS: [[&[&str]; 3]; 3] =
     [[RUST, RUST, KERNEL], [PORTABLE, PORTABLE, KERNEL], [RUST, PORTABLE, KERNEL]];
 /// The patience of a busy machine.
 pub const SOON: Duration = Duration::from_secs(45);
+
+/// The `Backend` of a network config.
+pub const VXLAN: &str = r#"{"Type": "vxlan"}"#;
+/// Another one.
+pub const HOST_GW: &str = r#"{"Type": "host-gw"}"#;
+/// Another one.
+pub const WIREGUARD: &str = r#"{"Type": "wireguard"}"#;
 
 /// Above `SubnetMax` a test may write leases of hosts that do not exist; nobody leases them at random.
 const NETWORK_CONFIG: &str =
@@ -84,6 +93,25 @@ impl<'f> Scene<'f> {
         Self::of(Overlay::new(fabric, DUAL_STACK)?, flags)
     }
 
+    /// The same on hosts with Docker's rules, with this `Backend` in the network config.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
+        fabric.add_ipv6()?;
+        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
+        Self::of(Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?, flags)
+    }
+
+    /// The same with IPv4 alone.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn ipv4_with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
+        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
+        Self::of(Overlay::new(fabric, &NETWORK_CONFIG.replace(VXLAN, backend))?, flags)
+    }
+
     fn of(overlay: Overlay<'f>, flags: &[&[&str]]) -> Result<Self> {
         let mut scene = Self { nodes: Vec::new(), boxes: Vec::new(), overlay };
         for (host, flags) in flags.iter().enumerate() {
@@ -116,12 +144,31 @@ impl<'f> Scene<'f> {
         iter::once(path).chain(ipv6)
     }
 
+    /// Starts a flow of each family from [`A`] to [`B`], then of each back, and waits until they take the shortcut through both hosts.
+    ///
+    /// # Errors
+    /// When they do not.
+    pub fn flows_on_the_shortcut(&self, shape: Shape) -> Result<Vec<Stamped>> {
+        let paths = self.paths(A, B).chain(self.paths(B, A));
+        let flows = paths.map(|path| Stamped::shaped(path, shape)).collect::<Result<Vec<_>>>()?;
+        self.wait_on_the_shortcut(&flows)?;
+        Ok(flows)
+    }
+
+    /// Waits until such flows take it again.
+    ///
+    /// # Errors
+    /// When they do not.
+    pub fn wait_on_the_shortcut(&self, flows: &[Stamped]) -> Result<()> {
+        wait_taken(&through(&self.nodes[..=B]), || arrive(flows))
+    }
+
     /// What `ethtool -K` shall say on the container's `eth0` and on its other end.
     ///
     /// # Errors
     /// When ethtool fails.
     pub fn offloads(&self, at: usize, state: &str) -> Result<()> {
-        let port = format!("veth{}", self.boxes[at].address.octets()[3]);
+        let port = self.boxes[at].port();
         for (ns, device) in [(&self.boxes[at].ns, "eth0"), (&self.nodes[at].host.ns, port.as_str())] {
             let args = format!("-K {device} tx {state} tso {state} gso {state} gro {state}");
             ns.run("ethtool", &args)?.ok()?;

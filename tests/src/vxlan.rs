@@ -7,8 +7,10 @@ use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SetSockOpt, SockFlag, SockType, bind, send, setsockopt, socket, sockopt,
+    AddressFamily, MsgFlags, SetSockOpt, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt,
+    socket, sockopt,
 };
+use nix::sys::time::TimeVal;
 
 use crate::ns::Namespace;
 
@@ -96,6 +98,55 @@ pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket
     setsockopt(&socket, NoChecksum, &1)?;
     socket.send_to(&inner.encapsulated(1), (to, PORT))?;
     Ok(())
+}
+
+/// A datagram of a running UDP flow over IPv4 as it crossed the underlay, but for the first byte of its payload.
+#[derive(Debug)]
+pub struct Recorded {
+    source_port: u16,
+    to: Ipv4Addr,
+    has_checksum: bool,
+    bytes: Vec<u8>,
+}
+
+impl Recorded {
+    /// Takes the next one that passes through `ns` from the host `from` to a container's port `port`.
+    ///
+    /// # Errors
+    /// When none comes.
+    pub fn take(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
+        // Where the UDP headers are.
+        const OUTER: usize = 20;
+        const INNER: usize = OUTER + 8 + 8 + 14 + 20;
+        let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_CLOEXEC);
+        let all = ns.enter(|| socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll))??;
+        setsockopt(&all, sockopt::ReceiveTimeout, &TimeVal::new(30, 0))?;
+        let mut packet = [0; 2048];
+        for _ in 0..10_000 {
+            let got = recv(all.as_raw_fd(), &mut packet, MsgFlags::empty())?;
+            let word = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
+            let is_tunnelled = got > INNER + 8 && packet[12..16] == from.octets() && word(OUTER + 2) == PORT;
+            if is_tunnelled && word(INNER + 2) == port {
+                let (source_port, has_checksum) = (word(OUTER), word(OUTER + 6) != 0);
+                // The inner checksum was left to a network card. Zero is "none".
+                packet[INNER + 6..INNER + 8].fill(0);
+                packet[INNER + 8] ^= 0xff;
+                let to = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
+                return Ok(Self { source_port, to, has_checksum, bytes: packet[OUTER + 8..got].to_vec() });
+            }
+        }
+        anyhow::bail!("no datagram from {from} to port {port}")
+    }
+
+    /// What sends it again, from the address that the namespace has.
+    ///
+    /// # Errors
+    /// When the port is taken there.
+    pub fn repeater(&self, from: &Namespace) -> Result<impl Fn() -> Result<()>> {
+        let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, self.source_port)))??;
+        setsockopt(&socket, NoChecksum, &i32::from(!self.has_checksum))?;
+        Ok(move || Ok(socket.send_to(&self.bytes, (self.to, PORT)).map(drop)?))
+    }
 }
 
 /// Sends a frame through the overlay's device as if the host's stack had made it.

@@ -1,15 +1,18 @@
 //! Traffic whose every byte is checked: TCP of any length ([`tcp`]), UDP of any size ([`udp`]), a pulse that
 //! shows for how long a path was interrupted ([`pulse`]), and datagrams that show what was lost meanwhile ([`numbered`]).
+//! A [`connection`] and [`stamped`] datagrams stay while the test changes the hosts under them.
 //!
 //! Sockets are opened inside the namespaces, the threads belong to the test. Each byte of a stream is known from its
 //! place in it, so that what is lost, doubled, swapped or damaged on the way is seen.
 
+pub mod connection;
 pub mod numbered;
 pub mod pulse;
+pub mod stamped;
 pub mod tcp;
 pub mod udp;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -31,6 +34,15 @@ pub struct Path<'a> {
     pub to: &'a Namespace,
     /// The receiver's address.
     pub address: IpAddr,
+}
+
+/// Where a conversation takes place, if the kernel is not to choose.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Ports {
+    /// The receiver's port.
+    pub listening: u16,
+    /// What the sender asks for instead, so that somebody on the way has to translate it.
+    pub dialled: Option<SocketAddr>,
 }
 
 /// What a stream consists of, over and over: noise that is the same each time.

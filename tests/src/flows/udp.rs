@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{Path, pattern};
+use super::{Path, Ports, pattern};
 use crate::ns::Namespace;
 
 /// After this a datagram is lost.
@@ -22,8 +22,12 @@ pub(super) struct SocketPair {
 
 impl SocketPair {
     pub(super) fn new(path: Path<'_>) -> Result<Self> {
-        let far = path.to.enter(|| UdpSocket::bind((path.address, 0)))??;
-        let target = far.local_addr()?;
+        Self::at(path, Ports::default())
+    }
+
+    pub(super) fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
+        let far = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
+        let target = ports.dialled.unwrap_or(far.local_addr()?);
         let near = path.from.enter(|| {
             let any: IpAddr = match target {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -67,17 +71,27 @@ pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Resu
 /// # Errors
 /// When one is missing or is not what was sent.
 pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result<()> {
+    segmented_flow(path, segment, count, 1)
+}
+
+/// The same `times` times between the same ports.
+///
+/// # Errors
+/// As [`segmented_datagrams`].
+pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
     let pair = SocketPair::new(path)?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
     let (size, mut buffer) = (usize::from(segment), vec![0_u8; 65_536]);
     // The last one is shorter, as the end of a message is.
     let whole = &pattern()[..size * count - size / 2];
-    let sent = pair.near.send(whole).with_context(|| format!("{} bytes in one call", whole.len()))?;
-    ensure!(sent == whole.len(), "{sent} of {} bytes sent", whole.len());
-    for (n, expected) in whole.chunks(size).enumerate() {
-        let place = format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
-        let got = pair.far.recv(&mut buffer).with_context(|| place.clone())?;
-        ensure!(&buffer[..got] == expected, "{place}: {got} bytes, not what was sent");
+    for _ in 0..times {
+        let sent = pair.near.send(whole).with_context(|| format!("{} bytes in one call", whole.len()))?;
+        ensure!(sent == whole.len(), "{sent} of {} bytes sent", whole.len());
+        for (n, expected) in whole.chunks(size).enumerate() {
+            let place = format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
+            let got = pair.far.recv(&mut buffer).with_context(|| place.clone())?;
+            ensure!(&buffer[..got] == expected, "{place}: {got} bytes, not what was sent");
+        }
     }
     Ok(())
 }

@@ -1,0 +1,119 @@
+//! TCP and UDP take the shortcut with each backend, on hosts with Docker's rules, and arrive as they were sent.
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
+use weft_tests::flows::Path;
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::udp::{datagrams, segmented_flow};
+use weft_tests::nodes::Node;
+use weft_tests::scene::{A, B, HOST_GW, K, KERNEL, RUST, SOON, Scene, VXLAN, WIREGUARD};
+use weft_tests::shortcut::{Passage, received_by, sent_by, through, wait_taken};
+use weft_tests::wait::wait_for;
+
+/// What the hosts' cables do with packets, one after the other. With the last, checksums are really made and checked.
+const CABLES: [(&str, &str); 3] = [("whole", "tso on"), ("cut", AS_CARDS), ("cut and summed", "tx off")];
+
+#[test]
+fn vxlan_takes_it_also_to_and_from_flannels_device() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST, KERNEL])?;
+    each_cable_carries(&fabric, &scene, &[(A, B), (B, A), (A, K), (K, A)])?;
+    peers_are_counted(&scene)
+}
+
+#[test]
+fn vxlan_takes_it_in_a_network_without_ipv6() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    each_cable_carries(&fabric, &scene, &[(A, B)])
+}
+
+#[test]
+fn direct_routing_takes_it() -> Result<()> {
+    takes_it(r#"{"Type": "vxlan", "DirectRouting": true}"#)
+}
+
+#[test]
+fn host_gw_takes_it() -> Result<()> {
+    takes_it(HOST_GW)
+}
+
+#[test]
+fn wireguard_takes_it() -> Result<()> {
+    takes_it(WIREGUARD)
+}
+
+fn takes_it(backend: &str) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, backend, &[RUST, RUST])?;
+    peers_are_counted(&scene)?;
+    each_cable_carries(&fabric, &scene, &[(A, B), (B, A)])
+}
+
+fn each_cable_carries(fabric: &Fabric, scene: &Scene<'_>, pairs: &[(usize, usize)]) -> Result<()> {
+    for (name, features) in CABLES {
+        fabric.offloads(features)?;
+        for &(from, to) in pairs {
+            let ends = [(from, sent_by(&scene.nodes[from])), (to, received_by(&scene.nodes[to]))];
+            let passages: Vec<_> = ends.iter().filter(|(node, _)| *node != K).map(|(_, it)| *it).collect();
+            for path in scene.paths(from, to) {
+                carries(path, &passages, scene.nodes[from].env.mtu)
+                    .with_context(|| format!("from {from} to {to} at {}, packets {name}", path.address))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Each kind of packet takes the shortcut in these passages.
+pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Result<()> {
+    let fits = u16::try_from(mtu)? - if path.address.is_ipv4() { 28 } else { 48 };
+    let sizes = [0, 1, 17, 64, 512, 513, usize::from(fits) - 1, usize::from(fits)];
+    wait_taken(passages, || datagrams(path, sizes.repeat(8))).context("UDP")?;
+    // A flow whose datagrams sometimes come in fragments, which go the ordinary way.
+    datagrams(path, [64, 64, 64, 5000, 64, usize::from(fits) + 1, 64])?;
+    wait_taken(passages, || {
+        segmented_flow(path, fits, 20, 12)?;
+        // For passages in the other direction.
+        datagrams(path, [64; 20])
+    })
+    .context("UDP in super-frames")?;
+    let connection = Connection::open(path)?;
+    wait_taken(passages, || connection.exchange(1 << 20)).context("TCP")?;
+    connection.close()
+}
+
+/// What takes the shortcut is counted for the peer, and only once.
+fn peers_are_counted(scene: &Scene<'_>) -> Result<()> {
+    const DATAGRAMS: usize = 200;
+    let counts = || {
+        Ok::<_, anyhow::Error>(
+            [frames(&scene.nodes[A], &scene.nodes[B])?, frames(&scene.nodes[B], &scene.nodes[A])?].concat(),
+        )
+    };
+    let (before, mut sent) = (counts()?, 0);
+    wait_taken(&through(&scene.nodes[..=B]), || {
+        sent += DATAGRAMS as u64;
+        datagrams(scene.path(A, B), [100; DATAGRAMS])
+    })?;
+    wait_for("the peers' counts", SOON, || {
+        let grown: Vec<u64> = counts()?.iter().zip(&before).map(|(now, was)| now - was).collect();
+        // The hosts send each other a few packets of their own.
+        ensure!(
+            grown.iter().all(|count| (sent..sent + 100).contains(count)),
+            "{grown:?} for {sent} datagrams"
+        );
+        Ok(())
+    })
+}
+
+/// The frames that a node has sent to a peer, and those that it has received from it.
+fn frames(node: &Node<'_>, peer: &Node<'_>) -> Result<[u64; 2]> {
+    let status = node.datapath_status()?;
+    let lists = [&status["engine"]["peers"], &status["traffic"]];
+    let mut peers = lists.iter().filter_map(|list| list.as_array()).flatten();
+    let subnet = format!("{}/24", peer.env.base);
+    let peer = peers.find(|it| it["subnet"] == subnet).with_context(|| format!("{subnet} in {status}"))?;
+    let count = |name| peer[name].as_u64().with_context(|| format!("{name} in {peer}"));
+    Ok([count("sent_frames")?, count("received_frames")?])
+}

@@ -1,0 +1,127 @@
+//! Flows that run on the shortcut while overlayd ends, hangs, starts with other flags or captures.
+
+#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
+use weft_tests::nodes::Node;
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, Scene, VXLAN};
+use weft_tests::shortcut::has_programs;
+use weft_tests::{command, programs};
+
+/// So long after overlayd's last sign of life no packet takes the shortcut.
+const ORPHANED: Duration = Duration::from_secs(3);
+
+/// Has the host count the datagrams that it forwards.
+fn count_forwarded(host: &Namespace) -> Result<()> {
+    host.nft("table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp counter; }; }")
+}
+
+/// Makes sure, by that count, that the flows go the ordinary way.
+fn go_the_ordinary_way(host: &Namespace, flows: &[Stamped]) -> Result<()> {
+    let before = host.counted("inet seen")?;
+    arrive(flows)?;
+    let (seen, sent) = (host.counted("inet seen")? - before, flows.len() * ENOUGH);
+    ensure!(seen >= sent, "the host's rules have seen {seen} of {sent} datagrams");
+    Ok(())
+}
+
+#[test]
+fn no_packet_is_lost_when_overlayd_ends_or_hangs_with_vxlan() -> Result<()> {
+    nothing_is_lost(VXLAN)
+}
+
+#[test]
+fn no_packet_is_lost_when_overlayd_ends_or_hangs_with_host_gw() -> Result<()> {
+    nothing_is_lost(HOST_GW)
+}
+
+fn nothing_is_lost(backend: &str) -> Result<()> {
+    type Step = fn(&mut Node<'_>) -> Result<()>;
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::with_docker(&fabric, backend, &[RUST, RUST])?;
+    let host = &fabric.hosts[A].ns;
+    count_forwarded(host)?;
+    let connection = Connection::open(scene.path(A, B))?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let [stop, kill, start, freeze, thaw]: [Step; 5] = [
+        |node| node.stop(),
+        |node| node.kill9(),
+        |node| node.start(),
+        |node| node.process()?.signal(Signal::SIGSTOP),
+        |node| node.process()?.signal(Signal::SIGCONT),
+    ];
+    for (name, leave, stays_away, come_back) in [
+        ("restarted", stop, false, start),
+        ("killed and started at once", kill, false, start),
+        ("stopped", stop, true, start),
+        ("killed", kill, true, start),
+        ("frozen", freeze, true, thaw),
+    ] {
+        let begin = Instant::now();
+        connection.exchange(300_000)?;
+        leave(&mut scene.nodes[A])?;
+        if stays_away {
+            flows[0].arrivals_after(Instant::now() + ORPHANED)?;
+            go_the_ordinary_way(host, &flows).context(name)?;
+            connection.exchange(300_000).context(name)?;
+        }
+        come_back(&mut scene.nodes[A])?;
+        scene.wait_on_the_shortcut(&flows).context(name)?;
+        flows.iter().try_for_each(|flow| flow.is_whole_since(begin)).context(name)?;
+    }
+    connection.close()
+}
+
+#[test]
+fn other_flags_take_the_shortcut_and_its_programs_away() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let (host, port) = (&fabric.hosts[A].ns, scene.boxes[A].port());
+    count_forwarded(host)?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    for flags in [&["-datapath=rust", "-datapath-shortcut=false"], KERNEL] {
+        for device in [&port, "eth0"] {
+            ensure!(has_programs(host, device)?, "{device} has no program on the shortcut");
+        }
+        // It has no chance to tidy up.
+        scene.nodes[A].kill9()?;
+        scene.nodes[A].start_with(flags)?;
+        let status = scene.nodes[A].datapath_status()?;
+        ensure!(status.get("shortcut").is_none(), "{flags:?}: {status}");
+        for device in [&port, "eth0", "docker0"] {
+            ensure!(!has_programs(host, device)?, "{flags:?}: {device} still has a program");
+        }
+        go_the_ordinary_way(host, &flows).with_context(|| format!("{flags:?}"))?;
+        scene.nodes[A].stop()?;
+        scene.nodes[A].start_with(RUST)?;
+        scene.wait_on_the_shortcut(&flows).with_context(|| format!("after {flags:?}"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_capture_has_every_packet_of_running_flows() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let (dir, begin) = (scene.overlay.file(&HOSTS[A].to_string()), Instant::now());
+    let file = dir.join("capture.pcapng");
+    let mut cli = fabric.hosts[A].ns.command(programs::ours("cli")?)?;
+    cli.args(["overlay", "datapath", "--packets=400", "--seconds=25", "--socket"]);
+    command::run(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?.ok()?;
+    let capture = std::fs::read(file)?;
+    for flow in &flows {
+        let numbers = flow.numbers_in(&capture);
+        let span = numbers.first().zip(numbers.last()).map(|(first, last)| last - first + 1);
+        ensure!(numbers.len() >= ENOUGH && span == Some(numbers.len()), "to {}: {numbers:?}", flow.target);
+    }
+    scene.wait_on_the_shortcut(&flows).context("after the capture")?;
+    flows.iter().try_for_each(|flow| flow.is_whole_since(begin))
+}

@@ -1,0 +1,150 @@
+//! The shortcut and what is at the containers' ports: queues of traffic control, containers that are replaced, and routers.
+
+use std::net::Ipv4Addr;
+use std::slice;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
+use weft_tests::flows::udp::Mailbox;
+use weft_tests::flows::{Path, Ports};
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, RUST, SOON, Scene, VXLAN};
+use weft_tests::shortcut::{
+    self, in_a_second, is_not_taken, received_by, tcx_programs, through, wait_listed, wait_taken,
+};
+use weft_tests::wait::wait_for;
+
+const TBF: &str = "root tbf rate 80mbit burst 1mb latency 1s";
+
+/// Makes sure that, from a second after now, the flow's datagrams go through the device's `tbf`.
+pub(crate) fn passes_the_queue(host: &Namespace, device: &str, flow: &Stamped) -> Result<()> {
+    let queued = || -> Result<u64> {
+        let out = host.run("tc", &format!("-s -j qdisc show dev {device} root"))?;
+        let queues: Value = serde_json::from_str(out.ok()?)?;
+        ensure!(queues[0]["kind"] == "tbf", "{out}");
+        queues[0]["packets"].as_u64().with_context(|| format!("{out}"))
+    };
+    flow.arrivals_after(in_a_second())?;
+    let before = queued()?;
+    arrive(slice::from_ref(flow))?;
+    let passed = queued()? - before;
+    ensure!(passed >= ENOUGH as u64, "{passed} of {ENOUGH} datagrams have passed the queue of {device}");
+    Ok(())
+}
+
+#[test]
+fn queues_that_are_added_under_running_flows_get_their_packets() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let (leaving, coming) = (&flows[0], &flows[1]);
+    let (node, host, port) = (&scene.nodes[A], &fabric.hosts[A].ns, scene.boxes[A].port());
+    let tc = |args: &str| host.run("tc", args)?.ok().map(drop);
+
+    tc(&format!("qdisc add dev {port} {TBF}"))?;
+    wait_listed(node, "shaped_ports", &port)?;
+    passes_the_queue(host, &port, coming)?;
+    tc(&format!("qdisc del dev {port} root"))?;
+    scene.wait_on_the_shortcut(&flows).context("without the port's queue")?;
+
+    // What a container sends is shaped on a device beside its port. Without TCX the port has overlayd's `clsact` for the filter.
+    host.ip("link add ifb9 up type ifb")?;
+    tc(&format!("qdisc add dev ifb9 {TBF}"))?;
+    if tcx_programs(host, &port)?.is_some() {
+        tc(&format!("qdisc add dev {port} ingress"))?;
+    }
+    tc(&format!(
+        "filter add dev {port} ingress pref 900 u32 match u32 0 0 action mirred egress redirect dev ifb9"
+    ))?;
+    wait_listed(node, "shaped_ports", &port)?;
+    passes_the_queue(host, "ifb9", leaving)?;
+    tc(&format!("filter del dev {port} ingress pref 900"))?;
+    if tcx_programs(host, &port)?.is_some() {
+        tc(&format!("qdisc del dev {port} ingress"))?;
+    }
+    scene.wait_on_the_shortcut(&flows).context("without the port's filter")?;
+
+    for (device, flow) in [("docker0", coming), ("flannel.1", leaving)] {
+        tc(&format!("qdisc add dev {device} {TBF}"))?;
+        wait_for("the shortcut to be off", SOON, || {
+            let status = shortcut::status(node)?;
+            let names_it = status["reason"].as_str().is_some_and(|reason| reason.contains(device));
+            ensure!(status["on"] == false && names_it, "{status}");
+            Ok(())
+        })?;
+        passes_the_queue(host, device, flow)?;
+        is_not_taken(&through(slice::from_ref(node)), || arrive(&flows))?;
+        tc(&format!("qdisc del dev {device} root"))?;
+        scene.wait_on_the_shortcut(&flows).with_context(|| format!("without the queue of {device}"))?;
+    }
+
+    // The shortcut ends before the uplink's queue.
+    tc(&format!("qdisc add dev eth0 {TBF}"))?;
+    passes_the_queue(host, "eth0", leaving)?;
+    scene.wait_on_the_shortcut(&flows).context("with a queue at the uplink")
+}
+
+#[test]
+fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let (node, host, old) = (&scene.nodes[B], &fabric.hosts[B].ns, &scene.boxes[B]);
+
+    // A port that has left the bridge is cut off, although it is still up.
+    host.ip(&format!("link set {} nomaster", old.port()))?;
+    let moment = in_a_second();
+    flows.iter().try_for_each(|flow| flow.is_stopped_after(moment))?;
+    host.ip(&format!("link set {} master docker0", old.port()))?;
+    scene.wait_on_the_shortcut(&flows).context("back at the bridge")?;
+
+    host.ip(&format!("link del {}", old.port()))?;
+    let new = node.container_at("new", old.address)?;
+    let mailbox = Mailbox::open_at(&new.ns, (new.address, flows[0].target.port()))?;
+    // Without TCX a port gets the shortcut when its container has sent something.
+    let _back = Stamped::start(Path { from: &new.ns, ..scene.path(B, A) })?;
+    wait_taken(&[received_by(node)], || {
+        let next = |_| wait_for("a datagram for the new container", SOON, || mailbox.next()?.context("none"));
+        (0..ENOUGH).map(next).try_for_each(|datagram| datagram.map(drop))
+    })
+}
+
+/// The router has to cut what the host hands it in one piece, so the segments' size must be right.
+#[test]
+fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let (router, server) = (&scene.boxes[B], Namespace::new("server")?);
+    let (address, mtu) = (Ipv4Addr::new(10, 9, 0, 2), scene.nodes[B].env.mtu);
+    router
+        .ns
+        .ip(&format!("link add lan mtu {mtu} type veth peer name eth0 mtu {mtu} netns {}", server.name()))?;
+    for (ns, device, number) in [(&router.ns, "lan", 1), (&server, "eth0", 2)] {
+        ns.ip(&format!("address add 10.9.0.{number}/24 dev {device}"))?;
+        ns.ip(&format!("link set {device} up"))?;
+    }
+    server.ip("route add default via 10.9.0.1")?;
+    router.ns.run("ethtool", "-K lan tx off")?.ok()?;
+    router.ns.sysctl("net/ipv4/ip_forward", "1")?;
+    router
+        .ns
+        .run("iptables", &format!("-t nat -A PREROUTING -i eth0 -p tcp -j DNAT --to-destination {address}"))?
+        .ok()?;
+    router.ns.nft(
+        "table ip refused { chain out { type filter hook output priority 0; icmp type destination-unreachable counter; }; }",
+    )?;
+
+    let path = Path { from: &scene.boxes[A].ns, to: &server, address: address.into() };
+    let connection =
+        Connection::at(path, Ports { listening: 7000, dialled: Some((router.address, 7000).into()) })?;
+    for features in ["tso on", AS_CARDS] {
+        fabric.offloads(features)?;
+        wait_taken(&through(&scene.nodes), || connection.exchange(4 << 20)).context(features)?;
+        let refused = router.ns.counted("ip refused")?;
+        ensure!(refused == 0, "{features}: the router has refused {refused} packets");
+    }
+    connection.close()
+}

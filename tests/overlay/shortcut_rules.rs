@@ -1,0 +1,234 @@
+//! The host still decides: its rules, routes and connection table hold for flows that run on the shortcut.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::flows::Ports;
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{Arrival, ENOUGH, Shape, Stamped, arrive};
+use weft_tests::flows::udp::Mailbox;
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, HOST_GW, RUST, SOON, Scene, VXLAN, WIREGUARD};
+use weft_tests::shortcut::{in_a_second, is_not_taken, through, wait_taken};
+use weft_tests::wait::wait_for;
+
+/// Changes a rule of both families.
+fn rule(ns: &Namespace, args: &str) -> Result<()> {
+    ["iptables", "ip6tables"].iter().try_for_each(|program| ns.run(program, args)?.ok().map(drop))
+}
+
+#[test]
+fn new_drops_and_routes_hold_within_a_second_with_vxlan() -> Result<()> {
+    drops_and_routes_hold(VXLAN, Some("8472"))
+}
+
+#[test]
+fn new_drops_and_routes_hold_within_a_second_with_host_gw() -> Result<()> {
+    drops_and_routes_hold(HOST_GW, None)
+}
+
+#[test]
+fn new_drops_and_routes_hold_within_a_second_with_wireguard() -> Result<()> {
+    // Its own packets never take the shortcut.
+    drops_and_routes_hold(WIREGUARD, None)
+}
+
+/// All changes are made on one host, which sends half of the flows and receives the others.
+fn drops_and_routes_hold(backend: &str, tunnel_port: Option<&str>) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, backend, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let (leaving, coming) = flows.split_at(2);
+    let host = &fabric.hosts[A].ns;
+    let are_stopped = |flows: &[Stamped]| {
+        let moment = in_a_second();
+        flows.iter().try_for_each(|flow| flow.is_stopped_after(moment))
+    };
+
+    let mut drops = vec![("DOCKER-USER -p udp".to_owned(), &flows[..])];
+    if let Some(port) = tunnel_port {
+        drops.push((format!("OUTPUT -p udp --dport {port}"), leaving));
+        drops.push((format!("INPUT -p udp --dport {port}"), coming));
+    }
+    for (packets, stopped) in drops {
+        rule(host, &format!("-I {packets} -j DROP"))?;
+        are_stopped(stopped).context(packets.clone())?;
+        rule(host, &format!("-D {packets} -j DROP"))?;
+        scene.wait_on_the_shortcut(&flows).with_context(|| format!("after {packets}"))?;
+    }
+
+    let blackholes = |verb: &str| {
+        let change =
+            |flow: &Stamped| host.ip(&format!("route {verb} blackhole {}", flow.target.ip())).map(drop);
+        flows.iter().try_for_each(change)
+    };
+    blackholes("add")?;
+    are_stopped(&flows).context("routes into a black hole")?;
+    blackholes("del")?;
+    scene.wait_on_the_shortcut(&flows).context("after the routes")?;
+
+    // The receiver's address is somewhere else now.
+    let (source, target) = (scene.boxes[A].address, scene.boxes[B].address);
+    fabric.outside.ip(&format!("address add {target} dev lo"))?;
+    fabric.outside.ip(&format!("route add {source} via {}", HOSTS[A]))?;
+    let elsewhere = Mailbox::open_at(&fabric.outside, (target, leaving[0].target.port()))?;
+    host.ip(&format!("route add {target} via {ROUTER}"))?;
+    are_stopped(&leaving[..1]).context("a route to another place")?;
+    (0..ENOUGH)
+        .try_for_each(|_| wait_for("datagrams there", SOON, || elsewhere.next()?.context("none")).map(drop))
+}
+
+#[test]
+fn flows_that_the_host_marks_or_changes_leave_the_shortcut() -> Result<()> {
+    const TOS: u8 = 8 << 2;
+    type Check = fn(&Arrival) -> bool;
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape { tos: TOS, ..Shape::default() })?;
+    let host = &fabric.hosts[A].ns;
+    let all_arrive = |check: Check| {
+        let moment = in_a_second();
+        for flow in &flows {
+            let arrivals = flow.arrivals_after(moment)?;
+            ensure!(arrivals.iter().all(check), "at {}: {arrivals:?}", flow.target);
+        }
+        Ok(())
+    };
+    // Two hosts route them.
+    let unchanged: Check = |it| (it.tos, it.ttl) == (TOS, 62);
+    all_arrive(unchanged)?;
+
+    let treatments: [(&[&str], Check); 3] = [
+        (&["meta mark set 0x100"], unchanged),
+        (&["ip dscp set 10", "ip6 dscp set 10"], |it| it.tos == 10 << 2),
+        (&["ip ttl set 33", "ip6 hoplimit set 33"], |it| (32..=33).contains(&it.ttl)),
+    ];
+    for (statements, check) in treatments {
+        let rules = statements.join("; meta l4proto udp ");
+        host.nft(&format!(
+            "table inet treat {{ chain forward {{ type filter hook forward priority mangle; meta l4proto udp {rules}; }}; }}"
+        ))?;
+        all_arrive(check).context(rules.clone())?;
+        is_not_taken(&through(&scene.nodes[..=A]), || all_arrive(check)).context(rules)?;
+        host.nft("delete table inet treat")?;
+        scene.wait_on_the_shortcut(&flows)?;
+    }
+
+    // A class of service for the tunnel's own packets.
+    fabric.outside.nft(&format!(
+        "table bridge plain {{ chain in {{ type filter hook prerouting priority 0; \
+         ip saddr {} udp dport 8472 ip dscp != 46 counter; }}; }}",
+        HOSTS[A]
+    ))?;
+    host.run("iptables", "-t mangle -A POSTROUTING -p udp --dport 8472 -j DSCP --set-dscp 46")?.ok()?;
+    all_arrive(unchanged)?;
+    let before = fabric.outside.counted("bridge plain")?;
+    all_arrive(unchanged)?;
+    let plain = fabric.outside.counted("bridge plain")? - before;
+    ensure!(
+        before > 0 && plain == 0,
+        "{before} packets without the class before the rule held, {plain} after"
+    );
+    Ok(())
+}
+
+#[test]
+fn flows_that_the_host_translates_never_take_the_shortcut() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    drop(scene.flows_on_the_shortcut(Shape::default())?);
+    let [own, other] = [A, B].map(|node| IpAddr::from(scene.boxes[node].address));
+    let base = scene.nodes[A].env.base;
+    let bridge: IpAddr = scene.nodes[A].env.bip.split('/').next().unwrap_or_default().parse()?;
+    let service = IpAddr::from([10, 96, 0, 1]);
+    // On A: who sends, the chain and what it does, what is asked for, the source that the receiver sees.
+    let cases = [
+        (A, "PREROUTING", format!("DNAT --to-destination {other}:7000"), (service, 80), own),
+        (A, "PREROUTING", format!("DNAT --to-destination {other}:7001"), (other, 81), own),
+        (B, "PREROUTING", format!("DNAT --to-destination {own}:7002"), (own, 82), other),
+        (B, "PREROUTING", format!("DNAT --to-destination {own}:7003"), (bridge, 83), other),
+        (A, "POSTROUTING", "MASQUERADE".to_owned(), (other, 7004), base.into()),
+        (B, "POSTROUTING", "MASQUERADE".to_owned(), (own, 7005), bridge),
+    ];
+    // In a table of its own, before overlayd's rules, which would keep these packets from being masqueraded.
+    let mut table = "*nat\n".to_owned();
+    for (_, chain, target, (address, port), _) in &cases {
+        for protocol in ["tcp", "udp"] {
+            table += &format!("-I {chain} -d {address} -p {protocol} --dport {port} -j {target}\n");
+        }
+    }
+    fabric.hosts[A].ns.feed("iptables-restore", &["--noflush"], &format!("{table}COMMIT\n"))?;
+
+    is_not_taken(&through(&scene.nodes[..=A]), || {
+        let mut running = Vec::new();
+        for (listening, (from, _, target, dialled, source)) in (7000..).zip(&cases) {
+            let path = scene.path(*from, if *from == A { B } else { A });
+            let ports = Ports { listening, dialled: Some(SocketAddr::from(*dialled)) };
+            let flow = Stamped::shaped(path, Shape { ports, ..Shape::default() })?;
+            running.push((flow, Connection::at(path, ports).context(target.clone())?, *source));
+        }
+        let moment = in_a_second();
+        for (flow, connection, source) in &running {
+            connection.exchange(200_000)?;
+            let arrivals = flow.arrivals_after(moment)?;
+            ensure!(arrivals.iter().all(|it| it.from == *source), "at {}: {arrivals:?}", flow.target);
+            connection.exchange(200_000)?;
+            let seen = connection.far.peer_addr()?;
+            ensure!(seen.ip() == *source, "{seen} is seen at {}", flow.target);
+        }
+        arrive(&running.into_iter().map(|(flow, ..)| flow).collect::<Vec<_>>())
+    })
+}
+
+/// As ufw, firewalld and kube-proxy have it.
+#[test]
+fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    for host in &fabric.hosts {
+        host.ns.nft(
+            "table inet strict { chain forward { type filter hook forward priority -10; ct state invalid counter drop; }; }",
+        )?;
+    }
+    let passages = through(&scene.nodes);
+    for path in scene.paths(A, B) {
+        let [closed, reset] = [Connection::open(path)?, Connection::open(path)?];
+        let port = closed.far.local_addr()?.port();
+        for _ in 0..3 {
+            // Conntrack misses more than a window.
+            wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
+            closed.talk_until(in_a_second())?;
+            // Whichever packet it has seen last, the entry of an idle connection must not end within minutes.
+            for host in &fabric.hosts {
+                let (state, seconds) = tracked(&host.ns, path.address, port)?;
+                ensure!(
+                    state == "ESTABLISHED" && seconds > 400_000,
+                    "{}: {state} for {seconds} s",
+                    host.address
+                );
+            }
+        }
+        wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
+        for host in &fabric.hosts {
+            let invalid = host.ns.counted("inet strict")?;
+            ensure!(invalid == 0 || path.address.is_ipv6(), "{} has dropped {invalid} packets", host.address);
+        }
+        closed.close()?;
+        reset.reset()?;
+        for host in &fabric.hosts {
+            let (state, seconds) = tracked(&host.ns, path.address, port)?;
+            ensure!(seconds <= 120, "{}: {state} for {seconds} s after the end", host.address);
+        }
+    }
+    Ok(())
+}
+
+/// The state of the TCP connection to this server in a host's table, and the seconds until it is forgotten.
+fn tracked(host: &Namespace, address: IpAddr, port: u16) -> Result<(String, u32)> {
+    let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
+    let out = host.run("conntrack", &format!("-L -f {family} -p tcp -d {address} --dport {port}"))?;
+    let words: Vec<&str> = out.ok()?.split_ascii_whitespace().collect();
+    let ["tcp", _, seconds, state, ..] = words[..] else { anyhow::bail!("no entry: {out}") };
+    Ok((state.to_owned(), seconds.parse()?))
+}

@@ -1,0 +1,123 @@
+//! A TCP connection both of whose ends the test holds: it says when bytes flow, and how the connection ends.
+
+#![expect(clippy::disallowed_methods, reason = "talks until a moment of real time")]
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::libc::linger;
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::{PATIENCE, PERIOD, Path, Ports, check, pattern};
+use crate::wait::wait_for;
+
+/// An established connection.
+#[derive(Debug)]
+pub struct Connection {
+    /// The client's end.
+    pub near: TcpStream,
+    /// The server's end.
+    pub far: TcpStream,
+}
+
+impl Connection {
+    /// Connects.
+    ///
+    /// # Errors
+    /// When that does not succeed within a minute.
+    pub fn open(path: Path<'_>) -> Result<Self> {
+        Self::at(path, Ports::default())
+    }
+
+    /// Connects to this port.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
+        let listener = path.to.enter(|| TcpListener::bind((path.address, ports.listening)))??;
+        listener.set_nonblocking(true)?;
+        let target = ports.dialled.unwrap_or(listener.local_addr()?);
+        let near = path.from.enter(|| TcpStream::connect_timeout(&target, PATIENCE))?;
+        let near = near.with_context(|| format!("connecting to {target}"))?;
+        let (far, _) = wait_for("a TCP connection", PATIENCE, || Ok(listener.accept()?))?;
+        for end in [&near, &far] {
+            end.set_nonblocking(false)?;
+            end.set_nodelay(true)?;
+            end.set_read_timeout(Some(PATIENCE))?;
+            end.set_write_timeout(Some(PATIENCE))?;
+        }
+        Ok(Self { near, far })
+    }
+
+    /// Sends so many bytes to the server, then as many back, and checks each.
+    ///
+    /// # Errors
+    /// When the connection stands still for a minute, or a byte is not what was sent.
+    pub fn exchange(&self, bytes: usize) -> Result<()> {
+        for (from, to, name) in [(&self.near, &self.far, "server"), (&self.far, &self.near, "client")] {
+            thread::scope(|scope| {
+                let sending = scope.spawn(|| send(from, bytes));
+                receive(to, bytes)?;
+                sending.join().map_err(|_| anyhow!("the sender panicked"))?
+            })
+            .with_context(|| format!("{bytes} bytes to the {name} at {:?}", to.local_addr()))?;
+        }
+        Ok(())
+    }
+
+    /// Exchanges a little again and again, until `moment` has passed.
+    ///
+    /// # Errors
+    /// As [`Self::exchange`].
+    pub fn talk_until(&self, moment: Instant) -> Result<()> {
+        while Instant::now() < moment {
+            self.exchange(60_000)?;
+            thread::sleep(Duration::from_millis(40));
+        }
+        self.exchange(60_000)
+    }
+
+    /// Closes one end after the other.
+    ///
+    /// # Errors
+    /// When the other end does not hear of it.
+    pub fn close(self) -> Result<()> {
+        for (from, mut to) in [(&self.near, &self.far), (&self.far, &self.near)] {
+            from.shutdown(Shutdown::Write)?;
+            ensure!(to.read(&mut [0]).context("waiting for FIN")? == 0, "bytes came instead of FIN");
+        }
+        Ok(())
+    }
+
+    /// Has the client abort.
+    ///
+    /// # Errors
+    /// When the server does not hear of it.
+    pub fn reset(mut self) -> Result<()> {
+        setsockopt(&self.near, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
+        drop(self.near);
+        let heard = self.far.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(heard == Err(ErrorKind::ConnectionReset), "{heard:?} instead of a reset");
+        Ok(())
+    }
+}
+
+fn send(mut stream: &TcpStream, bytes: usize) -> Result<()> {
+    for sent in (0..bytes).step_by(PERIOD) {
+        stream.write_all(&pattern()[..PERIOD.min(bytes - sent)])?;
+    }
+    Ok(())
+}
+
+fn receive(mut stream: &TcpStream, bytes: usize) -> Result<()> {
+    let mut buffer = vec![0; PERIOD];
+    for received in (0..bytes).step_by(PERIOD) {
+        let part = &mut buffer[..PERIOD.min(bytes - received)];
+        stream.read_exact(part)?;
+        check(part, received as u64)?;
+    }
+    Ok(())
+}

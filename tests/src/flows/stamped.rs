@@ -1,0 +1,268 @@
+//! A paced UDP flow whose datagrams say when they were sent. It shows from which moment on a change of a host has held, however late the
+//! test gets to look.
+
+#![expect(clippy::disallowed_methods, reason = "stamps datagrams with real time")]
+
+use std::collections::BTreeSet;
+use std::io::IoSliceMut;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+
+use super::udp::SocketPair;
+use super::{PATIENCE, Path, Ports, pattern};
+use crate::wait::wait_for;
+
+const INTERVAL: Duration = Duration::from_millis(8);
+/// Room for minutes of small datagrams.
+const RECEIVER_BYTES: usize = 8 << 20;
+/// A datagram starts with this, the sender's port and its number. The rest is the pattern.
+const MAGIC: &[u8] = b"stamps";
+/// So many datagrams show what a path does with all.
+pub const ENOUGH: usize = 30;
+
+/// What the datagrams of a flow are like.
+#[derive(Debug, Clone, Copy)]
+pub struct Shape {
+    /// Of the payload, at least 16.
+    pub bytes: usize,
+    /// DSCP and, in the lowest two bits, ECN.
+    pub tos: u8,
+    pub ports: Ports,
+}
+
+impl Default for Shape {
+    fn default() -> Self {
+        Self { bytes: 64, tos: 0, ports: Ports::default() }
+    }
+}
+
+/// A datagram that has arrived unchanged.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival {
+    pub number: usize,
+    /// The source that the receiver saw.
+    pub from: IpAddr,
+    pub tos: u8,
+    pub ttl: u8,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    /// By number. Each is taken before its datagram is sent.
+    stamps: Vec<Instant>,
+    arrivals: Vec<Arrival>,
+    foreign: usize,
+}
+
+#[derive(Debug)]
+struct Shared {
+    pair: SocketPair,
+    /// The start of each datagram.
+    label: Vec<u8>,
+    bytes: usize,
+    stop: AtomicBool,
+    log: Mutex<Log>,
+}
+
+/// A flow that runs until it is dropped.
+#[derive(Debug)]
+pub struct Stamped {
+    /// The sender's socket.
+    pub source: SocketAddr,
+    /// The receiver's socket.
+    pub target: SocketAddr,
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Stamped {
+    /// Starts a flow of small datagrams.
+    ///
+    /// # Errors
+    /// When a socket cannot be opened.
+    pub fn start(path: Path<'_>) -> Result<Self> {
+        Self::shaped(path, Shape::default())
+    }
+
+    /// Starts a flow of such datagrams.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn shaped(path: Path<'_>, shape: Shape) -> Result<Self> {
+        let pair = SocketPair::at(path, shape.ports)?;
+        let (near, far) = (&pair.near, &pair.far);
+        setsockopt(far, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
+        far.set_read_timeout(Some(INTERVAL * 5))?;
+        if path.address.is_ipv4() {
+            setsockopt(near, sockopt::Ipv4Tos, &i32::from(shape.tos))?;
+            setsockopt(far, sockopt::IpRecvTos, &true)?;
+            setsockopt(far, sockopt::Ipv4RecvTtl, &true)?;
+        } else {
+            setsockopt(near, sockopt::Ipv6TClass, &i32::from(shape.tos))?;
+            setsockopt(far, sockopt::Ipv6RecvTClass, &true)?;
+            setsockopt(far, sockopt::Ipv6RecvHopLimit, &true)?;
+        }
+        let (source, target) = (near.local_addr()?, far.local_addr()?);
+        let label = [MAGIC, &source.port().to_be_bytes(), &target.port().to_be_bytes()].concat();
+        let (stop, log) = (AtomicBool::new(false), Mutex::default());
+        let shared = Arc::new(Shared { pair, label, bytes: shape.bytes, stop, log });
+        let threads = [Shared::send, Shared::receive].map(|work| {
+            let shared = Arc::clone(&shared);
+            thread::spawn(move || work(&shared))
+        });
+        Ok(Self { source, target, shared, threads: threads.into() })
+    }
+
+    /// Waits for [`ENOUGH`] datagrams that were sent after `moment`, which may lie ahead.
+    ///
+    /// # Errors
+    /// When they do not arrive within a minute.
+    pub fn arrivals_after(&self, moment: Instant) -> Result<Vec<Arrival>> {
+        wait_for(&format!("datagrams at {}", self.target), PATIENCE, || {
+            let arrivals = self.shared.log().arrivals_after(moment);
+            ensure!(arrivals.len() >= ENOUGH, "{} of {ENOUGH}", arrivals.len());
+            Ok(arrivals)
+        })
+    }
+
+    /// Waits until [`ENOUGH`] datagrams were sent after `moment`, wherever they go.
+    ///
+    /// # Errors
+    /// When that takes a minute.
+    pub fn wait_sent_after(&self, moment: Instant) -> Result<()> {
+        wait_for("datagrams to be sent", PATIENCE, || {
+            let sent = self.shared.log().stamps.iter().rev().take_while(|stamp| **stamp > moment).count();
+            ensure!(sent >= ENOUGH, "{sent} of {ENOUGH}");
+            Ok(())
+        })
+    }
+
+    /// Makes sure that what is sent after `moment` does not arrive.
+    ///
+    /// # Errors
+    /// When it does.
+    pub fn is_stopped_after(&self, moment: Instant) -> Result<()> {
+        self.wait_sent_after(moment)?;
+        let arrived = self.shared.log().arrivals_after(moment).len();
+        ensure!(arrived == 0, "{arrived} datagrams from {} still came to {}", self.source, self.target);
+        Ok(())
+    }
+
+    /// Makes sure that each datagram has arrived, once, that was sent between `moment` and now.
+    ///
+    /// # Errors
+    /// With the numbers of those that are missing.
+    pub fn is_whole_since(&self, moment: Instant) -> Result<()> {
+        let end = self.shared.log().stamps.len();
+        // What was overtaken has time to come.
+        self.arrivals_after(Instant::now())?;
+        let log = self.shared.log();
+        let arrivals = log.arrivals_after(moment);
+        let numbers: BTreeSet<usize> = arrivals.iter().map(|arrival| arrival.number).collect();
+        let lost: Vec<_> = (0..end).filter(|n| log.stamps[*n] > moment && !numbers.contains(n)).collect();
+        ensure!(lost.is_empty(), "of {end} datagrams to {} these were lost: {lost:?}", self.target);
+        ensure!(numbers.len() == arrivals.len(), "datagrams came twice to {}", self.target);
+        Ok(())
+    }
+
+    /// How many datagrams the receiver got that the sender has not sent.
+    pub fn foreign(&self) -> usize {
+        self.shared.log().foreign
+    }
+
+    /// The numbers of this flow's datagrams in a capture file of any format.
+    pub fn numbers_in(&self, capture: &[u8]) -> BTreeSet<usize> {
+        (0..capture.len()).filter_map(|at| self.shared.number(&capture[at..])).collect()
+    }
+}
+
+impl Drop for Stamped {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            thread.join().ok();
+        }
+    }
+}
+
+/// Waits until [`ENOUGH`] datagrams of each flow have arrived that were sent from now on.
+///
+/// # Errors
+/// When they do not within a minute.
+pub fn arrive(flows: &[Stamped]) -> Result<()> {
+    let now = Instant::now();
+    flows.iter().try_for_each(|flow| flow.arrivals_after(now).map(drop))
+}
+
+impl Log {
+    fn arrivals_after(&self, moment: Instant) -> Vec<Arrival> {
+        let first = self.stamps.partition_point(|stamp| *stamp <= moment);
+        self.arrivals.iter().filter(|arrival| arrival.number >= first).copied().collect()
+    }
+}
+
+impl Shared {
+    fn log(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn datagram(&self, number: usize) -> Vec<u8> {
+        let number = u32::try_from(number).unwrap_or(u32::MAX).to_be_bytes();
+        let mut datagram = [&self.label[..], &number, &pattern()[..self.bytes]].concat();
+        datagram.truncate(self.bytes);
+        datagram
+    }
+
+    fn number(&self, datagram: &[u8]) -> Option<usize> {
+        usize::try_from(u32::from_be_bytes(*datagram.strip_prefix(&self.label[..])?.first_chunk()?)).ok()
+    }
+
+    fn send(&self) {
+        for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
+            self.log().stamps.push(Instant::now());
+            // An error, such as an ICMP message about an earlier one, is a loss.
+            self.pair.near.send(&self.datagram(number)).ok();
+            thread::sleep(INTERVAL);
+        }
+    }
+
+    fn receive(&self) {
+        let mut buffer = vec![0; self.bytes + 1];
+        while !self.stop.load(Ordering::Relaxed) {
+            let Ok((got, arrival)) = receive_with_header(&self.pair.far, &mut buffer) else { continue };
+            match self.number(&buffer[..got]).filter(|number| buffer[..got] == self.datagram(*number)) {
+                Some(number) => self.log().arrivals.push(Arrival { number, ..arrival }),
+                None => self.log().foreign += 1,
+            }
+        }
+    }
+}
+
+/// The length of the next datagram, and what its IP header said.
+fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(i32, i32));
+    let message =
+        recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
+    let from = message.address.context("a datagram without a source")?;
+    let ipv4 = from.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
+    let from = ipv4.or(from.as_sockaddr_in6().map(|address| address.ip().into())).context("its family")?;
+    let mut arrival = Arrival { number: 0, from, tos: 0, ttl: 0 };
+    for control in message.cmsgs()? {
+        match control {
+            ControlMessageOwned::Ipv4Tos(tos) => arrival.tos = tos,
+            ControlMessageOwned::Ipv6TClass(tos) => arrival.tos = u8::try_from(tos)?,
+            ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
+                arrival.ttl = u8::try_from(ttl)?;
+            }
+            _ => {}
+        }
+    }
+    Ok((message.bytes, arrival))
+}
