@@ -405,6 +405,7 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     // They last.
     machine.run("ufw reload")?.ok()?;
     reach(&boxes)?;
+    machine.run("ufw route delete deny in on flannel.1")?.ok()?;
     let rule = format!("deny proto udp from {}", boxes[0].address);
     let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
     decides_on_the_shortcut(&machine, &mut nodes, &boxes, &shut, &open)?;

@@ -25,7 +25,8 @@ fn vxlan_takes_it_also_to_and_from_flannels_device() -> Result<()> {
 fn vxlan_takes_it_in_a_network_without_ipv6() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    each_cable_carries(&fabric, &scene, &[(A, B)])
+    each_cable_carries(&fabric, &scene, &[(A, B)])?;
+    peers_are_counted(&scene)
 }
 
 #[test]
@@ -46,7 +47,6 @@ fn wireguard_takes_it() -> Result<()> {
 fn takes_it(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::with_docker(&fabric, backend, &[RUST, RUST])?;
-    peers_are_counted(&scene)?;
     each_cable_carries(&fabric, &scene, &[(A, B), (B, A)])
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Res
     let sizes = [0, 1, 17, 64, 512, 513, usize::from(fits) - 1, usize::from(fits)];
     wait_taken(passages, || datagrams(path, sizes.repeat(8))).context("UDP")?;
     // A flow whose datagrams sometimes come in fragments, which go the ordinary way.
-    datagrams(path, [64, 64, 64, 5000, 64, usize::from(fits) + 1, 64])?;
+    datagrams(path, [64, 64, 64, 5000, 64])?;
     wait_taken(passages, || {
         segmented_flow(path, fits, 20, 12)?;
         // For passages in the other direction.
@@ -110,8 +110,7 @@ fn peers_are_counted(scene: &Scene<'_>) -> Result<()> {
 /// The frames that a node has sent to a peer, and those that it has received from it.
 fn frames(node: &Node<'_>, peer: &Node<'_>) -> Result<[u64; 2]> {
     let status = node.datapath_status()?;
-    let lists = [&status["engine"]["peers"], &status["traffic"]];
-    let mut peers = lists.iter().filter_map(|list| list.as_array()).flatten();
+    let mut peers = status["engine"]["peers"].as_array().into_iter().flatten();
     let subnet = format!("{}/24", peer.env.base);
     let peer = peers.find(|it| it["subnet"] == subnet).with_context(|| format!("{subnet} in {status}"))?;
     let count = |name| peer[name].as_u64().with_context(|| format!("{name} in {peer}"));

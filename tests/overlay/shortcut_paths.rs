@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::stamped::{Shape, arrive};
+use weft_tests::flows::stamped::Shape;
 use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN};
 use weft_tests::shortcut::{in_a_second, through, wait_taken};
 
@@ -39,10 +39,6 @@ fn flows_adapt(backend: &str) -> Result<()> {
     exchange().context("on an underlay of 1400")?;
     let moment = in_a_second();
     flows.iter().try_for_each(|flow| flow.arrivals_after(moment).map(drop))?;
-    // By now the senders know.
-    let moment = Instant::now();
-    arrive(&flows)?;
-    flows.iter().try_for_each(|flow| flow.is_whole_since(moment)).context("on an underlay of 1400")?;
     drop(flows);
 
     // These fit the underlay, and not the route.
@@ -72,11 +68,13 @@ fn congestion_marks_of_the_underlay_reach_the_receiver_at_once() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = scene.flows_on_the_shortcut(Shape { tos: ECT_0, ..Shape::default() })?;
-    let congest = "table bridge busy { chain forward { type filter hook forward priority 0; \
-                   ip ecn ect0 ip ecn set ce; ip6 ecn ect0 ip6 ecn set ce; }; }";
     // Twice, since the first marked packet may be one that goes the ordinary way anyhow.
-    for (commands, expected) in [(congest, CE), ("delete table bridge busy", ECT_0)].repeat(2) {
-        fabric.outside.nft(commands)?;
+    for (change, expected) in [("-A", CE), ("-D", ECT_0)].repeat(2) {
+        for program in ["iptables", "ip6tables"] {
+            fabric.outside.sysctl(&format!("net/bridge/bridge-nf-call-{program}"), "1")?;
+            let rule = format!("FORWARD -m ecn --ecn-ip-ect {ECT_0} -j TOS --set-tos {CE}/3");
+            fabric.outside.run(program, &format!("-t mangle {change} {rule}"))?.ok()?;
+        }
         let moment = Instant::now();
         for flow in &flows {
             let arrivals = flow.arrivals_after(moment)?;

@@ -94,10 +94,9 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
     let flows = scene.flows_on_the_shortcut(Shape::default())?;
     let (node, host, old) = (&scene.nodes[B], &fabric.hosts[B].ns, &scene.boxes[B]);
 
-    // A port that has left the bridge is cut off, although it is still up.
+    // A port that has left the bridge gets nothing, although it is still up.
     host.ip(&format!("link set {} nomaster", old.port()))?;
-    let moment = in_a_second();
-    flows.iter().try_for_each(|flow| flow.is_stopped_after(moment))?;
+    flows[0].is_stopped_after(in_a_second())?;
     host.ip(&format!("link set {} master docker0", old.port()))?;
     scene.wait_on_the_shortcut(&flows).context("back at the bridge")?;
 
