@@ -7,11 +7,11 @@ use etherparse::{
 };
 use proptest::prelude::*;
 
-use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, HOP_BYTES, Packet, Size, one_hop_on};
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, Packet, Size, one_hop_on};
 use crate::shortcut::{Addresses, Direction, Prefix, Settings};
 use crate::tunnel::{self, Source, check_source, in_tunnel};
 use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope};
-use crate::way::{Exit, Key, Question, Step, Way, fits, step};
+use crate::way::{Exit, Key, NO_TICKET, Question, Step, Ticket, Way, fits, step};
 use crate::{at, put};
 
 const NOW: u64 = 1000;
@@ -81,7 +81,9 @@ fn read_with(bytes: &[u8], segment: u32, stale: u8) -> Option<Packet> {
     head.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
     let ether_type = if head[0] >> 4 == 6 { ETHER_IPV6 } else { ETHER_IPV4 };
     let mut packet = Packet::default();
-    packet.read(ether_type, &head, Size { bytes: bytes.len().try_into().unwrap(), segment }).then_some(packet)
+    let is_ip = packet.read(ether_type, &head, Size { bytes: bytes.len().try_into().unwrap(), segment });
+    packet.read_details(&head);
+    is_ip.then_some(packet)
 }
 
 fn read(bytes: &[u8]) -> Packet {
@@ -89,26 +91,25 @@ fn read(bytes: &[u8]) -> Packet {
 }
 
 fn forwarded(bytes: &[u8]) -> Vec<u8> {
-    [&one_hop_on(at(bytes, 0))[..], &bytes[HOP_BYTES..]].concat()
+    let mut bytes = bytes.to_vec();
+    one_hop_on(bytes.first_chunk_mut().unwrap());
+    bytes
 }
 
-fn question(bytes: &[u8]) -> Question {
-    let packet = read(bytes);
-    Question::new(&Key { flow: packet.flow, ..Key::default() }, &packet, Direction::Out, &settings(), NOW)
+fn question(bytes: &[u8], now: u64) -> Question {
+    let (packet, mut question) = (read(bytes), Question::default());
+    question.ask(&Key { flow: packet.flow, ..Key::default() }, &packet, Direction::Out, &settings(), now);
+    question
+}
+
+fn answer(way: &mut Way, bytes: &[u8], ticket: Ticket, now: u64) {
+    way.learn(&question(bytes, now), ticket, Exit::Container, &settings(), now);
 }
 
 fn way(bytes: &[u8]) -> Way {
-    let mut way = Way {
-        headers: [0; 64],
-        until: 0,
-        epoch: 0,
-        longest: 0,
-        device: 0,
-        priority: 0,
-        exit: Exit::Later,
-        id: 0,
-    };
-    way.learn(&question(bytes), Exit::Frame, 5, 0);
+    let mut way = Way::UNKNOWN;
+    way.hold(1);
+    answer(&mut way, bytes, 1, NOW);
     way
 }
 
@@ -176,7 +177,7 @@ fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
         assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Shortcut, Step::Ask]);
         assert_eq!(step(&packet, Some(&way), &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
         assert_eq!(step(&read(&longer), Some(&way), &settings(), NOW), Step::Ask);
-        way.end();
+        way.hold(NO_TICKET);
         assert_eq!(step_at(&way, NOW), Step::Ask);
         way.leave(&settings(), NOW);
         assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Pass, Step::Ask]);
@@ -185,6 +186,47 @@ fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
         assert_eq!(step(&read(&longer), Some(&way(&short)), &settings(), NOW), Step::Shortcut);
     }
     assert_eq!([65_485, 65_486].map(|bytes| fits(Exit::Tunnel, bytes)), [true, false]);
+}
+
+#[test]
+fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
+    let [long, short] = [1400, 10].map(|payload| ip("172.22.2.2", "172.21.1.130", None, payload));
+    let next = |way: &Way| step(&read(&long), Some(way), &settings(), NOW);
+    let mut way = Way::UNKNOWN;
+    (1..=3).for_each(|ticket| way.hold(ticket));
+    for (ticket, bytes, then) in [(1, &long, Step::Ask), (2, &long, Step::Ask), (3, &short, Step::Shortcut)] {
+        answer(&mut way, bytes, ticket, NOW);
+        assert_eq!(next(&way), then, "after {ticket}");
+    }
+    // One that asks nothing, such as a fragment, is behind them.
+    way.hold(4);
+    way.hold(NO_TICKET);
+    answer(&mut way, &long, 4, NOW);
+    assert_eq!(next(&way), Step::Ask);
+    // The queue never runs empty.
+    let answers = (0..5000).position(|_| {
+        way.hold(6);
+        answer(&mut way, &long, 5, NOW);
+        next(&way) == Step::Shortcut
+    });
+    assert!(answers.is_some_and(|answers| answers > 1000), "{answers:?}");
+    // Answers to short packets keep no long ones on the shortcut.
+    let later = NOW + u64::from(TICKS);
+    for now in [later - 1, later] {
+        answer(&mut way, &short, 7, now);
+    }
+    let steps = [&short, &long].map(|bytes| step(&read(bytes), Some(&way), &settings(), later));
+    assert_eq!(steps, [Step::Shortcut, Step::Ask]);
+}
+
+#[test]
+fn only_short_packets_of_tcp_skip_the_last_queue_and_not_right_after_an_answer() {
+    let tcp = |payload| way(&ip("172.22.2.2", "172.21.1.130", Some(segment()), payload));
+    let cases = [(100, 6, NOW + 2), (100, 6, NOW + 1), (100, 17, NOW + 2), (1400, 6, NOW + 2)];
+    assert_eq!(
+        cases.map(|(payload, protocol, now)| tcp(payload).arrives_at_once(protocol, now)),
+        [true, false, false, false]
+    );
 }
 
 #[test]
@@ -197,7 +239,7 @@ fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
 #[test]
 fn a_packet_that_the_host_has_changed_is_no_answer() {
     for (bytes, ip_bytes) in outgoing(30) {
-        let (mut question, passed) = (question(&bytes), forwarded(&bytes));
+        let (mut question, passed) = (question(&bytes, NOW), forwarded(&bytes));
         let answers = |question: &Question, bytes: &[u8], direction| {
             read_with(bytes, 0, 0).is_some_and(|packet| question.is_about(&packet, direction, 1))
         };

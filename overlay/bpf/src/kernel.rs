@@ -12,6 +12,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 
 use crate::packet::Address;
 use crate::tunnel::Underlay;
+use crate::way::Ticket;
 
 /// Calls the helper of this number, which `linux/bpf.h` lists. To the compiler the number is its address.
 macro_rules! helper {
@@ -82,8 +83,7 @@ impl Skb {
         has_vlan_tag at 20;
         priority at 32;
         device at 40;
-        /// `tc_index`, which stays with a packet on its way through the host. Unlike the mark, no rule and no route looks at it.
-        ticket at 44;
+        index at 44;
         /// Of all segments, at a device that it leaves by.
         wire_bytes at 160;
         segments at 164;
@@ -100,9 +100,15 @@ impl Skb {
         unsafe { ptr::write_volatile(&raw mut self.0[32 / 4], priority) }
     }
 
-    pub fn set_ticket(&mut self, ticket: u32) {
+    /// It is kept in `tc_index`, which stays with a packet on its way through the host. Unlike the mark, no rule and no route looks at that.
+    pub fn ticket(&self) -> Ticket {
+        let [low, high, ..] = self.index().to_le_bytes();
+        Ticket::from_le_bytes([low, high])
+    }
+
+    pub fn set_ticket(&mut self, ticket: Ticket) {
         // SAFETY: it comes from a reference.
-        unsafe { ptr::write_volatile(&raw mut self.0[44 / 4], ticket) }
+        unsafe { ptr::write_volatile(&raw mut self.0[44 / 4], ticket.into()) }
     }
 
     /// Copies bytes from this place on; `to` is not empty.

@@ -13,6 +13,7 @@
 //! | `kernel` | the kernel's packets, maps and helpers as safe types |
 
 #![cfg_attr(not(test), no_std)]
+#![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "a comment that repeats a name says nothing")]
 
@@ -57,6 +58,18 @@ mod plain {
         tunnel::PeerKey: 8,
         tunnel::KnownPeer: 72,
     }
+}
+
+/// Has the compiler write a value to memory here, and read it from there afterwards. Otherwise it keeps more in registers than BPF has,
+/// and puts the rest on the stack. After each write to the stack the kernel makes the processor wait, unless overlayd has `CAP_PERFMON`.
+fn settle<T>(value: &mut T) {
+    #[cfg(target_arch = "bpf")]
+    #[allow(unsafe_code, reason = "no safe function does this without the stack")]
+    // SAFETY: it is no instruction.
+    unsafe {
+        core::arch::asm!("/* {} */", in(reg) core::ptr::from_mut(value), options(nostack, preserves_flags));
+    }
+    let _ = value;
 }
 
 /// `N` bytes from this place on. The programs give only constants for it, so the compiler sees that they are there.

@@ -1,11 +1,10 @@
 //! Reads the flow of an IP packet, and changes its header as a router does.
 
-use crate::{at, put};
+use crate::{at, put, settle};
 
 pub const ETHERNET_BYTES: usize = 14;
 pub const IPV4_BYTES: usize = 20;
 const IPV6_BYTES: usize = 40;
-const TCP_BYTES: u32 = 20;
 const UDP_BYTES: u32 = 8;
 /// What is read of a packet: enough for IPv6 and TCP.
 pub const HEAD_BYTES: usize = IPV6_BYTES + 16;
@@ -21,8 +20,8 @@ pub(crate) const ECN: u8 = 3;
 pub(crate) const FRAGMENT: u16 = 0x3fff;
 /// FIN, SYN and RST, which connection tracking must see.
 const OPENS_OR_CLOSES: u8 = 0x07;
-/// PSH and CWR, which change when segments are joined.
-const JOINED_FLAGS: u8 = 0x88;
+/// PSH and CWR, which change when segments are joined, in their word of the header.
+const JOINED_FLAGS: u32 = 0x88 << 16;
 
 /// An address as it is in a packet. IPv4 takes the first word.
 pub type Address = [u32; 4];
@@ -49,9 +48,9 @@ pub struct Flow {
 pub struct Details {
     /// Identification and flags of IPv4; the flow label of IPv6.
     ip: [u8; 4],
+    ecn: u32,
     /// TCP's numbers of sequence and acknowledgement, header length, flags and window.
-    tcp: [u8; 12],
-    pub(crate) ecn: u64,
+    tcp: [u32; 4],
 }
 
 /// How long the kernel says that a packet is.
@@ -67,6 +66,7 @@ pub struct Size {
 #[repr(C)]
 pub struct Packet {
     pub flow: Flow,
+    /// Left as it was until [`Self::read_details`], which only packets on the ordinary way need.
     pub details: Details,
     /// The longest of the packets that it is on the wire, how many they are, and all their bytes.
     pub longest: u32,
@@ -81,71 +81,91 @@ impl Packet {
     pub fn read(&mut self, ether_type: u16, head: &[u8; HEAD_BYTES], size: Size) -> bool {
         let word = |place| u32::from_ne_bytes(at(head, place));
         let number = |place| u16::from_be_bytes(at(head, place));
-        let Self { flow, details, .. } = self;
+        (self.longest, self.segments, self.wire_bytes, self.is_plain) = (size.bytes, 1, size.bytes, false);
+        settle(self);
+        let flow = &mut self.flow;
         match (ether_type, head[0] >> 4) {
             (ETHER_IPV4, 4) if size.bytes >= 20 => {
-                (flow.source, flow.destination) = ([word(12), 0, 0, 0], [word(16), 0, 0, 0]);
+                flow.source = [word(12), 0, 0, 0];
+                flow.destination = [word(16), 0, 0, 0];
+                flow.ports = at(head, IPV4_BYTES);
                 (flow.protocol, flow.class, flow.hops, flow.version) = (head[9], head[1] & !ECN, head[8], 4);
-                (details.ip, details.ecn) = (at(head, 4), (head[1] & ECN).into());
-                let is_simple = head[0] == 0x45 && number(6) & FRAGMENT == 0;
-                self.read_transport(at(head, IPV4_BYTES), 20, number(2).into(), size, is_simple);
+                if head[0] == 0x45 && number(6) & FRAGMENT == 0 {
+                    self.read_transport(&head[IPV4_BYTES..], 20, number(2).into(), size);
+                }
             }
             (ETHER_IPV6, 6) if size.bytes >= 40 => {
-                let class = head[0] << 4 | head[1] >> 4;
                 flow.source = [word(8), word(12), word(16), word(20)];
                 flow.destination = [word(24), word(28), word(32), word(36)];
-                (flow.protocol, flow.class, flow.hops, flow.version) = (head[6], class & !ECN, head[7], 6);
-                (details.ip, details.ecn) = (at(head, 0), (class & ECN).into());
-                self.read_transport(at(head, IPV6_BYTES), 40, 40 + u32::from(number(4)), size, true);
+                flow.ports = at(head, IPV6_BYTES);
+                (flow.protocol, flow.class, flow.hops, flow.version) =
+                    (head[6], ipv6_class(head) & !ECN, head[7], 6);
+                self.read_transport(&head[IPV6_BYTES..], 40, 40 + u32::from(number(4)), size);
             }
             _ => return false,
         }
+        settle(self);
         true
     }
 
-    /// `stated` is the packet's length by its own header.
-    fn read_transport(&mut self, mut head: [u8; 16], ip: u32, stated: u32, size: Size, is_simple: bool) {
-        self.flow.ports = at(&head, 0);
-        let (headers, is_plain) = match self.flow.protocol {
-            TCP => {
-                let bytes = u32::from(head[12] >> 4) * 4;
-                head[13] &= !JOINED_FLAGS;
-                self.details.tcp = at(&head, 4);
-                (ip + bytes, bytes >= TCP_BYTES && head[13] & OPENS_OR_CLOSES == 0)
-            }
-            protocol => {
-                self.details.tcp = [0; 12];
-                // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.
-                (ip + UDP_BYTES, protocol == UDP && at(&head, 6) != [0; 2])
-            }
-        };
+    /// `ip` is the length of the IP header, and `stated` the packet's by that header.
+    fn read_transport(&mut self, head: &[u8], ip: u32, stated: u32, size: Size) {
+        settle(self);
         // Ethernet pads short frames.
-        let is_whole = stated == size.bytes || (stated < size.bytes && size.bytes <= 46);
-        self.is_plain = is_simple && is_plain && is_whole && headers <= stated && self.flow.hops > 1;
-        (self.longest, self.segments, self.wire_bytes) = (size.bytes, 1, size.bytes);
+        if self.flow.hops <= 1 || stated > size.bytes || (stated < size.bytes && size.bytes > 46) {
+            return;
+        }
+        let headers = match self.flow.protocol {
+            TCP if head[12] >= 5 << 4 && head[13] & OPENS_OR_CLOSES == 0 => ip + u32::from(head[12] >> 4) * 4,
+            // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.
+            UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
+            _ => return,
+        };
+        self.is_plain = headers <= stated;
         if size.segment != 0 && size.bytes > headers + size.segment {
             self.longest = headers + size.segment;
             self.segments = (size.bytes - headers - 1) / size.segment + 1;
             self.wire_bytes = size.bytes + (self.segments - 1) * headers;
         }
     }
+
+    /// Reads the rest of the same packet.
+    pub fn read_details(&mut self, head: &[u8; HEAD_BYTES]) {
+        let is_tcp = self.flow.protocol == TCP;
+        let details = |ip: usize, class: u8, transport: usize| {
+            let word = |place| if is_tcp { u32::from_be_bytes(at(head, transport + place)) } else { 0 };
+            Details {
+                ip: at(head, ip),
+                ecn: (class & ECN).into(),
+                tcp: [word(4), word(8), word(12) & !JOINED_FLAGS, 0],
+            }
+        };
+        self.details = if self.flow.version == 4 {
+            details(4, head[1], IPV4_BYTES)
+        } else {
+            details(0, ipv6_class(head), IPV6_BYTES)
+        };
+    }
+}
+
+fn ipv6_class(head: &[u8; HEAD_BYTES]) -> u8 {
+    head[0] << 4 | head[1] >> 4
 }
 
 /// The bytes of an IP header that [`one_hop_on`] needs.
 pub const HOP_BYTES: usize = 12;
 
-/// The beginning of a plain packet as a router passes it on.
-pub fn one_hop_on(mut head: [u8; HOP_BYTES]) -> [u8; HOP_BYTES] {
+/// Changes the beginning of a plain packet as a router does.
+pub fn one_hop_on(head: &mut [u8; HOP_BYTES]) {
     if head[0] >> 4 == 4 {
         head[8] = head[8].wrapping_sub(1);
         // RFC 1624. A wrong checksum stays wrong.
-        let sum = u32::from(u16::from_be_bytes(at(&head, 10))) + 0x100;
+        let sum = u32::from(u16::from_be_bytes(at(head, 10))) + 0x100;
         let [.., high, low] = (sum + u32::from(sum >= 0xffff)).to_be_bytes();
-        put(&mut head, 10, [high, low]);
+        put(head, 10, [high, low]);
     } else {
         head[7] = head[7].wrapping_sub(1);
     }
-    head
 }
 
 /// What that adds to the sum of all words of an IPv6 packet, which a network card may have worked out. IPv4's checksum makes up for it.

@@ -5,7 +5,7 @@
 //! ```
 
 use crate::packet::{ECN, ETHER_IPV4, FRAGMENT, UDP};
-use crate::{at, put};
+use crate::{at, put, settle};
 
 pub const ENVELOPE_BYTES: usize = 64;
 /// What it has more than the Ethernet header of a plain frame.
@@ -95,6 +95,7 @@ pub fn fill_in(envelope: &mut Envelope, bytes: u32, inner_class: u8, id: u16) {
     put(envelope, IP + 4, id.to_be_bytes());
     put(envelope, UDP_AT + 4, length(30));
     put(envelope, IP + 10, [0; 2]);
+    settle(envelope);
     // RFC 1071: the sum is the same in either byte order, and with words of any length.
     let word = |place| u64::from(u32::from_ne_bytes(at(envelope, IP + place)));
     let mut sum = word(0) + word(4) + word(8) + word(12) + word(16);

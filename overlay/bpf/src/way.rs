@@ -2,6 +2,9 @@
 //!
 //! A packet whose flow has no [`Way`] goes through the host as ever, and carries the number of a [`Question`]. If it comes out at the other
 //! end as a router passes it on, the host has answered: the flow's next packets get the same headers and go to the same device.
+//!
+//! The ordinary way has queues that the shortcut lacks. So that no packet overtakes another, a flow's way is *held* from the moment that a
+//! packet goes the ordinary way until the last such packet has come out.
 
 use crate::packet::{Details, Flow, Packet, TCP};
 use crate::shortcut::{Direction, Settings};
@@ -9,6 +12,15 @@ use crate::vxlan::{self, Envelope};
 
 /// Every path carries packets of this length, so the host need not be asked for each length up to it.
 const ALWAYS_FITS: u32 = 512;
+
+/// A stream of TCP has no shorter packets than this.
+const FULL_SEGMENT: u32 = 1200;
+/// A flow stays held for so many answers to other packets than its last. A host that cannot keep up never sees the last one come out.
+const MOST_IN_QUEUES: u16 = 4096;
+
+/// The number of a question, which its packet carries.
+pub type Ticket = u16;
+pub const NO_TICKET: Ticket = 0;
 
 /// Where a packet comes from. Whoever sends another's flow from elsewhere has to ask for himself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,7 +52,7 @@ pub enum Exit {
     Later,
     /// It leaves by the device, with an Ethernet header.
     Frame,
-    /// It arrives at the other end of the device, which is a container's port.
+    /// The same, and the device is a container's port, at whose other end it may [arrive at once](Way::arrives_at_once).
     Container,
     /// It leaves by the device in VXLAN.
     Tunnel,
@@ -55,20 +67,26 @@ pub struct Way {
     /// The headers before the packet, as many as the exit needs.
     pub headers: Envelope,
     /// The tick from which it no longer counts.
-    pub until: u64,
-    pub epoch: u32,
+    until: u64,
+    /// The tick of the last answer.
+    answered: u64,
+    epoch: u32,
     /// The longest packet that is known to fit.
-    pub longest: u32,
+    longest: u32,
     pub device: u32,
     /// For the device's queue.
     pub priority: u32,
     pub exit: Exit,
     /// The identification of the next outer packet.
     pub id: u16,
+    /// The ticket of the last packet that went the ordinary way.
+    last: Ticket,
+    /// 0 unless it is held; then 1, and one more for each answer.
+    held: u16,
 }
 
 /// A packet that is on the ordinary way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Question {
     pub key: Key,
@@ -85,32 +103,66 @@ pub struct Question {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     Shortcut,
-    /// The ordinary way, with a question. The flow's way ends, so that later packets stay behind this one.
+    /// The ordinary way, with a question.
     Ask,
-    /// The ordinary way. The flow's way ends likewise.
+    /// The ordinary way, without.
     Show,
-    /// The way as it is says [`Exit::Later`].
+    /// The way says [`Exit::Later`].
     Pass,
 }
 
 impl Way {
+    /// That of a flow of which nothing is known.
+    pub const UNKNOWN: Self = Self {
+        headers: [0; 64],
+        until: 0,
+        answered: 0,
+        epoch: 0,
+        longest: 0,
+        device: 0,
+        priority: 0,
+        exit: Exit::Later,
+        id: 0,
+        last: NO_TICKET,
+        held: 0,
+    };
+
     fn counts(&self, settings: &Settings, now: u64) -> bool {
         now < self.until && self.epoch == settings.epoch
     }
 
-    pub fn end(&mut self) {
-        self.until = 0;
+    /// Whether a packet may skip the queue behind the container's port as well. Nothing says when that is empty, so the first packet to
+    /// do so may overtake those that came together with it. That is left to TCP, which puts them in order, and to flows that send a
+    /// short packet at a time and gain most.
+    pub fn arrives_at_once(&self, protocol: u8, now: u64) -> bool {
+        self.exit == Exit::Container
+            && protocol == TCP
+            && self.longest < FULL_SEGMENT
+            && now > self.answered + 1
+    }
+
+    /// A packet goes the ordinary way, with this ticket.
+    pub fn hold(&mut self, ticket: Ticket) {
+        (self.last, self.held) = (ticket, self.held.max(1));
     }
 
     /// Leaves the flow to later programs for the usual time.
     pub fn leave(&mut self, settings: &Settings, now: u64) {
         (self.exit, self.until, self.epoch) = (Exit::Later, now + u64::from(settings.ticks), settings.epoch);
+        self.hold(NO_TICKET);
     }
 
-    /// Takes over what the host has done with the packet of a question. The headers are the caller's business.
-    pub fn learn(&mut self, question: &Question, exit: Exit, device: u32, priority: u32) {
-        (self.until, self.epoch, self.longest) = (question.until, question.epoch, question.longest);
-        (self.exit, self.device, self.priority) = (exit, device, priority);
+    /// The packet of a question has come out. Where and with which headers, the caller has noted.
+    pub fn learn(&mut self, question: &Question, ticket: Ticket, exit: Exit, settings: &Settings, now: u64) {
+        if self.exit != Exit::Later && self.counts(settings, now) {
+            // Not for longer, or what was seen to fit before would never be asked for again.
+            self.longest = self.longest.max(question.longest);
+        } else {
+            (self.until, self.epoch, self.longest) = (question.until, question.epoch, question.longest);
+        }
+        (self.exit, self.answered) = (exit, now);
+        let is_free = ticket == self.last || self.held == 0 || self.held >= MOST_IN_QUEUES;
+        self.held = if is_free { 0 } else { self.held + 1 };
     }
 }
 
@@ -121,7 +173,7 @@ pub fn step(packet: &Packet, way: Option<&Way>, settings: &Settings, now: u64) -
     }
     match way.filter(|way| way.counts(settings, now)) {
         Some(way) if way.exit == Exit::Later => Step::Pass,
-        Some(way) if packet.longest <= way.longest => Step::Shortcut,
+        Some(way) if way.held == 0 && packet.longest <= way.longest => Step::Shortcut,
         _ => Step::Ask,
     }
 }
@@ -132,15 +184,12 @@ pub fn fits(exit: Exit, bytes: u32) -> bool {
 }
 
 impl Question {
-    pub fn new(key: &Key, packet: &Packet, direction: Direction, settings: &Settings, now: u64) -> Self {
-        Self {
-            key: *key,
-            details: packet.details,
-            until: now + u64::from(settings.ticks),
-            epoch: settings.epoch,
-            longest: packet.longest.max(ALWAYS_FITS),
-            direction: direction as u32,
-        }
+    /// Makes it one about this packet.
+    pub fn ask(&mut self, key: &Key, packet: &Packet, direction: Direction, settings: &Settings, now: u64) {
+        self.key = *key;
+        self.details = packet.details;
+        (self.until, self.epoch) = (now + u64::from(settings.ticks), settings.epoch);
+        (self.longest, self.direction) = (packet.longest.max(ALWAYS_FITS), direction as u32);
     }
 
     /// Whether this is its packet, unchanged but for having passed so many routers.

@@ -14,8 +14,8 @@ use crate::packet::{
 use crate::shortcut::{Direction, ProcessorBytes, QUESTIONS_EACH, Settings, Tally};
 use crate::tunnel::{KnownPeer, PeerKey, Underlay};
 use crate::vxlan::{self, ENVELOPE_BYTES, Envelope, OVERHEAD_BYTES};
-use crate::way::{Exit, Key, Origin, Question, Step, Way, fits, step};
-use crate::{at, put};
+use crate::way::{Exit, Key, NO_TICKET, Origin, Question, Step, Ticket, Way, fits, step};
+use crate::{at, put, settle};
 
 given! {
     SETTINGS: Settings;
@@ -25,22 +25,21 @@ given! {
     PROCESSORS: Map<u32, Processor>;
 }
 
-/// The ticket of a packet that has no question, and of one that is on the shortcut.
-const NO_TICKET: u32 = 0;
-const ON_SHORTCUT: u32 = 0xffff;
+/// The ticket of a packet that is on the shortcut.
+const ON_SHORTCUT: Ticket = Ticket::MAX;
 
-/// What the programs keep for each processor. They work here and not on the stack, where the kernel makes the processor wait after each
-/// write unless overlayd has `CAP_PERFMON`.
+/// What the programs keep for each processor. They work here and not on the stack: see [`settle`].
 #[repr(C)]
 struct Processor {
     /// First, because overlayd reads no more.
     tally: Tally,
     key: Key,
     packet: Packet,
-    /// The way that is being learnt.
+    /// For a new flow.
     way: Way,
     peer: PeerKey,
     asked: u32,
+    /// A key of `QUESTIONS`.
     ticket: u32,
     frame: Frame,
 }
@@ -160,7 +159,7 @@ fn receive(skb: &mut Skb, link: Link) -> Option<Verdict> {
     } else {
         here.read(skb, link, Direction::In)?;
         // The program at the uplink waits for the answer, which makes the way shorter still.
-        let asked = here.question(skb, Direction::In, 0);
+        let asked = here.question(skb, link, Direction::In, 0);
         if asked.is_some_and(|question| question.key.origin.device != skb.device()) {
             return None;
         }
@@ -175,22 +174,15 @@ fn see_leaving(skb: &Skb, link: Link) -> Option<()> {
         return None;
     }
     let here = Processor::with(skb, link)?;
-    let exit = if link == Link::Bare {
-        here.read(skb, link, Direction::Out).map(|()| Exit::Bare)
+    if link == Link::Bare {
+        here.answer_leaving(skb, link, Exit::Bare)
     } else if SETTINGS.tunnel.sends(here.frame.envelope(), inner_bytes(skb))
-        && here.read(skb, Link::Vxlan, Direction::Out).is_some()
+        && here.answer_leaving(skb, Link::Vxlan, Exit::Tunnel).is_some()
     {
-        Some(Exit::Tunnel)
+        Some(())
     } else {
-        here.read(skb, link, Direction::Out).map(|()| Exit::Frame)
-    }?;
-    let question = here.question(skb, Direction::Out, 1)?;
-    here.learn(skb, question, exit);
-    // From the overlay's device it may go on to the uplink, and answer again.
-    if exit != Exit::Frame {
-        question.close();
+        here.answer_leaving(skb, link, Exit::Frame)
     }
-    Some(())
 }
 
 fn see_arriving(skb: &Skb, exit: Exit) -> Option<()> {
@@ -200,7 +192,7 @@ fn see_arriving(skb: &Skb, exit: Exit) -> Option<()> {
     let here = Processor::with(skb, Link::Ethernet)?;
     here.read(skb, Link::Ethernet, Direction::In)?;
     here.tally.received.ordinary += u64::from(here.packet.segments);
-    let question = here.question(skb, Direction::In, 1)?;
+    let question = here.question(skb, Link::Ethernet, Direction::In, 1)?;
     here.learn(skb, question, exit);
     question.close();
     Some(())
@@ -244,6 +236,7 @@ impl Processor {
                 is_wrapped: 1,
             },
         };
+        settle(self);
         skb.set_ticket(NO_TICKET);
         let way = WAYS.get(&self.key);
         if link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined() {
@@ -256,56 +249,75 @@ impl Processor {
         match (step(&self.packet, way.as_deref(), &SETTINGS, kernel::ticks()), way) {
             (Step::Shortcut, Some(way)) => return self.take(skb, link, way),
             (Step::Pass, _) => {}
-            (step, way) => {
-                if let Some(way) = way {
-                    way.end();
-                }
-                if step == Step::Ask {
-                    self.ask(skb, direction);
-                }
-            }
+            (Step::Ask, way) => self.ask(skb, link, direction, way),
+            (_, Some(way)) => way.hold(NO_TICKET),
+            (_, None) => {}
         }
         None
     }
 
-    fn ask(&mut self, skb: &mut Skb, direction: Direction) {
+    fn ask(&mut self, skb: &mut Skb, link: Link, direction: Direction, way: Option<&mut Way>) {
         // A way for decrypted packets would let in the same ones unencrypted.
         if skb.has_ipsec() || kernel::nanoseconds() >= SETTINGS.learns_until {
-            return;
+            return way.map_or((), |way| way.hold(NO_TICKET));
         }
         self.asked = self.asked.wrapping_add(1);
         self.ticket = 1 + kernel::processor() * QUESTIONS_EACH + self.asked % QUESTIONS_EACH;
+        let ticket = Ticket::try_from(self.ticket).unwrap_or(NO_TICKET);
+        if let Some(way) = way {
+            way.hold(ticket);
+        } else {
+            self.way = Way::UNKNOWN;
+            self.way.hold(ticket);
+            // Far from the numbers of the host's own packets, and of other flows.
+            self.way.id = kernel::random();
+            WAYS.set(&self.key, &self.way);
+        }
+        self.packet.read_details(self.frame.head(link.place()));
         let now = kernel::ticks();
         if let Some(question) = QUESTIONS.get(&self.ticket) {
-            *question = Question::new(&self.key, &self.packet, direction, &SETTINGS, now);
-            skb.set_ticket(self.ticket);
+            question.ask(&self.key, &self.packet, direction, &SETTINGS, now);
+            skb.set_ticket(ticket);
         }
     }
 
     /// The question about this packet, which has passed so many routers since.
-    fn question(&mut self, skb: &Skb, direction: Direction, routers: u8) -> Option<&'static mut Question> {
-        self.ticket = Some(skb.ticket()).filter(|ticket| *ticket != NO_TICKET)?;
+    fn question(
+        &mut self,
+        skb: &Skb,
+        link: Link,
+        direction: Direction,
+        routers: u8,
+    ) -> Option<&'static mut Question> {
+        self.ticket = Some(skb.ticket()).filter(|ticket| *ticket != NO_TICKET)?.into();
+        self.packet.read_details(self.frame.head(link.place()));
         QUESTIONS.get(&self.ticket).filter(|question| question.is_about(&self.packet, direction, routers))
     }
 
-    fn learn(&mut self, skb: &Skb, question: &Question, exit: Exit) {
-        if skb.has_ipsec() {
-            return;
+    fn answer_leaving(&mut self, skb: &Skb, link: Link, exit: Exit) -> Option<()> {
+        self.read(skb, link, Direction::Out)?;
+        let question = self.question(skb, link, Direction::Out, 1)?;
+        self.learn(skb, question, exit);
+        // From the overlay's device it may go on to the uplink, and answer again.
+        if exit != Exit::Frame {
+            question.close();
         }
-        self.way.learn(question, exit, skb.device(), skb.priority());
-        self.way.headers = *self.frame.envelope();
-        // Far from the numbers of the host's own packets, and of other flows.
-        self.way.id = kernel::random();
-        WAYS.set(&question.key, &self.way);
+        Some(())
+    }
+
+    fn learn(&self, skb: &Skb, question: &Question, exit: Exit) {
+        if let Some(way) = WAYS.get(&question.key).filter(|_| !skb.has_ipsec()) {
+            way.headers = *self.frame.envelope();
+            (way.device, way.priority) = (skb.device(), skb.priority());
+            way.learn(question, skb.ticket(), exit, &SETTINGS, kernel::ticks());
+        }
     }
 
     /// Gives the packet the headers of its way, and hands it over. `None` if it is as it was.
     fn take(&mut self, skb: &mut Skb, link: Link, way: &mut Way) -> Option<Verdict> {
-        let bytes = skb.bytes().wrapping_sub(link.bytes());
-        if !fits(way.exit, bytes) {
+        if !fits(way.exit, skb.bytes().wrapping_sub(link.bytes())) {
             return None;
         }
-        let head = one_hop_on(at(self.frame.head(link.place()), 0));
         let written = match (link, way.exit) {
             (Link::Ethernet, Exit::Tunnel) => {
                 let peer = self.peer(at(&vxlan::inner_addresses(&way.headers), 0))?;
@@ -315,24 +327,19 @@ impl Processor {
                     self.packet.segments,
                     self.packet.wire_bytes + 14 * self.packet.segments,
                 );
-                put(&mut self.frame.0, ENVELOPE_BYTES, head);
-                let envelope = self.frame.0.first_chunk_mut()?;
-                *envelope = way.headers;
-                vxlan::fill_in(envelope, bytes, head[1], way.id);
-                way.id = way.id.wrapping_add(u16::try_from(self.packet.segments).unwrap_or(1));
-                skb.write(&self.frame.0[..ENVELOPE_BYTES + HOP_BYTES])
+                self.write_tunnel(skb, way)
             }
-            (Link::Ethernet, _) => self.write_frame(skb, way, head),
+            (Link::Ethernet, _) => self.write_frame(skb, link, way),
             (Link::Bare, _) => {
                 skb.add_header(ETHERNET_BYTES).ok()?;
-                self.write_frame(skb, way, head)
+                self.write_frame(skb, link, way)
             }
             (Link::Vxlan, _) => {
                 let peer = self.peer(at(&self.key.origin.addresses, 6))?;
                 skb.adjust_room(-i32::from(OVERHEAD_BYTES), SETTINGS.unwrap_flags).ok()?;
                 skb.drop_checked_checksum();
-                count(&mut peer.received, self.packet.segments, bytes + 14);
-                self.write_frame(skb, way, head)
+                count(&mut peer.received, self.packet.segments, skb.bytes());
+                self.write_frame(skb, link, way)
             }
         };
         if written.is_err() {
@@ -341,19 +348,44 @@ impl Processor {
         skb.set_priority(way.priority);
         skb.set_ticket(ON_SHORTCUT);
         Some(match way.exit {
-            // Before Linux 5.13 the kernel would lose the header that was just added.
-            Exit::Container if link != Link::Bare => kernel::arrive_behind(way.device),
             Exit::Bare if SETTINGS.needs_route != 0 => kernel::route_by(way.device),
+            // Before Linux 5.13 the kernel would lose the header that was just added.
+            _ if link != Link::Bare && way.arrives_at_once(self.packet.flow.protocol, kernel::ticks()) => {
+                kernel::arrive_behind(way.device)
+            }
             _ => kernel::send_by(way.device),
         })
     }
 
+    /// Puts the beginning of the packet, as a router passes it on, from its place in the frame to that for another link.
+    fn move_head(&mut self, from: Link, to: Link) {
+        let head = at::<HOP_BYTES>(&self.frame.0, from.place());
+        put(&mut self.frame.0, to.place(), head);
+        settle(self);
+        if let Some(head) = self.frame.0[to.place()..].first_chunk_mut() {
+            one_hop_on(head);
+        }
+        settle(self);
+    }
+
+    /// Writes the way's outer headers into the room that there is for them, and the beginning of the packet.
+    fn write_tunnel(&mut self, skb: &mut Skb, way: &mut Way) -> Result<(), Refused> {
+        self.move_head(Link::Ethernet, Link::Vxlan);
+        let class = self.frame.0[ENVELOPE_BYTES + 1];
+        let envelope = self.frame.0.first_chunk_mut().ok_or(Refused)?;
+        *envelope = way.headers;
+        settle(envelope);
+        vxlan::fill_in(envelope, inner_bytes(skb), class, way.id);
+        way.id = way.id.wrapping_add(u16::try_from(self.packet.segments).unwrap_or(1));
+        skb.write(&self.frame.0[..ENVELOPE_BYTES + HOP_BYTES])
+    }
+
     /// Writes the way's Ethernet header, which a bare device takes off again, and the beginning of the packet.
-    fn write_frame(&mut self, skb: &mut Skb, way: &Way, head: [u8; HOP_BYTES]) -> Result<(), Refused> {
+    fn write_frame(&mut self, skb: &mut Skb, link: Link, way: &Way) -> Result<(), Refused> {
+        self.move_head(link, Link::Ethernet);
         if way.exit != Exit::Bare {
             put(&mut self.frame.0, 0, at::<ETHERNET_BYTES>(&way.headers, 0));
         }
-        put(&mut self.frame.0, ETHERNET_BYTES, head);
         if self.packet.flow.version == 6 {
             skb.add_to_sum(IPV6_HOP_IN_SUM);
         }
