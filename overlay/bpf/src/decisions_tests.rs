@@ -157,13 +157,13 @@ fn the_host_sees_whatever_is_not_plain() {
         ("an extension header", changed(ipv6.clone(), 6, &[44])),
         ("UDP without a checksum", changed(ipv6.clone(), 46, &[0, 0])),
     ] {
-        assert_eq!(step(&read(&bytes), Some(&way(&plain)), &settings(), NOW), Step::Show, "{what}");
+        assert_eq!(step(&read(&bytes), &way(&plain), &settings(), NOW), Step::Show, "{what}");
     }
     let padded = [&ip("172.21.1.130", "172.22.2.2", Some(segment()), 0)[..], &[0; 6]].concat();
-    assert_eq!(step(&read(&padded), Some(&way(&plain)), &settings(), NOW), Step::Shortcut);
+    assert_eq!(step(&read(&padded), &way(&plain), &settings(), NOW), Step::Shortcut);
     let only_udp = Settings { has_tcp: 0, ..settings() };
     assert_eq!(
-        [&plain, &ipv6].map(|bytes| step(&read(bytes), None, &only_udp, NOW)),
+        [&plain, &ipv6].map(|bytes| step(&read(bytes), &Way::UNKNOWN, &only_udp, NOW)),
         [Step::Show, Step::Ask]
     );
 }
@@ -172,18 +172,18 @@ fn the_host_sees_whatever_is_not_plain() {
 fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
         let (packet, mut way, last) = (read(&bytes), way(&bytes), NOW + u64::from(TICKS) - 1);
-        let step_at = |way: &Way, now| step(&packet, Some(way), &settings(), now);
-        assert_eq!(step(&packet, None, &settings(), NOW), Step::Ask);
+        let step_at = |way: &Way, now| step(&packet, way, &settings(), now);
+        assert_eq!(step(&packet, &Way::UNKNOWN, &settings(), NOW), Step::Ask);
         assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Shortcut, Step::Ask]);
-        assert_eq!(step(&packet, Some(&way), &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
-        assert_eq!(step(&read(&longer), Some(&way), &settings(), NOW), Step::Ask);
+        assert_eq!(step(&packet, &way, &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
+        assert_eq!(step(&read(&longer), &way, &settings(), NOW), Step::Ask);
         way.hold(NO_TICKET);
         assert_eq!(step_at(&way, NOW), Step::Ask);
         way.leave(&settings(), NOW);
         assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Pass, Step::Ask]);
     }
     for ((short, _), (longer, _)) in outgoing(0).zip(outgoing(400)) {
-        assert_eq!(step(&read(&longer), Some(&way(&short)), &settings(), NOW), Step::Shortcut);
+        assert_eq!(step(&read(&longer), &way(&short), &settings(), NOW), Step::Shortcut);
     }
     assert_eq!([65_485, 65_486].map(|bytes| fits(Exit::Tunnel, bytes)), [true, false]);
 }
@@ -191,7 +191,7 @@ fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
 #[test]
 fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
     let [long, short] = [1400, 10].map(|payload| ip("172.22.2.2", "172.21.1.130", None, payload));
-    let next = |way: &Way| step(&read(&long), Some(way), &settings(), NOW);
+    let next = |way: &Way| step(&read(&long), way, &settings(), NOW);
     let mut way = Way::UNKNOWN;
     (1..=3).for_each(|ticket| way.hold(ticket));
     for (ticket, bytes, then) in [(1, &long, Step::Ask), (2, &long, Step::Ask), (3, &short, Step::Shortcut)] {
@@ -215,7 +215,7 @@ fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
     for now in [later - 1, later] {
         answer(&mut way, &short, 7, now);
     }
-    let steps = [&short, &long].map(|bytes| step(&read(bytes), Some(&way), &settings(), later));
+    let steps = [&short, &long].map(|bytes| step(&read(bytes), &way, &settings(), later));
     assert_eq!(steps, [Step::Shortcut, Step::Ask]);
 }
 

@@ -41,17 +41,49 @@ fn done(result: i64) -> Result<(), Refused> {
     if result == 0 { Ok(()) } else { Err(Refused) }
 }
 
-/// `struct __sk_buff`: a packet at a device. The kernel translates each access to a field, so none may be joined or left out.
+/// `struct __sk_buff`: a packet at a device.
+///
+/// The kernel translates each access to a field, and takes only one instruction with the field's place in it. The compiler would now and
+/// then compute the address first.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Skb([u32; 48]);
+
+impl Skb {
+    #[cfg(target_arch = "bpf")]
+    fn field<const PLACE: usize>(&self) -> u32 {
+        let value: u64;
+        // SAFETY: it reads a field of what `self` refers to.
+        unsafe {
+            core::arch::asm!("{} = *(u32 *)({} + {})", lateout(reg) value, in(reg) self, const PLACE, options(nostack, readonly));
+        }
+        value as u32
+    }
+
+    #[cfg(target_arch = "bpf")]
+    fn set_field<const PLACE: usize>(&mut self, value: u32) {
+        // SAFETY: it writes a field of what `self` refers to.
+        unsafe {
+            core::arch::asm!("*(u32 *)({} + {}) = {}", in(reg) self, const PLACE, in(reg) u64::from(value), options(nostack));
+        }
+    }
+
+    #[cfg(not(target_arch = "bpf"))]
+    fn field<const PLACE: usize>(&self) -> u32 {
+        self.0[PLACE / 4]
+    }
+
+    #[cfg(not(target_arch = "bpf"))]
+    fn set_field<const PLACE: usize>(&mut self, value: u32) {
+        self.0[PLACE / 4] = value;
+    }
+}
 
 macro_rules! fields {
     ($($(#[$doc:meta])* $name:ident at $place:literal;)+) => {$(
         $(#[$doc])*
         pub fn $name(&self) -> u32 {
-            // SAFETY: it comes from a reference.
-            unsafe { ptr::read_volatile(&raw const self.0[$place / 4]) }
+            self.field::<$place>()
         }
     )+};
 }
@@ -96,8 +128,7 @@ impl Skb {
     }
 
     pub fn set_priority(&mut self, priority: u32) {
-        // SAFETY: it comes from a reference.
-        unsafe { ptr::write_volatile(&raw mut self.0[32 / 4], priority) }
+        self.set_field::<32>(priority);
     }
 
     /// It is kept in `tc_index`, which stays with a packet on its way through the host. Unlike the mark, no rule and no route looks at that.
@@ -107,8 +138,7 @@ impl Skb {
     }
 
     pub fn set_ticket(&mut self, ticket: Ticket) {
-        // SAFETY: it comes from a reference.
-        unsafe { ptr::write_volatile(&raw mut self.0[44 / 4], ticket.into()) }
+        self.set_field::<44>(ticket.into());
     }
 
     /// Copies bytes from this place on; `to` is not empty.

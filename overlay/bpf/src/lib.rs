@@ -62,6 +62,8 @@ mod plain {
 
 /// Has the compiler write a value to memory here, and read it from there afterwards. Otherwise it keeps more in registers than BPF has,
 /// and puts the rest on the stack. After each write to the stack the kernel makes the processor wait, unless overlayd has `CAP_PERFMON`.
+///
+/// At the end of two branches it keeps the compiler from joining them into one with a computed address, which the kernel refuses then.
 fn settle<T>(value: &mut T) {
     #[cfg(target_arch = "bpf")]
     #[allow(unsafe_code, reason = "no safe function does this without the stack")]

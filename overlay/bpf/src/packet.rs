@@ -131,20 +131,20 @@ impl Packet {
 
     /// Reads the rest of the same packet.
     pub fn read_details(&mut self, head: &[u8; HEAD_BYTES]) {
-        let is_tcp = self.flow.protocol == TCP;
-        let details = |ip: usize, class: u8, transport: usize| {
-            let word = |place| if is_tcp { u32::from_be_bytes(at(head, transport + place)) } else { 0 };
-            Details {
-                ip: at(head, ip),
-                ecn: (class & ECN).into(),
-                tcp: [word(4), word(8), word(12) & !JOINED_FLAGS, 0],
-            }
-        };
-        self.details = if self.flow.version == 4 {
-            details(4, head[1], IPV4_BYTES)
+        if self.flow.version == 4 {
+            self.set_details(at(head, 4), head[1], &head[IPV4_BYTES..]);
         } else {
-            details(0, ipv6_class(head), IPV6_BYTES)
-        };
+            self.set_details(at(head, 0), ipv6_class(head), &head[IPV6_BYTES..]);
+        }
+    }
+
+    fn set_details(&mut self, ip: [u8; 4], class: u8, transport: &[u8]) {
+        self.details = Details { ip, ecn: (class & ECN).into(), tcp: [0; 4] };
+        if self.flow.protocol == TCP {
+            let word = |place| u32::from_be_bytes(at(transport, place));
+            self.details.tcp = [word(4), word(8), word(12) & !JOINED_FLAGS, 0];
+        }
+        settle(self);
     }
 }
 

@@ -167,14 +167,18 @@ impl Way {
 }
 
 /// Decides about a packet at the tick `now`, by what is known of its flow.
-pub fn step(packet: &Packet, way: Option<&Way>, settings: &Settings, now: u64) -> Step {
+pub fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
     if !packet.is_plain || (packet.flow.protocol == TCP && settings.has_tcp == 0) {
         return Step::Show;
     }
-    match way.filter(|way| way.counts(settings, now)) {
-        Some(way) if way.exit == Exit::Later => Step::Pass,
-        Some(way) if way.held == 0 && packet.longest <= way.longest => Step::Shortcut,
-        _ => Step::Ask,
+    if !way.counts(settings, now) {
+        Step::Ask
+    } else if way.exit == Exit::Later {
+        Step::Pass
+    } else if way.held == 0 && packet.longest <= way.longest {
+        Step::Shortcut
+    } else {
+        Step::Ask
     }
 }
 

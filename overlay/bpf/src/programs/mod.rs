@@ -1,4 +1,7 @@
 //! The entry points, which hand the kernel's packets and maps to the decisions.
+//!
+//! Without `CAP_PERFMON` the kernel also checks the branches that a program cannot take, because the processor may guess them. So what a
+//! map has returned is tested once, at once, and not passed on as an `Option`. The test `kernel_modules` loads them with such a kernel.
 
 pub mod port;
 pub mod shortcut;

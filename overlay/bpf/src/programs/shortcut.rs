@@ -198,6 +198,11 @@ fn see_arriving(skb: &Skb, exit: Exit) -> Option<()> {
     Some(())
 }
 
+/// A way for decrypted packets would let in the same ones unencrypted.
+fn may_learn(skb: &Skb) -> bool {
+    !skb.has_ipsec() && kernel::nanoseconds() < SETTINGS.learns_until
+}
+
 /// How long the packet is if the frame is VXLAN.
 fn inner_bytes(skb: &Skb) -> u32 {
     skb.bytes().saturating_sub(Link::Vxlan.bytes())
@@ -238,47 +243,47 @@ impl Processor {
         };
         settle(self);
         skb.set_ticket(NO_TICKET);
-        let way = WAYS.get(&self.key);
-        if link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined() {
-            // With all packets of its flow, so that they keep their order.
-            if let Some(way) = way {
-                way.leave(&SETTINGS, kernel::ticks());
-            }
+        // Such packets are left to the program at the overlay's device, with all others of their flow so that they keep their order.
+        let is_joined = link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined();
+        let way = match WAYS.get(&self.key) {
+            Some(way) => way,
+            None if is_joined => return None,
+            None => self.new_way(skb)?,
+        };
+        if is_joined {
+            way.leave(&SETTINGS, kernel::ticks());
             return None;
         }
-        match (step(&self.packet, way.as_deref(), &SETTINGS, kernel::ticks()), way) {
-            (Step::Shortcut, Some(way)) => return self.take(skb, link, way),
-            (Step::Pass, _) => {}
-            (Step::Ask, way) => self.ask(skb, link, direction, way),
-            (_, Some(way)) => way.hold(NO_TICKET),
-            (_, None) => {}
+        match step(&self.packet, way, &SETTINGS, kernel::ticks()) {
+            Step::Shortcut => return self.take(skb, link, way),
+            Step::Ask if may_learn(skb) => way.hold(self.ask(skb, link, direction)),
+            Step::Ask | Step::Show => way.hold(NO_TICKET),
+            Step::Pass => {}
         }
         None
     }
 
-    fn ask(&mut self, skb: &mut Skb, link: Link, direction: Direction, way: Option<&mut Way>) {
-        // A way for decrypted packets would let in the same ones unencrypted.
-        if skb.has_ipsec() || kernel::nanoseconds() >= SETTINGS.learns_until {
-            return way.map_or((), |way| way.hold(NO_TICKET));
+    /// Makes room for a new flow, if its packet will ask.
+    fn new_way(&mut self, skb: &Skb) -> Option<&'static mut Way> {
+        self.way = Way::UNKNOWN;
+        if step(&self.packet, &self.way, &SETTINGS, 0) != Step::Ask || !may_learn(skb) {
+            return None;
         }
+        // Far from the numbers of the host's own packets, and of other flows.
+        self.way.id = kernel::random();
+        WAYS.set(&self.key, &self.way);
+        WAYS.get(&self.key)
+    }
+
+    fn ask(&mut self, skb: &mut Skb, link: Link, direction: Direction) -> Ticket {
+        self.packet.read_details(self.frame.head(link.place()));
         self.asked = self.asked.wrapping_add(1);
         self.ticket = 1 + kernel::processor() * QUESTIONS_EACH + self.asked % QUESTIONS_EACH;
-        let ticket = Ticket::try_from(self.ticket).unwrap_or(NO_TICKET);
-        if let Some(way) = way {
-            way.hold(ticket);
-        } else {
-            self.way = Way::UNKNOWN;
-            self.way.hold(ticket);
-            // Far from the numbers of the host's own packets, and of other flows.
-            self.way.id = kernel::random();
-            WAYS.set(&self.key, &self.way);
-        }
-        self.packet.read_details(self.frame.head(link.place()));
-        let now = kernel::ticks();
         if let Some(question) = QUESTIONS.get(&self.ticket) {
-            question.ask(&self.key, &self.packet, direction, &SETTINGS, now);
-            skb.set_ticket(ticket);
+            question.ask(&self.key, &self.packet, direction, &SETTINGS, kernel::ticks());
+            skb.set_ticket(Ticket::try_from(self.ticket).unwrap_or(NO_TICKET));
         }
+        skb.ticket()
     }
 
     /// The question about this packet, which has passed so many routers since.

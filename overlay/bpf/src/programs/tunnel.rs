@@ -44,7 +44,7 @@ programs! {
             }
             return Verdict::DROP;
         };
-        if !(underlay == Underlay::V6 && is_routed_to(skb, peer)) {
+        if !(underlay == Underlay::V6 && is_routed(skb)) {
             let key = TunnelKey { vni: settings.vni, remote: peer.address, local: settings.local, ..TunnelKey::default() };
             if skb.set_tunnel(underlay, &key, settings.names_local != 0).is_err() {
                 return Verdict::DROP;
@@ -71,12 +71,13 @@ programs! {
     }
 }
 
-/// Whether the packet's route names the right tunnel already. Then it keeps that route, in which the device notes the path's MTU.
-fn is_routed_to(skb: &Skb, peer: &KnownPeer) -> bool {
+/// Whether the packet's route names this network's tunnel. Then it keeps that route, in which the device notes the path's MTU.
+fn is_routed(skb: &Skb) -> bool {
     let mut named = TunnelKey::default();
+    // The kernel describes it as the receiver would.
     skb.tunnel(Underlay::V6, &mut named).is_ok()
         && named.vni == TUNNEL_SETTINGS.vni
-        && named.remote == peer.address
+        && named.remote == TUNNEL_SETTINGS.local
 }
 
 /// Checks and counts a frame that has come through a tunnel.
