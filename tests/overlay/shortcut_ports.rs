@@ -67,16 +67,21 @@ fn queues_that_are_added_under_running_flows_get_their_packets() -> Result<()> {
     }
     scene.wait_on_the_shortcut(&flows).context("without the port's filter")?;
 
-    for (device, flow) in [("docker0", coming), ("flannel.1", leaving)] {
+    // The shortcut can lead through the overlay's device, but not through the bridge.
+    for (device, flow, stays_on) in [("docker0", coming, false), ("flannel.1", leaving, true)] {
         tc(&format!("qdisc add dev {device} {TBF}"))?;
-        wait_for("the shortcut to be off", SOON, || {
+        wait_for("the status to name the queue", SOON, || {
             let status = shortcut::status(node)?;
             let names_it = status["reason"].as_str().is_some_and(|reason| reason.contains(device));
-            ensure!(status["on"] == false && names_it, "{status}");
+            ensure!(status["on"] == stays_on && names_it, "{status}");
             Ok(())
         })?;
         passes_the_queue(host, device, flow)?;
-        is_not_taken(&through(slice::from_ref(node)), || arrive(&flows))?;
+        if stays_on {
+            scene.wait_on_the_shortcut(&flows)?;
+        } else {
+            is_not_taken(&through(slice::from_ref(node)), || arrive(&flows))?;
+        }
         tc(&format!("qdisc del dev {device} root"))?;
         scene.wait_on_the_shortcut(&flows).with_context(|| format!("without the queue of {device}"))?;
     }

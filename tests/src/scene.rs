@@ -116,9 +116,13 @@ impl<'f> Scene<'f> {
         let mut scene = Self { nodes: Vec::new(), boxes: Vec::new(), overlay };
         for (host, flags) in flags.iter().enumerate() {
             let node = scene.overlay.node(host, flags)?;
-            let status = node.datapath_status()?;
-            let flag = format!("-datapath={}", status["datapath"].as_str().unwrap_or_default());
-            ensure!(flags.contains(&flag.as_str()), "{flags:?} has become {flag}: {status}");
+            // The shortcut starts after the daemon is ready.
+            wait_for("the data path", SOON, || {
+                let status = node.datapath_status()?;
+                let flag = format!("-datapath={}", status["datapath"].as_str().unwrap_or_default());
+                ensure!(flags.contains(&flag.as_str()), "{flags:?} has become {flag}: {status}");
+                Ok(())
+            })?;
             scene.boxes.push(node.container(&format!("box{host}"))?);
             scene.nodes.push(node);
         }

@@ -103,13 +103,14 @@ pub fn wait_taken(passages: &[Passage<'_>], mut traffic: impl FnMut() -> Result<
     })?
 }
 
-/// Makes sure that no packet of `traffic` takes the shortcut in any of the passages.
+/// Makes sure that no flow of `traffic`, each of at least [`ENOUGH`] packets, takes the shortcut in any of the passages.
 ///
 /// # Errors
 /// When one does, or `traffic` fails.
 pub fn is_not_taken(passages: &[Passage<'_>], traffic: impl FnOnce() -> Result<()>) -> Result<()> {
     for (passage, counts) in passages.iter().zip(counts_during(passages, traffic)?) {
-        ensure!(counts[0] == 0, passage.describe(counts));
+        // overlayd's own probes, which follow a change of the rules, may take it.
+        ensure!(counts[0] < ENOUGH as u64 / 2, passage.describe(counts));
     }
     Ok(())
 }

@@ -90,7 +90,11 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
         for (n, expected) in whole.chunks(size).enumerate() {
             let place = format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
             let got = pair.far.recv(&mut buffer).with_context(|| place.clone())?;
-            ensure!(&buffer[..got] == expected, "{place}: {got} bytes, not what was sent");
+            let came = whole.chunks(size).position(|it| it == &buffer[..got]).map(|n| n + 1);
+            ensure!(
+                &buffer[..got] == expected,
+                "{place}: {got} bytes came instead, those of datagram {came:?}"
+            );
         }
     }
     Ok(())
