@@ -11,8 +11,10 @@ use weft_tests::command;
 use weft_tests::docker::Dockerd;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
+use weft_tests::nodes::{CONFIG_KEY, datapath_status};
 use weft_tests::prepared;
 use weft_tests::programs;
+use weft_tests::scene::SOON;
 use weft_tests::stage::Stage;
 use weft_tests::wait::wait_for;
 
@@ -57,7 +59,37 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     }
     tcp_between(first, *a, second, "from-first")?;
     tcp_between(second, *b, first, "from-second")?;
-    overlays[0].process.wait_for_log("loaded changed files for TLS", Duration::from_secs(20)).map(drop)
+    overlays[0].process.wait_for_log("loaded changed files for TLS", Duration::from_secs(20))?;
+
+    let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
+    for overlay in &mut overlays {
+        overlay.process.terminate(SOON)?;
+    }
+    stage.etcdctl(0, &["set", CONFIG_KEY, config])?.ok()?;
+    let _overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
+    a_file_takes_the_shortcut(&stage, first, *a, second)
+}
+
+/// From the container on the stage's second host to that on the third.
+fn a_file_takes_the_shortcut(
+    stage: &Stage<'_>,
+    server: &Dockerd,
+    address: Ipv4Addr,
+    client: &Dockerd,
+) -> Result<()> {
+    /// Fewer than the file, which is busybox itself, takes.
+    const PACKETS: u64 = 500;
+    server.docker(&["exec", "-d", "box", "sh", "-c", "nc -ll -p 7001 -e cat /bin/busybox"])?;
+    let fetch = format!("sleep 1 | nc -w 10 {address} 7001 | busybox cmp - /bin/busybox");
+    wait_for("a file by the shortcut", SOON, || {
+        client.exec("box", &["sh", "-c", &fetch])?;
+        for (host, direction) in [(1, "sent"), (2, "received")] {
+            let status = datapath_status(&stage.hosts[host].file("/run/flannel/overlayd.sock"))?;
+            let shortcut = &status["shortcut"];
+            ensure!(shortcut[direction]["shortcut"].as_u64() > Some(PACKETS), "{direction}: {shortcut}");
+        }
+        Ok(())
+    })
 }
 
 /// Since Docker 28 dockerd drops what comes to containers from elsewhere.

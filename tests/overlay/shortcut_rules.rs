@@ -137,6 +137,7 @@ fn flows_that_the_host_marks_or_changes_leave_the_shortcut() -> Result<()> {
 fn flows_that_the_host_translates_never_take_the_shortcut() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    // Other flows do take it.
     drop(scene.flows_on_the_shortcut(Shape::default())?);
     let [own, other] = [A, B].map(|node| IpAddr::from(scene.boxes[node].address));
     let base = scene.nodes[A].env.base;
@@ -144,21 +145,24 @@ fn flows_that_the_host_translates_never_take_the_shortcut() -> Result<()> {
     let service = IpAddr::from([10, 96, 0, 1]);
     // On A: who sends, the chain and what it does, what is asked for, the source that the receiver sees.
     let cases = [
-        (A, "PREROUTING", format!("DNAT --to-destination {other}:7000"), (service, 80), own),
-        (A, "PREROUTING", format!("DNAT --to-destination {other}:7001"), (other, 81), own),
-        (B, "PREROUTING", format!("DNAT --to-destination {own}:7002"), (own, 82), other),
-        (B, "PREROUTING", format!("DNAT --to-destination {own}:7003"), (bridge, 83), other),
-        (A, "POSTROUTING", "MASQUERADE".to_owned(), (other, 7004), base.into()),
-        (B, "POSTROUTING", "MASQUERADE".to_owned(), (own, 7005), bridge),
+        (A, "pre", format!("dnat to {other}:7000"), (service, 80), own),
+        (A, "pre", format!("dnat to {other}:7001"), (other, 81), own),
+        (B, "pre", format!("dnat to {own}:7002"), (own, 82), other),
+        (B, "pre", format!("dnat to {own}:7003"), (bridge, 83), other),
+        (A, "post", "masquerade".to_owned(), (other, 7004), base.into()),
+        (B, "post", "masquerade".to_owned(), (own, 7005), bridge),
     ];
     // In a table of its own, before overlayd's rules, which would keep these packets from being masqueraded.
-    let mut table = "*nat\n".to_owned();
+    let mut commands = vec![
+        "table ip own { chain pre { type nat hook prerouting priority -101; }; \
+         chain post { type nat hook postrouting priority 99; }; }"
+            .to_owned(),
+    ];
     for (_, chain, target, (address, port), _) in &cases {
-        for protocol in ["tcp", "udp"] {
-            table += &format!("-I {chain} -d {address} -p {protocol} --dport {port} -j {target}\n");
-        }
+        let packets = format!("ip daddr {address} meta l4proto {{ tcp, udp }} th dport {port}");
+        commands.push(format!("add rule ip own {chain} {packets} {target}"));
     }
-    fabric.hosts[A].ns.feed("iptables-restore", &["--noflush"], &format!("{table}COMMIT\n"))?;
+    fabric.hosts[A].ns.nft(&commands.join("\n"))?;
 
     is_not_taken(&through(&scene.nodes[..=A]), || {
         let mut running = Vec::new();
@@ -192,7 +196,10 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
         )?;
     }
     let passages = through(&scene.nodes);
+    let invalid =
+        || fabric.hosts.iter().map(|host| host.ns.counted("inet strict")).collect::<Result<Vec<_>>>();
     for path in scene.paths(A, B) {
+        let before = invalid()?;
         let [closed, reset] = [Connection::open(path)?, Connection::open(path)?];
         let port = closed.far.local_addr()?.port();
         for _ in 0..3 {
@@ -210,10 +217,7 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
             }
         }
         wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
-        for host in &fabric.hosts {
-            let invalid = host.ns.counted("inet strict")?;
-            ensure!(invalid == 0 || path.address.is_ipv6(), "{} has dropped {invalid} packets", host.address);
-        }
+        ensure!(invalid()? == before, "invalid packets on each host: {before:?}, then {:?}", invalid()?);
         closed.close()?;
         reset.reset()?;
         for host in &fabric.hosts {

@@ -178,12 +178,19 @@ impl Node<'_> {
     /// # Errors
     /// When the socket is not there or the answer is no success.
     pub fn datapath_status(&self) -> Result<Value> {
-        let socket = self.dir.join("overlayd.sock");
-        let request = http::Request { target: "/v1/datapath", ..Default::default() };
-        let reply = http::send_unix(&socket, &request, Duration::from_secs(5))?;
-        anyhow::ensure!(reply.status == 200, "GET /v1/datapath: {} {}", reply.status, reply.text());
-        reply.json()
+        datapath_status(&self.dir.join("overlayd.sock"))
     }
+}
+
+/// What the daemon at this status socket says about its data path.
+///
+/// # Errors
+/// As [`Node::datapath_status`].
+pub fn datapath_status(socket: &Path) -> Result<Value> {
+    let request = http::Request { target: "/v1/datapath", ..Default::default() };
+    let reply = http::send_unix(socket, &request, Duration::from_secs(5))?;
+    anyhow::ensure!(reply.status == 200, "GET /v1/datapath: {} {}", reply.status, reply.text());
+    reply.json()
 }
 
 fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
