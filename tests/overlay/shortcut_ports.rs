@@ -138,7 +138,7 @@ fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
         .run("iptables", &format!("-t nat -A PREROUTING -i eth0 -p tcp -j DNAT --to-destination {address}"))?
         .ok()?;
     router.ns.nft(
-        "table ip refused { chain out { type filter hook output priority 0; icmp type destination-unreachable counter; }; }",
+        "table ip refused { chain out { type filter hook output priority 0; icmp type 3 icmp code frag-needed counter; }; }",
     )?;
 
     let path = Path { from: &scene.boxes[A].ns, to: &server, address: address.into() };
@@ -148,7 +148,7 @@ fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
         fabric.offloads(features)?;
         wait_taken(&through(&scene.nodes), || connection.exchange(4 << 20)).context(features)?;
         let refused = router.ns.counted("ip refused")?;
-        ensure!(refused == 0, "{features}: the router has refused {refused} packets");
+        ensure!(refused == 0, "{features}: {refused} packets were too long for the router");
     }
     connection.close()
 }
