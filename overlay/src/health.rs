@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
 
-use crate::datapath::status::{Kind, Source};
+use crate::datapath::status::Source;
 use crate::metrics::render;
 use crate::net::netlink::Netlink;
 use crate::repeated_warning::{RepeatedWarning, standing};
@@ -104,7 +104,7 @@ async fn metrics(
 ) -> Response<Full<Bytes>> {
     let report = datapath.map(|datapath| datapath.report());
     let device = match &report {
-        Some(report) if report.datapath == Kind::Kernel => {
+        Some(report) if report.engine.is_none() => {
             netlink.counts(&report.device).await.unwrap_or_else(|error| {
                 debug!("/metrics is without packets: {error}");
                 None

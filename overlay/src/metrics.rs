@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use netlink_packet_route::link::Stats64;
 
-use crate::datapath::status::{PeerReport, Report};
+use crate::datapath::status::{PeerReport, Report, ShortcutReport};
 use crate::vitals::{REPAIRS, Vitals};
 
 /// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
@@ -76,10 +76,37 @@ pub(crate) fn render(
     if let Some(report) = datapath {
         carried(t, report);
     }
+    if let Some(report) = datapath.and_then(|report| report.shortcut.as_ref()) {
+        shortcut(t, report);
+    }
     if let Some(device) = device {
         carried_by_kernel(t, device);
     }
     text
+}
+
+/// Whether packets may take the shortcut through the host, and how many have.
+fn shortcut(t: &mut String, report: &ShortcutReport) {
+    add(
+        t,
+        "shortcut_on",
+        "Whether packets may take the shortcut through the host.",
+        [("", u8::from(report.on))],
+    );
+    let ports = [("on", &report.ports), ("shaped", &report.shaped_ports)];
+    let ports = ports.map(|(state, ports)| (label("state", state), ports.len()));
+    add(
+        t,
+        "shortcut_ports",
+        "Containers' ports that have it, and those that traffic control keeps from it.",
+        ports,
+    );
+    let packets = [("sent", report.sent), ("received", report.received)].map(|(direction, share)| {
+        [("shortcut", share.shortcut), ("ordinary", share.ordinary)]
+            .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
+    });
+    let help = "Packets between this host's containers and other hosts', by the way that they took through the host.";
+    add(t, "shortcut_packets_total", help, packets.into_iter().flatten());
 }
 
 /// What the kernel's device has carried since it was made. It counts TCP and UDP as it gets them, before they are cut into
@@ -132,7 +159,7 @@ mod tests {
 
     use super::*;
     use crate::datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
-    use crate::datapath::status::{Engine, doubles};
+    use crate::datapath::status::{Engine, Share, doubles};
 
     #[test]
     fn every_number_has_its_line() {
@@ -150,7 +177,14 @@ mod tests {
         let encap = TrafficSnapshot { frames: 9, ..TrafficSnapshot::default() };
         let total = Snapshot { encap, drops: [("flood".to_owned(), 5)].into(), ..Snapshot::default() };
         let engine = Engine { total, peers: vec![peer], ..Engine::default() };
-        let report = Report { engine: Some(engine), ..doubles::kernel() };
+        let shortcut = ShortcutReport {
+            on: true,
+            ports: vec!["veth1".into()],
+            sent: Share { shortcut: 8, ordinary: 1 },
+            received: Share { shortcut: 6, ordinary: 2 },
+            ..ShortcutReport::default()
+        };
+        let report = Report { engine: Some(engine), shortcut: Some(shortcut), ..doubles::kernel() };
         let text = render(true, 1, &vitals, Some(&report), None, now + Duration::from_secs(12));
         let begin = "# HELP overlayd_ready Whether the subnet is leased and the peers are programmed.\n\
                      # TYPE overlayd_ready gauge\n\
@@ -159,6 +193,11 @@ mod tests {
         for line in [
             "# TYPE overlayd_repairs_total counter",
             "overlayd_complaints 1",
+            "overlayd_shortcut_on 1",
+            "overlayd_shortcut_ports{state=\"on\"} 1",
+            "overlayd_shortcut_ports{state=\"shaped\"} 0",
+            "overlayd_shortcut_packets_total{direction=\"sent\",way=\"shortcut\"} 8",
+            "overlayd_shortcut_packets_total{direction=\"received\",way=\"ordinary\"} 2",
             "overlayd_leases 3",
             "overlayd_peers 2",
             "overlayd_repairs_total{what=\"route\"} 7",

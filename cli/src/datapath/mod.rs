@@ -3,6 +3,7 @@
 //! The command asks overlayd over its Unix socket ([`overlay::datapath::status`]); the store is not needed.
 
 mod number;
+mod pause;
 mod pcap;
 mod show;
 mod watch;
@@ -55,12 +56,16 @@ Examples:
   cli overlay datapath --watch 2
   cli overlay datapath --pcap flannel.pcapng --packets 5000 --seconds 60
   cli overlay datapath --pcap - | tcpdump -n -r -
+  cli overlay datapath --pause 5m && tcpdump -n -i flannel.1
+
+Packets that take the shortcut pass neither the containers' bridge nor the packet filter, nor flannel.1. \
+--pcap shows them all the same; --pause shows them to other programs.
 
 A capture holds frames as overlayd's data path sees them: TCP and UDP in super-frames of up to 64 KB, with \
 checksums that are not filled in yet. It ends at the first limit that is reached.
 
-Exit codes: 0 shown, saved; 1 overlayd does not answer, its data path has stopped, or the capture is not \
-complete; 2 usage")]
+Exit codes: 0 shown, saved, paused; 1 overlayd does not answer, its data path has stopped, the capture is not \
+complete, or there is no shortcut to pause; 2 usage")]
 struct DatapathArgs {
     /// overlayd's status socket (its -status-socket)
     #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET, value_hint = clap::ValueHint::FilePath)]
@@ -72,6 +77,9 @@ struct DatapathArgs {
     /// Save a capture as pcapng; - for stdout
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pcap: Option<PathBuf>,
+    /// Have all packets take the ordinary way for this long, such as 30s or 5m, at most 1h; 0 ends a pause
+    #[arg(long, value_name = "TIME", value_parser = pause::time, conflicts_with_all = ["pcap", "watch"])]
+    pause: Option<Duration>,
     /// Replace FILE if it exists
     #[arg(long, requires = "pcap")]
     force: bool,
@@ -130,6 +138,9 @@ pub(crate) async fn run(
         return pcap::save(&client, &options, args.output, out, err).await;
     }
     let out = &mut Printable::lines(out);
+    if let Some(time) = datapath.pause {
+        return pause::ask(&client, time, args.output, out, err).await;
+    }
     if let Some(seconds) = datapath.watch {
         return tokio::select! {
             ended = watch::follow(&client, Duration::from_secs(seconds), args.output, out, err) => ended,

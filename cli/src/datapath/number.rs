@@ -1,5 +1,7 @@
 //! Formats numbers for people. All of it is integer arithmetic, so a count is not rounded before it is formatted.
 
+use overlay::datapath::status::Share;
+
 /// A number of bytes with a decimal prefix: `999 B`, `1.21 GB`.
 pub(super) fn bytes(n: u64) -> String {
     scaled(n, "B")
@@ -40,6 +42,14 @@ pub(super) fn percent(part: u64, whole: u64) -> String {
     let (part, whole) = (u128::from(part), u128::from(whole.max(1)));
     let thousandths = (part * 1000 + whole / 2) / whole;
     format!("{}.{}%", thousandths / 10, thousandths % 10)
+}
+
+/// The part of all packets that took the shortcut; `-` without packets.
+pub(super) fn share(Share { shortcut, ordinary }: Share) -> String {
+    match shortcut.saturating_add(ordinary) {
+        0 => "-".to_owned(),
+        all => percent(shortcut, all),
+    }
 }
 
 /// The two largest units of a duration: `2 d 3 h`, `4 min 5 s`, `6.7 s`, `8.9 ms`.

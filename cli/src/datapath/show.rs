@@ -3,15 +3,42 @@
 use std::io::{self, Write};
 
 use overlay::datapath::counters::{DropReason, Snapshot, TrafficSnapshot};
-use overlay::datapath::status::{Engine, Kind, PeerReport, Report, Tier};
+use overlay::datapath::status::{Engine, Kind, PeerReport, Report, ShortcutReport, Tier};
 
-use super::number::{bytes, count, percent, ratio, span};
+use super::number::{bytes, count, percent, ratio, share, span};
 use crate::output;
 
 /// The ranges of [`overlay::datapath::counters::Histogram`]'s buckets.
 const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
 
+/// The most ports that are named.
+const PORTS: usize = 10;
+
 pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    carrier(out, report)?;
+    report.shortcut.as_ref().map_or(Ok(()), |found| shortcut(out, found))
+}
+
+/// Prints whether packets may take the shortcut, which may not, and how many have.
+fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
+    let ShortcutReport { on, reason, ports, shaped_ports, sent, received } = shortcut;
+    let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
+    let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    writeln!(out, "\n  shortcut {state}{why}")?;
+    if !shaped_ports.is_empty() {
+        let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
+        let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+        writeln!(out, "  not at ports with a queue or a filter of tc: {}{more}", named.join(", "))?;
+    }
+    let mut rows = vec![["", "by the shortcut", "the ordinary way", "share"].map(str::to_owned)];
+    rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
+        [name.to_owned(), packets.shortcut.to_string(), packets.ordinary.to_string(), share(*packets)]
+    }));
+    table(out, &rows)
+}
+
+/// Prints what carries the packets between the hosts, and what it has counted.
+fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, version, subnet, underlay, port, vni, mtu, mac, peers, .. } = report;
     if let Some(backend) = &report.backend {
         writeln!(out, "{device}: {backend} (overlayd {version})")?;

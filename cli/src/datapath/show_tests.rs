@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay::datapath::counters::PeerSnapshot;
-use overlay::datapath::status::{Feature, Settings, Tier};
+use overlay::datapath::status::{Feature, Settings, Share, Tier};
 
 use super::*;
 
@@ -227,4 +227,35 @@ fn without_workers_nothing_is_said_of_them() {
   0 peers
 ";
     assert!(text.ends_with(end), "{text}");
+}
+
+#[test]
+fn the_shortcut_is_shown_with_any_backend() {
+    let mut shortcut = ShortcutReport {
+        on: true,
+        ports: vec!["veth1".into(), "veth2".into()],
+        shaped_ports: vec!["veth3".into()],
+        sent: Share { shortcut: 1990, ordinary: 10 },
+        ..ShortcutReport::default()
+    };
+    let end = "
+
+  shortcut on at 2 ports
+  not at ports with a queue or a filter of tc: veth3
+              by the shortcut  the ordinary way  share
+    sent                 1990                10  99.5%
+    received                0                 0      -
+";
+    let rust = Report { datapath: Kind::Rust, shortcut: Some(shortcut.clone()), ..kernel() };
+    let routed = Report { backend: Some("host-gw".into()), ..rust.clone() };
+    for text in [shown(&Report { engine: Some(engine()), ..rust }), shown(&routed)] {
+        assert!(text.ends_with(end), "{text}");
+    }
+    (shortcut.on, shortcut.reason) = (false, "it is paused".into());
+    shortcut.shaped_ports = (1..=12).map(|n| format!("veth{n}")).collect();
+    let text = shown(&Report { shortcut: Some(shortcut), ..routed });
+    assert!(
+        text.contains("  shortcut OFF: it is paused\n") && text.contains("veth10 and 2 more\n"),
+        "{text}"
+    );
 }

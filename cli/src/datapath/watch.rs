@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use overlay::datapath::status::client::Client;
-use overlay::datapath::status::{Engine, Report};
-use tokio::time::{MissedTickBehavior, interval};
+use overlay::datapath::status::{Engine, Report, Share, ShortcutReport};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::number::{bit_rate, per_second, percent, ratio};
+use super::number::{bit_rate, per_second, percent, ratio, share};
 use super::{ReportFormat, failed};
 use crate::exit::Exit;
 use crate::output::print_json;
@@ -28,7 +28,7 @@ pub(super) async fn follow(
 ) -> io::Result<Exit> {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut before: Option<Engine> = None;
+    let mut before: Option<(Report, Instant)> = None;
     let mut lines = 0;
     loop {
         ticks.tick().await;
@@ -41,26 +41,68 @@ pub(super) async fn follow(
             out.flush()?;
             continue;
         }
-        let Report { engine: Some(engine), .. } = report else {
+        if report.engine.is_none() && report.shortcut.is_none() {
             let instead = format!(
                 "the kernel carries the packets: watch them with `ip -s link show {}`",
                 report.device
             );
             return failed(err, &instead);
-        };
-        if let Some(before) = &before {
+        }
+        let now = Instant::now();
+        if let Some((before, then)) = &before {
             if lines % LINES_PER_HEAD == 0 {
-                writeln!(out, "{}", head())?;
+                writeln!(out, "{}", titles(&report))?;
             }
             lines += 1;
-            match line(before, &engine) {
+            match rates(before, &report, now - *then) {
                 Some(line) => writeln!(out, "{line}")?,
                 None => writeln!(out, "overlayd was restarted")?,
             }
             out.flush()?;
         }
-        before = Some(engine);
+        before = Some((report, now));
     }
+}
+
+/// The titles of the columns that [`rates`] fills.
+fn titles(report: &Report) -> String {
+    let packets = if report.engine.is_some() { head() } else { pair("sent/s", "received/s") };
+    if report.shortcut.is_none() {
+        return packets;
+    }
+    format!("{packets} {}", pair("shortcut out", "shortcut in"))
+}
+
+/// What has happened in the `time` between two reports; `None` if overlayd was restarted. Without an engine only the shortcut's programs
+/// count packets.
+fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
+    let engines = before.engine.as_ref().zip(after.engine.as_ref());
+    let Some(shortcut) = &after.shortcut else { return engines.and_then(|(old, new)| line(old, new)) };
+    let [sent, received] = since(before.shortcut.as_ref()?, shortcut)?;
+    let packets = if let Some((old, new)) = engines {
+        line(old, new)?
+    } else {
+        let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let rate =
+            |packets: Share| per_second(packets.shortcut.saturating_add(packets.ordinary), ms).to_string();
+        pair(&rate(sent), &rate(received))
+    };
+    let [sent, received] = [sent, received]
+        .map(|packets| if shortcut.on || packets.shortcut > 0 { share(packets) } else { "off".to_owned() });
+    Some(format!("{packets} {}", pair(&sent, &received)))
+}
+
+/// What was sent and received between two reports.
+fn since(before: &ShortcutReport, after: &ShortcutReport) -> Option<[Share; 2]> {
+    let more = |old: Share, new: Share| {
+        let shortcut = new.shortcut.checked_sub(old.shortcut)?;
+        Some(Share { shortcut, ordinary: new.ordinary.checked_sub(old.ordinary)? })
+    };
+    Some([more(before.sent, after.sent)?, more(before.received, after.received)?])
+}
+
+fn pair(left: &str, right: &str) -> String {
+    format!("{left:>13} {right:>12}")
 }
 
 const WIDTHS: [usize; 8] = [11, 13, 11, 13, 9, 10, 7, 9];
@@ -99,7 +141,7 @@ fn row(cells: [String; WIDTHS.len()]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datapath::show::tests::engine;
+    use crate::datapath::show::tests::{engine, kernel};
 
     #[test]
     fn a_line_is_the_difference_in_rates() {
@@ -121,6 +163,29 @@ mod tests {
                 "     100000   1.00 Gbit/s           5   4.00 kbit/s         5       0.10   25.0%         2",
             ]
         );
+    }
+
+    #[test]
+    fn the_shortcuts_share_is_that_of_the_interval() {
+        let report = |on, shortcut, ordinary| {
+            let sent = Share { shortcut, ordinary };
+            Report { shortcut: Some(ShortcutReport { on, sent, ..ShortcutReport::default() }), ..kernel() }
+        };
+        let (before, after, time) = (report(true, 0, 5000), report(true, 198, 5002), Duration::from_secs(2));
+        let paused = report(false, 198, 5102);
+        assert_eq!(
+            [Some(titles(&after)), rates(&before, &after, time), rates(&after, &paused, time)]
+                .map(Option::unwrap_or_default),
+            [
+                "       sent/s   received/s  shortcut out  shortcut in",
+                "          100            0         99.0%            -",
+                "           50            0           off          off",
+            ]
+        );
+        assert_eq!(rates(&after, &before, time), None, "a restart");
+        let [before, after] = [before, after].map(|report| Report { engine: Some(engine()), ..report });
+        let line = rates(&before, &after, time).unwrap_or_default();
+        assert!(line.len() == titles(&after).len() && line.ends_with("99.0%            -"), "{line}");
     }
 
     #[test]

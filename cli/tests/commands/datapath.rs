@@ -188,6 +188,9 @@ fn a_stopped_engine_is_a_failure_and_the_kernel_is_not() {
     assert_eq!(code, 1);
     assert!(err.contains("`tcpdump -i flannel.7 -w FILE`"), "{err}");
     assert!(!kernel.file().exists());
+    let (code, _, err) = kernel.run("--pause 1m");
+    assert_eq!(code, 1);
+    assert!(err.contains("no shortcut to pause"), "{err}");
 }
 
 #[test]
@@ -203,6 +206,9 @@ fn a_daemon_that_is_not_there_and_words_that_make_no_sense() {
         ("--force", "--pcap <FILE>"),
         ("--watch 0", "0 is not in 1..=3600"),
         ("--watch 1 --pcap x", "cannot be used with"),
+        ("--pause 2h", "at most 3600 s"),
+        ("--pause soon", "a time such as 30s or 5m"),
+        ("--pause 1 --watch", "cannot be used with"),
         ("-o extended", "[possible values: text, json]"),
     ] {
         let (code, _, err) = daemon.run(line);

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::HOST;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
@@ -93,7 +93,7 @@ impl Client {
     /// When there is no answer, or one that is no report.
     pub async fn report(&self) -> Result<Report, ClientError> {
         let asking = async {
-            let (response, _connection) = self.get("/v1/datapath").await?;
+            let (response, _connection) = self.ask(Method::GET, "/v1/datapath").await?;
             let body = Limited::new(response.into_body(), MAX_REPORT_BYTES).collect().await;
             Ok(body.map_err(|error| self.broken(error))?.to_bytes())
         };
@@ -108,12 +108,23 @@ impl Client {
     pub async fn capture(&self, limits: Limits) -> Result<CaptureStream, ClientError> {
         let path = format!("/v1/datapath/pcap?{}", limits.query());
         let slow = |_| ClientError::Slow(self.path.clone());
-        let (response, connection) = timeout(PATIENCE, self.get(&path)).await.map_err(slow)??;
+        let (response, connection) =
+            timeout(PATIENCE, self.ask(Method::GET, &path)).await.map_err(slow)??;
         Ok(CaptureStream { path: self.path.clone(), body: response.into_body(), _connection: connection })
     }
 
+    /// Has all packets take the ordinary way through the host for this long, in the place of an earlier pause. Zero ends a pause.
+    ///
+    /// # Errors
+    /// When there is no answer or no shortcut, or the time is longer than [`super::server::LONGEST_PAUSE`].
+    pub async fn pause_shortcut(&self, time: Duration) -> Result<(), ClientError> {
+        let path = format!("/v1/datapath/pause?ms={}", time.as_millis());
+        let slow = |_| ClientError::Slow(self.path.clone());
+        timeout(PATIENCE, self.ask(Method::POST, &path)).await.map_err(slow)?.map(drop)
+    }
+
     /// The response to a request that was granted.
-    async fn get(&self, path: &str) -> Result<(Response<Incoming>, Connection), ClientError> {
+    async fn ask(&self, method: Method, path: &str) -> Result<(Response<Incoming>, Connection), ClientError> {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(|error| self.broken(error))?;
@@ -121,7 +132,8 @@ impl Client {
             // Errors also appear where the answer is read.
             let _ = connection.await;
         }));
-        let request = Request::get(path).header(HOST, "overlayd").body(Empty::<Bytes>::new());
+        let request =
+            Request::builder().method(method).uri(path).header(HOST, "overlayd").body(Empty::<Bytes>::new());
         let request = request.map_err(|error| self.broken(error))?;
         let response = sender.send_request(request).await.map_err(|error| self.broken(error))?;
         let status = response.status();

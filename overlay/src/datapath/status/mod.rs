@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `GET /v1/datapath` | a [`Report`] |
 //! | `GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N` | a capture as a pcapng stream, see [`super::recording`] |
+//! | `POST /v1/datapath/pause?ms=N` | a line of text, once the shortcut is paused for so long; 0 ends a pause |
 //!
 //! Names in the JSON are stable; fields may be added. All counts are zero when overlayd starts.
 

@@ -30,7 +30,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::Source;
 use crate::datapath::capture::recording::{Limits, Recording};
@@ -43,7 +43,10 @@ const CONNECTIONS: usize = 16;
 /// How long a client may take over its request, and over reading the answer once all of it is there.
 const PATIENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
 
-/// Only root may open the socket, because a capture shows the traffic of all containers.
+/// The longest pause of the shortcut. One that is forgotten ends by itself.
+pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+
+/// Only root may open the socket, because a capture shows the traffic of all containers, and a pause slows it.
 const MODE: Mode = Mode::S_IRUSR.union(Mode::S_IWUSR);
 
 /// Why there is no status server.
@@ -231,14 +234,9 @@ type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duration) {
     let query = request.uri().query().unwrap_or_default();
     let answer = match request.uri().path() {
-        "/v1/datapath" | "/v1/datapath/pcap" if request.method() != Method::GET => {
-            let mut answer = text(
-                StatusCode::METHOD_NOT_ALLOWED,
-                format!("{} is not possible here: use GET", request.method()),
-            );
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-            answer
-        }
+        "/v1/datapath" | "/v1/datapath/pcap" if request.method() != Method::GET => only("GET", request),
+        "/v1/datapath/pause" if request.method() != Method::POST => only("POST", request),
+        "/v1/datapath/pause" => pause(query, source),
         "/v1/datapath" if query.is_empty() => match serde_json::to_vec(&source.report()) {
             Ok(json) => typed("application/json", Full::from(json).boxed_unsync()),
             Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
@@ -249,11 +247,39 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
             Err(error) => text(StatusCode::BAD_REQUEST, error.to_string()),
         },
         path => {
-            let right = "GET /v1/datapath, and GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N";
+            let right = "GET /v1/datapath, GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N, \
+                         and POST /v1/datapath/pause?ms=N";
             text(StatusCode::NOT_FOUND, format!("nothing is at {path}; there are {right}"))
         }
     };
     (answer, Duration::ZERO)
+}
+
+/// Refuses a request that has another method than this one.
+fn only(method: &'static str, request: &Request<Incoming>) -> Answer {
+    let words = format!("{} is not possible here: use {method}", request.method());
+    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, words);
+    answer.headers_mut().insert(ALLOW, HeaderValue::from_static(method));
+    answer
+}
+
+fn pause(query: &str, source: &dyn Source) -> Answer {
+    let time = query.strip_prefix("ms=").and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+    let Some(time) = time.filter(|time| *time <= LONGEST_PAUSE) else {
+        let most = LONGEST_PAUSE.as_millis();
+        return text(StatusCode::BAD_REQUEST, format!("a pause takes ms=N, with a number from 0 to {most}"));
+    };
+    if !source.pause_shortcut(time) {
+        let words = "this overlayd has no shortcut to pause: all packets take the ordinary way already";
+        return text(StatusCode::NOT_IMPLEMENTED, words.to_owned());
+    }
+    let done = if time.is_zero() {
+        "the shortcut is not paused any more".to_owned()
+    } else {
+        format!("the shortcut is paused for {time:?}")
+    };
+    info!("{done}, as asked at the status socket");
+    text(StatusCode::OK, done)
 }
 
 fn capture(limits: Limits, source: &dyn Source) -> Answer {

@@ -175,11 +175,7 @@ async fn a_successors_socket_is_not_removed() {
 async fn wrong_requests_are_told_what_is_right() {
     let bench = Bench::new();
     for (line, status, text) in [
-        (
-            "GET / HTTP/1.1",
-            "404 Not Found",
-            "there are GET /v1/datapath, and GET /v1/datapath/pcap?packets=N",
-        ),
+        ("GET / HTTP/1.1", "404 Not Found", "there are GET /v1/datapath, GET /v1/datapath/pcap?packets=N"),
         ("GET /v1/datapath/ HTTP/1.1", "404 Not Found", "nothing is at /v1/datapath/; "),
         ("POST /v1/datapath HTTP/1.1", "405 Method Not Allowed", "allow: GET"),
         (
@@ -198,6 +194,11 @@ async fn wrong_requests_are_told_what_is_right() {
             "400 Bad Request",
             "\"for\" is no parameter of a capture",
         ),
+        ("GET /v1/datapath/pause?ms=1 HTTP/1.1", "405 Method Not Allowed", "allow: POST"),
+        ("POST /v1/datapath/pause HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
+        ("POST /v1/datapath/pause?ms=-1 HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
+        ("POST /v1/datapath/pause?ms=3600001 HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
+        ("POST /v1/datapath/pause?ms=3600000 HTTP/1.1", "501 Not Implemented", "no shortcut to pause"),
         ("HELP ME", "400 Bad Request", ""),
     ] {
         let answer = bench.raw(&format!("{line}\r\nHost: x\r\n\r\n")).await;
