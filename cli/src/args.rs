@@ -20,7 +20,7 @@ Options can come before or after the command. `cli get --help` lists those for t
 
 Examples:
   cli --endpoints https://192.168.31.63:2379 --ca-file ca.pem health
-  cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\"}}'
+  cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"Datapath\":\"rust\"}}'
   cli ping-mesh
   cli demo"
 )]

@@ -10,6 +10,7 @@ use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
+use weft_tests::wait::wait_for;
 use weft_tests::{prepared, programs};
 
 const GUIDE: &str = include_str!("../../docs/install/manual.md");
@@ -150,6 +151,7 @@ fn life_of_a_cluster(
         "docker run --detach --rm --name hello busybox sleep 600 >/dev/null && docker exec hello hostname -i";
     let address = machines[0].run(run)?.ok()?.trim().to_owned();
     says(&machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
+    tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
 
     let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
     let before = certificate()?;
@@ -197,6 +199,27 @@ fn life_of_a_cluster(
     has_nothing_left(&machines[1])?;
 
     becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)
+}
+
+/// A container sends a megabyte to `hello`, which is at this address on the server.
+fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> Result<()> {
+    let taken = |machine: &Machine, direction: &str| -> Result<u64> {
+        let status = machine.run("bash -lc 'cli overlay datapath -o json'")?;
+        let report: serde_json::Value = serde_json::from_str(status.ok()?)?;
+        report["shortcut"][direction]["shortcut"].as_u64().with_context(|| format!("no shortcut in {status}"))
+    };
+    server.run("docker exec --detach hello busybox nc -ll -p 7000 -e busybox wc -c")?.ok()?;
+    let send = format!(
+        "docker run --rm busybox sh -c 'sleep 1; busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'"
+    );
+    wait_for("TCP on the shortcut", Duration::from_secs(120), || {
+        let before = [taken(client, "sent")?, taken(server, "received")?];
+        says(&client.run(&send)?, "1000000")?;
+        let after = [taken(client, "sent")?, taken(server, "received")?];
+        // Most of its 770 packets, and far more than the probes of `cli ping-mesh`.
+        ensure!(after[0] > before[0] + 400 && after[1] > before[1] + 400, "{before:?}, then {after:?}");
+        Ok(())
+    })
 }
 
 /// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.

@@ -631,6 +631,10 @@ mod tests {
         };
         let config = files::network_config(own.unwrap(), None, None, false);
         assert_eq!(found(&config, own, None, false), None);
+        for backend in [r#""vxlan""#, r#""vxlan", "Datapath": "kernel""#, r#""vxlan", "GBP": true"#] {
+            let other = config.replace(r#""vxlan", "Datapath": "rust""#, backend);
+            assert!(other != config && found(&other, own, None, false).is_none(), "{other}");
+        }
         assert_eq!(found("", own, ipv6, true), None, "a new one");
         for text in [
             found(&config, None, None, true),

@@ -135,7 +135,7 @@ fn valid(config: &str) -> Result<(), String> {
 }
 
 /// The configuration of a new network, whose hosts lose packets that are longer than `mtu`. Encrypted packets take VXLAN's port, so that hosts
-/// need no other open ports. One tunnel carries both families, so that they need no IPv6 addresses either.
+/// need no other open ports. One tunnel carries both families, so that they need no IPv6 addresses either. Packets take the shortcut.
 pub(super) fn network_config(
     network: Subnet,
     ipv6: Option<Subnet>,
@@ -150,7 +150,9 @@ pub(super) fn network_config(
     let ipv6 =
         ipv6.map_or(String::new(), |ipv6| format!(", \"EnableIPv6\": true, \"IPv6Network\": \"{ipv6}\""));
     let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
-    format!("{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}{mtu}}}}}")
+    format!(
+        "{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}, \"Datapath\": \"rust\"{mtu}}}}}"
+    )
 }
 
 /// Prints the last line of a service's own. What systemd says about it names no reason.
@@ -273,7 +275,12 @@ mod tests {
     fn a_new_network_encrypts_if_it_is_to_and_needs_no_other_port() {
         let network = "172.17.0.0/16".parse().unwrap();
         for (encrypt, mtu) in [(true, None), (false, None), (true, Some(1400)), (false, Some(1400))] {
-            let config = NetworkConfig::parse(&network_config(network, None, mtu, encrypt)).unwrap();
+            let text = network_config(network, None, mtu, encrypt);
+            assert_eq!(
+                serde_json::from_str::<serde_json::Value>(&text).unwrap()["Backend"]["Datapath"],
+                "rust"
+            );
+            let config = NetworkConfig::parse(&text).unwrap();
             assert_eq!(
                 (
                     config.network,

@@ -19,7 +19,7 @@ key, ...)")]
     /// Sets the value of a key, which is created if it does not exist
     #[command(after_help = "\
 Examples:
-  cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\"}}'
+  cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"Datapath\":\"rust\"}}'
   cli set /a 2 --swap-with-value 1
   cli set /a -- -1
   cli set /motd < motd.txt
