@@ -11,6 +11,7 @@ pub(crate) mod examine;
 pub(crate) mod forwarding;
 mod outside;
 mod refusals;
+mod shortcut;
 mod stand_in;
 mod underlay;
 pub(crate) mod watch;

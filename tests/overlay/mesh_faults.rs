@@ -724,3 +724,54 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
         Ok(())
     })
 }
+
+/// The host's stack marks the tunnel's packets, and its uplink drops those without the mark: these have come by the shortcut.
+const ONLY_THE_STACK: &str = r#"nft -f - <<END
+table ip stack {
+    chain out { type filter hook output priority 0; udp dport 8472 meta mark set 7; }
+}
+table netdev uplink {
+    chain out { type filter hook egress device "eth0" priority 0; udp dport 8472 meta mark != 7 drop; meta mark set 0; }
+}
+END"#;
+
+#[test]
+fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
+    shell(&fabric.hosts[1], ONLY_THE_STACK)?;
+    let told = |pair: &ContainerPair<'_>, hosts: &str| {
+        let cut = [(A, B), (B, A)].map(|(from, to)| {
+            format!(
+                "{from} -> {to}: the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart \
+                 overlayd on {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                hosts.replace("<both>", &format!("{from} and {to}"))
+            )
+        });
+        pair.told(&[&cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+    };
+    let out = told(&pair, B)?;
+    ensure!(out.stdout.matches("shortcut broken").count() == 2, "{out}");
+    ping(&pair.boxes[0].ns, pair.boxes[1].address, 56).context("a ping does not notice it")?;
+
+    pair.nodes[0].stop()?;
+    pair.nodes[0].start_with(&["-datapath=rust"])?;
+    told(&pair, "<both>")?;
+
+    pair.nodes[1].stop()?;
+    pair.nodes[1].start_with(&["-datapath=rust", "-datapath-shortcut=false"])?;
+    pair.whole()?;
+    // The sound shortcut of the other host is tested all the same.
+    wait_for("probes on the shortcut", SOON, || {
+        let taken = || -> Result<[u64; 2]> {
+            let status = pair.nodes[0].datapath_status()?;
+            Ok(["sent", "received"]
+                .map(|way| status["shortcut"][way]["shortcut"].as_u64().unwrap_or_default()))
+        };
+        let before = taken()?;
+        pair.cli(&["ping-mesh"])?.ok()?;
+        let after = taken()?;
+        ensure!(after[0] > before[0] && after[1] > before[1], "{before:?}, then {after:?}");
+        Ok(())
+    })
+}

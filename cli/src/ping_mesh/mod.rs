@@ -49,8 +49,8 @@ Examples:
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
 the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
-send packets as a container on each host would, short ones and full-size ones. What does not work is named, \
-with the command that fixes it.
+send packets as a container on each host would, short ones and full-size ones, and some by the shortcut. What does \
+not work is named, with the command that fixes it.
 
 Exit codes: 0 every host and its containers reach every other; 1 one does not, or there are fewer than two; 2 \
 usage")]

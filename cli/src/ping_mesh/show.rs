@@ -120,6 +120,7 @@ fn cell(path: Option<&PathResult>) -> String {
         Some(PathResult::Cut { fault: PathFault::Length { longest, .. }, .. }) => {
             format!(">{longest} bytes lost")
         }
+        Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
         Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
         Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
@@ -175,7 +176,7 @@ struct PathJson<'a> {
     lost_percent: u32,
     rtt_us: Option<Rtt>,
     error: Option<&'a str>,
-    /// What does not work: `underlay`, `tunnel`, `forwarding`, `length` or `ipv6`.
+    /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
     fault: Option<&'static str>,
     longest_packet: Option<u16>,
 }

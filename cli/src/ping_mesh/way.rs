@@ -1,7 +1,7 @@
 //! Finds the first thing on the way from one node to another that does not work, from the reports of both. Pure.
 //!
 //! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
-//! that forward what containers send, and room for its full length.
+//! that forward what containers send, room for its full length, and the shortcut where a host has it.
 
 use overlay::{
     mesh::{HostState, PathDetails, Probe, Unprobed},
@@ -27,6 +27,8 @@ pub(super) enum PathFault {
     Told,
     /// Longer packets are lost, though containers send packets of up to `mtu` bytes.
     Length { longest: u16, mtu: u16 },
+    /// Packets pass by the ordinary way, and those that take the shortcut are lost. `here`, `there`: which of the two hosts have it.
+    Shortcut { here: bool, there: bool },
     /// Only IPv4 passes, and the network has IPv6 too. The mesh of that family knows more.
     Ipv6,
 }
@@ -39,18 +41,25 @@ impl PathFault {
             Self::Ports { .. } | Self::Vnis { .. } | Self::Tunnel => "tunnel",
             Self::Forwarding { .. } | Self::Told => "forwarding",
             Self::Length { .. } => "length",
+            Self::Shortcut { .. } => "shortcut",
             Self::Ipv6 => "ipv6",
         }
     }
 
     /// Whether something at one of the two hosts may be the reason, which the reports do not show by themselves.
     pub(super) fn may_have_a_reason_at_a_host(self) -> bool {
-        !matches!(self, Self::Ports { .. } | Self::Vnis { .. } | Self::Length { .. } | Self::Ipv6)
+        !matches!(
+            self,
+            Self::Ports { .. } | Self::Vnis { .. } | Self::Length { .. } | Self::Shortcut { .. } | Self::Ipv6
+        )
     }
 
     /// Whether the hosts themselves reach each other.
     pub(super) fn is_behind_tunnel(self) -> bool {
-        matches!(self, Self::Forwarding { .. } | Self::Told | Self::Length { .. } | Self::Ipv6)
+        matches!(
+            self,
+            Self::Forwarding { .. } | Self::Told | Self::Length { .. } | Self::Shortcut { .. } | Self::Ipv6
+        )
     }
 }
 
@@ -82,7 +91,12 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
     let containers = from.way.containers.filter(|_| is_there(from) && to.is_some_and(is_there));
     match containers {
         // What containers reach is reached, also where a packet filter keeps overlayd itself from answering.
-        Some(containers) if containers.longest >= mtu => None,
+        Some(containers) if containers.longest >= mtu => {
+            let (here, there) = (containers.by_shortcut, to.and_then(|to| to.way.containers?.by_shortcut));
+            // A host tests both directions of its own shortcut, so that also tells for a peer without one.
+            let fault = PathFault::Shortcut { here: here.is_some(), there: there.is_some() };
+            (here.or(there) == Some(false)).then_some(fault)
+        }
         Some(containers) if containers.longest > 0 => {
             Some(PathFault::Length { longest: containers.longest, mtu })
         }
@@ -145,7 +159,8 @@ mod tests {
     fn found(received: u32, ping: Option<bool>, sides: [(u32, Option<(u16, u32)>); 2]) -> Option<PathFault> {
         let state = host(None);
         let [from, to] = sides.map(|(heard, containers)| {
-            let containers = containers.map(|(longest, heard)| Crossing { longest, rtt_us: None, heard });
+            let containers =
+                containers.map(|(longest, heard)| Crossing { longest, heard, ..Crossing::default() });
             PathSide { host: &state, way: PathDetails { heard, answers_ping: ping, containers } }
         });
         first_fault(&probe(2, 3, received), from, Some(to))
@@ -173,6 +188,22 @@ mod tests {
             found(3, None, [(3, none), (3, Some((0, 2)))]),
             Some(PathFault::Forwarding { is_back: true })
         );
+    }
+
+    #[test]
+    fn a_broken_shortcut_cuts_both_directions_and_is_laid_to_those_that_have_one() {
+        let state = host(None);
+        let found = |verdicts: [Option<bool>; 2]| {
+            let [from, to] = verdicts.map(|by_shortcut| {
+                let containers = Some(Crossing { longest: 1450, by_shortcut, ..Crossing::default() });
+                PathSide { host: &state, way: PathDetails { containers, ..PathDetails::default() } }
+            });
+            first_fault(&probe(2, 3, 3), from, Some(to))
+        };
+        assert_eq!((found([Some(true); 2]), found([None; 2]), found([None, Some(true)])), (None, None, None));
+        assert_eq!(found([Some(false); 2]), Some(PathFault::Shortcut { here: true, there: true }));
+        assert_eq!(found([Some(false), None]), Some(PathFault::Shortcut { here: true, there: false }));
+        assert_eq!(found([None, Some(false)]), Some(PathFault::Shortcut { here: false, there: true }));
     }
 
     #[test]

@@ -152,6 +152,15 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::Length { longest, mtu } => {
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }
+        PathFault::Shortcut { here, there } => {
+            let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
+            let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
+            format!(
+                "the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart overlayd on \
+                 {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                hosts.join(" and ")
+            )
+        }
         PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
 }

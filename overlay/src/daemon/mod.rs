@@ -362,7 +362,7 @@ async fn start(
     let bridge = cni::offer(config, CniNetwork { subnet: own, ipv6, mtu, vni: backend.vni() }, tasks)?;
 
     // Dropped with everything else, and its socket with it.
-    let _status = status.map(|status| status.serve(source));
+    let _status = status.map(|status| status.serve(Arc::clone(&source)));
 
     let (updates, received) = mpsc::channel(UPDATES);
     tasks.spawn(registry.clone().watch(updates));
@@ -383,7 +383,7 @@ async fn start(
     for (stack, context) in stacks.iter().zip(probed) {
         let me = identity(stack, &context);
         tasks.spawn(probe::respond(me.clone(), context.heard.clone()));
-        let prober = Arc::new(Prober::new(me, context));
+        let prober = Arc::new(Prober::new(me, context, Arc::clone(&source)));
         tasks.spawn(probe::watch(Arc::clone(&prober)));
         probers.push(prober);
     }

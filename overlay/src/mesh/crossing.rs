@@ -108,8 +108,11 @@ impl Crossings {
 
     /// The result for each station.
     pub fn finish(self) -> BTreeMap<IpAddr, Crossing> {
-        let crossing =
-            |tally: CrossingTally| Crossing { longest: tally.passed, rtt_us: tally.rtt_us, heard: 0 };
+        let crossing = |tally: CrossingTally| Crossing {
+            longest: tally.passed,
+            rtt_us: tally.rtt_us,
+            ..Crossing::default()
+        };
         self.peers.into_iter().map(|(station, tally)| (station, crossing(tally))).collect()
     }
 }
@@ -163,8 +166,11 @@ mod tests {
 
     #[test]
     fn a_sound_path_takes_one_round() {
-        assert_eq!(run(1450, 1450), (Crossing { longest: 1450, rtt_us: Some(300), heard: 0 }, 1));
-        assert_eq!(run(1450, 0), (Crossing { longest: 0, rtt_us: None, heard: 0 }, 20));
+        assert_eq!(
+            run(1450, 1450),
+            (Crossing { longest: 1450, rtt_us: Some(300), ..Crossing::default() }, 1)
+        );
+        assert_eq!(run(1450, 0), (Crossing::default(), 20));
     }
 
     #[test]

@@ -118,4 +118,7 @@ pub struct Crossing {
     pub rtt_us: Option<u64>,
     /// The peer's packets that arrived.
     pub heard: u32,
+    /// Whether packets come back that take this host's shortcut; `None` if it has none, or that was not found out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by_shortcut: Option<bool>,
 }

@@ -7,7 +7,7 @@
 //! 3. `cli` reads the reports. A lease without a report belongs to a host whose daemon is down or is flanneld.
 //!
 //! With [`ProbeRequest::containers`] each daemon is also a container of its host for a moment ([`station`]), and the probes
-//! between these take the way of containers' packets.
+//! between these take the way of containers' packets. Where the host has the shortcut, further ones test that ([`train`]).
 //!
 //! A request can also be for one daemon only ([`ProbeRequest::only`]): it sends no probes, and its report says that it lives.
 
@@ -17,6 +17,7 @@ pub mod heard;
 mod host;
 mod round;
 pub mod station;
+pub mod train;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -18,7 +18,8 @@ use super::{ECHO_BYTES, Echo, PORT};
 use crate::types::{Family, Subnet, ipv4, ipv6, number};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
-const HOPS: u8 = 64;
+/// The TTL that containers send with.
+pub(super) const HOPS: u8 = 64;
 /// The groups of all stations of a link and of its routers, and the first of those in which each station hears questions for its address
 /// (RFC 4291 section 2.7.1).
 const ALL_STATIONS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -118,11 +119,11 @@ impl Station {
     }
 
     /// The headers of a packet to `to`, by way of the bridge.
-    fn packet(&self, bridge: [u8; 6], to: IpAddr) -> PacketBuilderStep<IpHeaders> {
+    fn packet(&self, bridge: [u8; 6], to: IpAddr, hops: u8) -> PacketBuilderStep<IpHeaders> {
         let frame = PacketBuilder::ethernet2(self.mac, bridge);
         match self.ip {
-            IpAddr::V4(own) => frame.ipv4(own.octets(), ipv4(to).octets(), HOPS),
-            IpAddr::V6(own) => frame.ipv6(own.octets(), ipv6(to).octets(), HOPS),
+            IpAddr::V4(own) => frame.ipv4(own.octets(), ipv4(to).octets(), hops),
+            IpAddr::V6(own) => frame.ipv6(own.octets(), ipv6(to).octets(), hops),
         }
     }
 
@@ -139,10 +140,15 @@ impl Station {
 
     /// An echo to another stand-in in an IP packet of `length` bytes, [`least`] or more, by way of the bridge.
     pub fn echo(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16) -> Vec<u8> {
+        self.echo_with_ttl(bridge, to, echo, length, HOPS)
+    }
+
+    /// The same with a TTL of `hops`.
+    pub fn echo_with_ttl(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16, hops: u8) -> Vec<u8> {
         let mut payload = echo.encode().to_vec();
         payload.resize(ECHO_BYTES + usize::from(length.saturating_sub(least(Family::of(to)))), 0);
         let (source, destination) = ports(echo);
-        let packet = self.packet(bridge, to).udp(source, destination);
+        let packet = self.packet(bridge, to, hops).udp(source, destination);
         let mut frame = Vec::with_capacity(packet.size(payload.len()));
         // The one error there can be is a payload that is too long, which a u16 cannot say.
         let _ = packet.write(&mut frame, &payload);
@@ -152,7 +158,7 @@ impl Station {
     /// The beginning of a TCP connection to the port of the echoes at another host, by way of the bridge. Nobody listens there, and the host
     /// says so.
     pub fn connect(&self, bridge: [u8; 6], to: IpAddr, port: u16) -> Vec<u8> {
-        let packet = self.packet(bridge, to).tcp(port, PORT, 1, u16::MAX).syn();
+        let packet = self.packet(bridge, to, HOPS).tcp(port, PORT, 1, u16::MAX).syn();
         let mut frame = Vec::new();
         // Writing to a vector does not fail.
         let _ = packet.write(&mut frame, &[]);
@@ -372,7 +378,7 @@ mod tests {
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..1246];
         let router = Station { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
         let mut frame = Vec::new();
-        let error = router.packet(here.mac, here.ip).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1400 });
+        let error = router.packet(here.mac, here.ip, HOPS).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1400 });
         error.write(&mut frame, packet).unwrap();
         assert_eq!(here.hear(&frame), Some(FrameMeaning::TooLong { to: there.ip, length: 1450 }));
     }

@@ -22,6 +22,7 @@ use crate::datapath::kernel::tap;
 use crate::mesh::crossing::Crossings;
 use crate::mesh::heard::Senders;
 use crate::mesh::station::{FrameMeaning, Station};
+use crate::mesh::train::{Hops, Trains};
 use crate::mesh::{Crossing, Echo, Unprobed};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
@@ -35,6 +36,8 @@ const TWIN: Duration = Duration::from_millis(100);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How often it is checked whether all is answered.
 const CHECK: Duration = Duration::from_millis(10);
+/// How long the last echo of a train may take to come back.
+const LAST_ANSWER: Duration = Duration::from_millis(300);
 /// Room for the longest frame.
 const FRAME_BYTES: usize = 65_536 + 18;
 
@@ -56,6 +59,8 @@ pub(super) struct StandIn {
 
 struct StandInState {
     rounds: BTreeMap<u64, Crossings>,
+    trains: BTreeMap<u64, Trains>,
+    hops: Hops,
     heard: Senders,
     has_twin: bool,
     /// Whether the address is certainly free, so that it may be used.
@@ -122,7 +127,8 @@ impl StandIn {
         let tap = AsyncFd::new(tap).map_err(failed)?;
         let until = Some(now() + time);
         let (rounds, heard) = (BTreeMap::new(), Senders::default());
-        let state = StandInState { rounds, heard, has_twin: false, is_settled: false, until };
+        let (trains, hops) = (BTreeMap::new(), Hops::default());
+        let state = StandInState { rounds, trains, hops, heard, has_twin: false, is_settled: false, until };
         Ok(Self { tap, station, bridge, network: me.network, state: Mutex::new(state) })
     }
 
@@ -197,13 +203,13 @@ impl StandIn {
                 if let Some(round) = state.rounds.get_mut(&echo.id) {
                     round.received(from, length, now());
                 }
+                state.trains.values_mut().for_each(|trains| trains.received(from, echo.id));
             }),
             Some(FrameMeaning::Echo { from, echo, length })
                 if self.network.contains(from) && limit.take(now()) =>
             {
                 self.with(|state| state.heard.count(echo.id, from));
-                let reply = Echo { reply: true, ..echo };
-                self.send(&self.station.echo(self.bridge.mac, from, &reply, length));
+                self.send_to(from, &Echo { reply: true, ..echo }, length);
             }
             Some(FrameMeaning::Question { .. } | FrameMeaning::Echo { .. }) | None => {}
         }
@@ -237,7 +243,36 @@ impl StandIn {
     /// Sends an echo as a container does.
     pub(super) fn send_echo(&self, to: IpAddr, id: u64, length: u16) {
         let echo = Echo { reply: false, id, sequence: u32::from(length) };
-        self.send(&self.station.echo(self.bridge.mac, to, &echo, length));
+        self.send_to(to, &echo, length);
+    }
+
+    fn send_to(&self, to: IpAddr, echo: &Echo, length: u16) {
+        let hops = self.with(|state| state.hops.of(echo.id));
+        self.send(&self.station.echo_with_ttl(self.bridge.mac, to, echo, length, hops));
+    }
+
+    /// Sends a train of echoes of this length to each of the `stations`. Returns whether it came back, where the answers tell.
+    pub(super) async fn send_trains(
+        &self,
+        id: u64,
+        length: u16,
+        stations: Vec<IpAddr>,
+    ) -> BTreeMap<IpAddr, bool> {
+        self.with(|state| state.trains.insert(id, Trains::new(id, stations)));
+        let is_complete = || self.with(|state| state.trains.get(&id).is_none_or(Trains::is_complete));
+        let mut end = now() + LAST_ANSWER;
+        while !is_complete() && now() < end {
+            let due = self.with(|state| state.trains.get_mut(&id).map(Trains::send));
+            for (n, (to, id)) in due.unwrap_or_default().into_iter().enumerate() {
+                if n % BURST == BURST - 1 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                self.send_echo(to, id, length);
+                end = now() + LAST_ANSWER;
+            }
+            sleep(CHECK).await;
+        }
+        self.with(|state| state.trains.remove(&id)).map(Trains::finish).unwrap_or_default()
     }
 
     /// Has `send` send echoes to these `stations`, given the address, the echo's number and its length, until all that can be known is

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -12,6 +13,7 @@ use super::examine::Findings;
 use super::stand_in::StandIns;
 use super::watch::choose;
 use super::{Identity, ProbeContext, underlay};
+use crate::datapath::status::Source;
 use crate::mesh::station::Station;
 use crate::mesh::{Encryption, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::net::wireguard;
@@ -28,14 +30,16 @@ const EXAMINED: usize = 3;
 pub struct Prober {
     pub(super) me: Identity,
     pub(super) surroundings: ProbeContext,
+    /// Tells of the shortcut.
+    pub(super) status: Arc<dyn Source>,
     pub(super) stand_ins: StandIns,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
 }
 
 impl Prober {
-    pub fn new(me: Identity, surroundings: ProbeContext) -> Self {
-        Self { me, surroundings, stand_ins: StandIns::default(), examining: Mutex::default() }
+    pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
+        Self { me, surroundings, status, stand_ins: StandIns::default(), examining: Mutex::default() }
     }
 
     /// The other hosts, as far as they are known.
@@ -75,7 +79,11 @@ impl Prober {
             let station = |target: &ProbeTarget| Some((target.subnet, Station::of(target.subnet)?.ip));
             let stations: BTreeMap<Subnet, IpAddr> = targets.filter_map(station).collect();
             let send = |to, id, length| stand_in.send_echo(to, id, length);
-            let mut crossings = stand_in.probe(id, mtu, &stations, time, send).await;
+            let (mut crossings, has_shortcut) =
+                tokio::join!(stand_in.probe(id, mtu, &stations, time, send), self.stand_in_has_shortcut());
+            if has_shortcut {
+                self.probe_shortcut(&stand_in, id, &stations, &mut crossings).await;
+            }
             stand_in.count_heard(id, &stations, &mut crossings, (begin + time).into_std()).await;
             Ok(crossings)
         };

@@ -1,0 +1,144 @@
+//! The echoes that test the shortcut between this host's stand-in and the others': what to send next, and what came of it. The caller
+//! sends, and pauses between two rounds.
+//!
+//! A train is a row of equal echoes. They are one flow, so the hosts' stacks carry the first one, and the shortcut the others. If these are
+//! not answered, the train goes on beside echoes that take the ordinary way ([`Hops`]). Only if all of those are answered is the shortcut
+//! at fault: a link that loses packets loses both kinds. The peer only answers, so it may be of any release.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::station::HOPS;
+
+/// The upper six bytes of the numbers of a train's echoes, and of those beside it. The lower two choose the port.
+const TRAIN: u64 = u64::from_be_bytes(*b"short\0\0\0");
+const BESIDE: u64 = u64::from_be_bytes(*b"usual\0\0\0");
+const PORT_BITS: u64 = 0xffff;
+/// Answers that show that the shortcut works. Two may have come the ordinary way: the first, and one after a second.
+const ENOUGH: u32 = 3;
+/// Echoes beside a train. A link that loses packets at random seems to be a broken shortcut less than once in 10,000 times.
+const CONTROLS: u32 = 10;
+
+/// Chooses the TTL of a stand-in's echoes. The shortcut takes a packet with another TTL for the first of a new flow, so echoes whose TTL
+/// changes all take the ordinary way: they meet the packet filter, and are lost only if containers' first packets are.
+#[derive(Debug, Default)]
+pub struct Hops(u8);
+
+impl Hops {
+    /// The TTL of the next echo with this number, or of the answer to it.
+    pub fn of(&mut self, id: u64) -> u8 {
+        if id & !PORT_BITS == TRAIN {
+            return HOPS;
+        }
+        self.0 = self.0.checked_add(1).unwrap_or(0).max(HOPS + 1);
+        self.0
+    }
+}
+
+/// What one peer has answered.
+#[derive(Debug, Default)]
+struct Answers {
+    train: u32,
+    beside: u32,
+}
+
+/// The bookkeeping of one request.
+#[derive(Debug)]
+pub struct Trains {
+    train: u64,
+    beside: u64,
+    rounds: u32,
+    peers: BTreeMap<IpAddr, Answers>,
+}
+
+impl Trains {
+    /// Starts with the request's number, and the stand-ins that answer by the ordinary way.
+    pub fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
+        let peers = stations.into_iter().map(|station| (station, Answers::default())).collect();
+        // Ports that differ from each other, and from that of the request's other echoes.
+        let [train, beside] = [TRAIN | (id ^ 0x1000) & PORT_BITS, BESIDE | (id ^ 0x2000) & PORT_BITS];
+        Self { train, beside, rounds: 0, peers }
+    }
+
+    /// The next round: stations and the numbers of their echoes. Empty when all is sent.
+    pub fn send(&mut self) -> Vec<(IpAddr, u64)> {
+        self.rounds = self.rounds.saturating_add(1);
+        // The train's echo goes first, so that it has had its time when the other one is answered.
+        let ids = match self.rounds.saturating_sub(ENOUGH) {
+            0 => &[self.train][..],
+            1..=CONTROLS => &[self.train, self.beside],
+            _ => &[],
+        };
+        let open = self.peers.iter().filter(|(_, answers)| answers.train < ENOUGH);
+        open.flat_map(|(station, _)| ids.iter().map(|id| (*station, *id))).collect()
+    }
+
+    /// An answer with this number came from `station`.
+    pub fn received(&mut self, station: IpAddr, id: u64) {
+        if let Some(answers) = self.peers.get_mut(&station) {
+            answers.train = answers.train.saturating_add(u32::from(id == self.train));
+            answers.beside = answers.beside.saturating_add(u32::from(id == self.beside));
+        }
+    }
+
+    /// Whether nothing more can be learnt.
+    pub fn is_complete(&self) -> bool {
+        self.peers.values().all(|answers| answers.train >= ENOUGH || answers.beside >= CONTROLS)
+    }
+
+    /// Whether the train came back, for each station where the answers tell.
+    pub fn finish(self) -> BTreeMap<IpAddr, bool> {
+        let verdict = |answers: &Answers| match answers.train {
+            ENOUGH.. => Some(true),
+            // Not even by the ordinary way: something is against this flow.
+            0 => None,
+            _ => (answers.beside >= CONTROLS).then_some(false),
+        };
+        self.peers.iter().filter_map(|(station, answers)| Some((*station, verdict(answers)?))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 6, 254));
+
+    /// Answers the echoes that `pass`, given how many were sent before and whether one had this TTL. Returns the verdict, and how many were sent.
+    fn run(pass: impl Fn(u32, bool) -> bool) -> (Option<bool>, u32) {
+        let (mut trains, mut hops) = (Trains::new(7, [PEER]), Hops::default());
+        let (mut flows, mut sent) = (BTreeSet::new(), 0);
+        for _ in 0..100 {
+            for (station, id) in trains.send() {
+                if pass(sent, !flows.insert(hops.of(id))) {
+                    trains.received(station, id);
+                }
+                sent += 1;
+            }
+        }
+        (trains.finish().get(&PEER).copied(), sent)
+    }
+
+    #[test]
+    fn a_sound_shortcut_takes_three_echoes() {
+        assert_eq!(run(|_, _| true), (Some(true), 3));
+    }
+
+    #[test]
+    fn the_shortcut_is_at_fault_only_if_the_ordinary_way_loses_nothing() {
+        assert_eq!(run(|_, is_known| !is_known), (Some(false), 23));
+        assert_eq!(run(|n, is_known| !is_known || n == 11).0, Some(false), "a second has passed");
+        assert_eq!(run(|n, _| n == 0).0, None, "the peer has gone");
+        assert_eq!(run(|n, _| n % 3 == 0).0, Some(true), "a bad link");
+        assert_eq!(run(|n, is_known| !is_known && n != 0).0, None, "the whole flow is lost");
+    }
+
+    #[test]
+    fn other_echoes_never_have_the_ttl_of_the_one_before_or_of_a_train() {
+        let mut hops = Hops::default();
+        let all: Vec<u8> = (0..1000).map(|_| hops.of(7)).collect();
+        assert!(all.windows(2).all(|two| two[0] != two[1] && two[0] > HOPS), "{all:?}");
+    }
+}
