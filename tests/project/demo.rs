@@ -66,20 +66,25 @@ fn run_of_the_demo() -> Result<Duration> {
     for address in ["192.168.31.65", "192.168.31.66"] {
         ensure!(log.contains(address), "no {address} shown:\n{log}");
     }
+    // The demo gives figures only if the hosts' counters show that the packets took the shortcut, and then did not.
+    let last = log.lines().last().unwrap_or_default();
+    let figures = last.split(' ').filter(|word| word.parse::<u64>().is_ok_and(|trips| trips > 0));
+    ensure!(last.contains(" with the shortcut, ") && figures.count() == 2, "nothing measured:\n{log}");
     scene.nothing_is_left()?;
     eprintln!("the demo took {took:?}");
     Ok(took)
 }
 
 #[test]
-fn the_demo_also_succeeds_without_the_kernels_vxlan_device() -> Result<()> {
+fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
-    let mut demo = scene.start_with(&["--datapath", "rust", "--verbose"])?;
+    let mut demo = scene.start_with(&["--datapath", "kernel", "--verbose"])?;
     let status = demo.wait_exit(PATIENCE)?;
     let log = demo.log();
-    ensure!(status.success(), "cli demo --datapath rust: {status}\n{log}");
-    ensure!(log.contains("-datapath=rust"), "overlayd was not told:\n{log}");
+    ensure!(status.success(), "cli demo --datapath kernel: {status}\n{log}");
+    ensure!(log.contains("-datapath=kernel"), "overlayd was not told:\n{log}");
+    ensure!(log.ends_with("The shortcut was not measured: only --datapath rust has it.\n"), "{log}");
     scene.nothing_is_left()
 }
 
@@ -171,7 +176,12 @@ fn a_plain_user_can_run_the_demo() -> Result<()> {
     let status = demo.wait_exit(PATIENCE)?;
     // Where the kernel forbids it the demo's own words name the setting in the way.
     ensure!(status.success(), "cli demo as user {NOBODY}: {status}\n{}", demo.log());
-    for shown in ["running inside a user namespace", "cluster is healthy", "mesh is complete"] {
+    for shown in [
+        "running inside a user namespace",
+        "cluster is healthy",
+        "mesh is complete",
+        "BPF programs need root",
+    ] {
         ensure!(demo.log().contains(shown), "no `{shown}`:\n{}", demo.log());
     }
     scene.nothing_is_left()

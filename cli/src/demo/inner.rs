@@ -81,7 +81,8 @@ fn run_cluster(
         })
         .map_err(|_| ClusterFailure::Printed)?;
     let mut cluster = DemoCluster::new(plan, progress, network);
-    let containers = cluster.run().map_err(|_| ClusterFailure::Printed)?;
+    let (containers, measured) = cluster.run().map_err(|_| ClusterFailure::Printed)?;
+    send(socket, &FromInner::Measured(measured)).map_err(ClusterFailure::Other)?;
     if keep {
         send(socket, &FromInner::Up { containers }).map_err(ClusterFailure::Other)?;
         detach.recv().context("the demo's supervisor has ended").map_err(ClusterFailure::Other)?;

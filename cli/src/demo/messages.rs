@@ -21,6 +21,8 @@ pub(super) enum FromInner {
         /// The kernel's number for the inner process's PID namespace.
         pid_namespace: u64,
     },
+    /// What the last step has measured: the line with which the demo ends.
+    Measured(String),
     /// Every step has succeeded; the cluster is up and the inner process waits for [`ToInner::Detach`].
     Up {
         /// The containers' addresses, in the order of the hosts.
@@ -79,6 +81,7 @@ mod tests {
         for message in [
             FromInner::Namespaces { networks: vec![namespace], pid_namespace: 9 },
             FromInner::Up { containers: vec![Ipv4Addr::LOCALHOST] },
+            FromInner::Measured("a line".into()),
             FromInner::Detached,
         ] {
             let line = String::from_utf8(encode(&message).unwrap()).unwrap();

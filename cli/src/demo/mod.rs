@@ -44,10 +44,10 @@ use self::plan::Datapath;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  cli demo                 build everything, show it, take it down
-  cli demo --datapath rust the same without the kernel's VXLAN device
-  cli demo --keep          the same, but leave the cluster up
-  cli demo --down          take down what --keep left up")]
+  cli demo                    build everything, show it, take it down
+  cli demo --datapath kernel  the same with flannel's data path, without the shortcut
+  cli demo --keep             the same, but leave the cluster up
+  cli demo --down             take down what --keep left up")]
 pub(crate) struct DemoArgs {
     /// Leave the cluster up and print how to look around
     #[arg(long)]
@@ -61,9 +61,9 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 
-    /// What carries the overlay's packets: the kernel's VXLAN device or overlayd itself
-    #[arg(long, value_enum, default_value_t)]
-    datapath: Datapath,
+    /// What carries the overlay's packets [default: rust; without root auto]
+    #[arg(long, value_enum)]
+    datapath: Option<Datapath>,
 
     /// Print the command lines too
     #[arg(short, long)]

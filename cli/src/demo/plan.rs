@@ -22,6 +22,8 @@ pub(super) struct DemoPlan {
     pub(super) cli: PathBuf,
     /// What carries the overlay's packets.
     pub(super) datapath: Datapath,
+    /// Whether the demo has root's rights on the machine, and not only in a user namespace.
+    pub(super) is_root: bool,
     /// Leave the cluster up after the last step.
     pub(super) keep: bool,
     /// Print the command lines too.
@@ -29,14 +31,13 @@ pub(super) struct DemoPlan {
 }
 
 /// The value of overlayd's `-datapath`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(super) enum Datapath {
     /// The kernel's VXLAN device where there is one, else overlayd's own data path
-    #[default]
     Auto,
     /// The kernel's VXLAN device
     Kernel,
-    /// overlayd's own data path
+    /// overlayd's own data path, with the shortcut through the host
     Rust,
 }
 
@@ -104,5 +105,10 @@ impl Paths {
     /// The `subnet.env` that a host's overlayd writes for dockerd.
     pub(super) fn subnet_env(&self, host: &DemoHost) -> PathBuf {
         self.root.join(host.name).join("flannel").join("subnet.env")
+    }
+
+    /// The socket at which a host's overlayd tells of its data path.
+    pub(super) fn status_socket(&self, host: &DemoHost) -> PathBuf {
+        self.subnet_env(host).with_file_name("overlayd.sock")
     }
 }

@@ -46,7 +46,7 @@ const MAX_WORK_DIR_BYTES: usize = 107 - "/host1/flannel/overlayd.sock".len();
 pub(super) fn run(
     keep: bool,
     bin_dir: Option<PathBuf>,
-    datapath: Datapath,
+    datapath: Option<Datapath>,
     verbose: bool,
 ) -> Result<ExitCode> {
     let progress = DemoProgress::new(verbose);
@@ -79,13 +79,29 @@ pub(super) fn run(
         "the path {} is too long for sockets: set TMPDIR to a shorter one, such as /tmp",
         env::temp_dir().display()
     );
-    let plan =
-        DemoPlan { work_dir: work_dir.path().to_owned(), store, overlayd, cli, datapath, keep, verbose };
+    let is_root = privilege != Privilege::UserNamespace;
+    // In a user namespace the kernel loads no BPF programs, and `rust` would need /dev/net/tun.
+    let datapath = datapath.unwrap_or(if is_root { Datapath::Rust } else { Datapath::Auto });
+    let plan = DemoPlan {
+        work_dir: work_dir.path().to_owned(),
+        store,
+        overlayd,
+        cli,
+        datapath,
+        is_root,
+        keep,
+        verbose,
+    };
     let plan_file = work_dir.path().join(PLAN_FILE);
     fs::write(&plan_file, serde_json::to_vec(&plan)?).with_context(|| format!("{}", plan_file.display()))?;
-    let mut inner = InnerProcess { privilege, record, networks: Vec::new(), pid_namespace: None };
+    let mut inner =
+        InnerProcess { privilege, record, networks: Vec::new(), pid_namespace: None, measured: None };
     let end = runtime.block_on(inner.supervise(&plan, &plan_file, signals, &progress));
-    finish(end, &inner, work_dir, &progress, keep)
+    let code = finish(end, &inner, work_dir, &progress, keep)?;
+    if let Some(line) = inner.measured.filter(|_| code == ExitCode::SUCCESS) {
+        progress.line(&line);
+    }
+    Ok(code)
 }
 
 /// The program called `name` in `dir`.
@@ -118,6 +134,8 @@ struct InnerProcess {
     record: Option<PathBuf>,
     networks: Vec<NamespaceRef>,
     pid_namespace: Option<u64>,
+    /// The line with which the demo ends.
+    measured: Option<String>,
 }
 
 impl InnerProcess {
@@ -152,6 +170,7 @@ impl InnerProcess {
                         self.networks = networks;
                         self.pid_namespace = Some(pid_namespace);
                     }
+                    Some(FromInner::Measured(line)) => self.measured = Some(line),
                     Some(FromInner::Up { containers }) => {
                         // Recorded before the inner process goes on alone, so that `--down` always finds it.
                         let kept = match self.keep(pid, plan, containers) {

@@ -17,7 +17,7 @@ use crate::demo::network::probe::{Echoes, ping, tcp_exchange};
 
 /// How long the overlay may take to carry the first packet once every overlayd is ready: each of them first has
 /// to learn the others' leases.
-const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(10);
 const ECHO_COUNT: u16 = 3;
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 const TCP_BYTES: usize = 1 << 20;
@@ -121,7 +121,7 @@ fn ping_until_complete(from: &DemoNamespace, target: Ipv4Addr, payload_len: usiz
 }
 
 /// Repeats `attempt` until it succeeds; returns its last error once `timeout` has passed.
-fn retry_for<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+pub(super) fn retry_for<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
         match attempt() {

@@ -51,7 +51,7 @@ pub(super) fn overlayd_args(
         format!("-etcd-keyfile={}", paths.key("overlay").display()),
         format!("-subnet-file={}", paths.subnet_env(host).display()),
     ];
-    // `auto` is overlayd's default: without --datapath the command line stays the tutorial's.
+    // `auto` is overlayd's default: with it the command line stays the tutorial's.
     if datapath != Datapath::Auto {
         args.push(format!("-datapath={}", datapath.as_str()));
     }

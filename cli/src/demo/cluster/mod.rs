@@ -1,14 +1,15 @@
 //! The demo's cluster, step by step as in the tutorial: certificates, stores, network configuration, overlay,
 //! containers, and then the checks that all of it works.
 //!
-//! [`DemoCluster::run`] is the list of steps; [`setup`] holds those that build, [`checks`] those that look. A step
-//! that fails quotes the logs of the programs that may have caused it.
+//! [`DemoCluster::run`] is the list of steps; [`setup`] holds those that build, [`checks`] those that look, and
+//! [`shortcut`] the one that measures. A step that fails quotes the logs of the programs that may have caused it.
 
 mod checks;
 mod command;
 pub(super) mod command_lines;
 mod daemon;
 mod setup;
+mod shortcut;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -45,11 +46,11 @@ impl DemoCluster {
         Self { plan, paths, progress, stores: Vec::new(), overlayds: Vec::new(), network }
     }
 
-    /// Goes through all steps; returns the containers' addresses.
+    /// Goes through all steps; returns the containers' addresses, and a line with what was measured.
     ///
     /// # Errors
     /// The first step that fails; it has been printed.
-    pub(super) fn run(&mut self) -> Result<Vec<Ipv4Addr>> {
+    pub(super) fn run(&mut self) -> Result<(Vec<Ipv4Addr>, String)> {
         let progress = self.progress.clone();
         progress.step("certificates: for the CA, the stores and the clients", || self.make_certificates())?;
         progress.step("three stores, with TLS for members and clients", || self.start_stores())?;
@@ -79,7 +80,11 @@ impl DemoCluster {
                 progress.detail(&format!("skipped: masquerading to the outside, because {why}"));
             }
         }
-        Ok(bridges.iter().map(|bridge| bridge.container().address).collect())
+        let measured = progress
+            .step("TCP round trips, with the shortcut through the hosts and without", || {
+                with_logs(self.measure_shortcut(&bridges), &self.overlayds)
+            })?;
+        Ok((bridges.iter().map(|bridge| bridge.container().address).collect(), measured))
     }
 
     /// Stops the programs: every overlayd, then the stores that they use.

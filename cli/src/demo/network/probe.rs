@@ -1,4 +1,4 @@
-//! Measures whether one namespace reaches another: ICMP echo through a raw socket, and a TCP exchange.
+//! Measures whether one namespace reaches another: ICMP echo through a raw socket, a TCP exchange, and round trips.
 //!
 //! Pure functions build and read the packets, [`ping`] and [`tcp_exchange`] send them; the `ping` program is
 //! not needed.
@@ -110,14 +110,9 @@ pub(crate) fn tcp_exchange(
     len: usize,
     timeout: Duration,
 ) -> Result<Duration> {
-    // A socket stays in the namespace it was made in, so only making it needs a thread there.
-    let listener =
-        server.run(|| TcpListener::bind((address, 0)))?.with_context(|| format!("listen on {address}"))?;
-    let target: SocketAddr = listener.local_addr()?;
     let started = Instant::now();
-    let stream = client
-        .run(|| TcpStream::connect_timeout(&target, timeout))?
-        .with_context(|| format!("connect from {} to {} ({target})", client.name(), server.name()))?;
+    let (listener, stream) = connect(server, client, address, timeout)?;
+    let target: SocketAddr = listener.local_addr()?;
     let sent = pattern(len);
     // The client has connected, so accept does not block.
     let echo = thread::spawn(move || -> io::Result<()> {
@@ -135,6 +130,70 @@ pub(crate) fn tcp_exchange(
     served.with_context(|| format!("echo of {len} bytes at {target}"))?;
     ensure!(back == sent, "{target} sent back other bytes than it received");
     Ok(started.elapsed())
+}
+
+/// Listens at `address` in `server`, and connects to that from `client`.
+fn connect(
+    server: &DemoNamespace,
+    client: &DemoNamespace,
+    address: Ipv4Addr,
+    timeout: Duration,
+) -> Result<(TcpListener, TcpStream)> {
+    // A socket stays in the namespace it was made in, so only making it needs a thread there.
+    let listener =
+        server.run(|| TcpListener::bind((address, 0)))?.with_context(|| format!("listen on {address}"))?;
+    let target = listener.local_addr()?;
+    let stream = client
+        .run(|| TcpStream::connect_timeout(&target, timeout))?
+        .with_context(|| format!("connect from {} to {} ({target})", client.name(), server.name()))?;
+    Ok((listener, stream))
+}
+
+/// Both ends of a TCP connection between two namespaces.
+#[derive(Debug)]
+pub(crate) struct Connection([TcpStream; 2]);
+
+impl Connection {
+    /// Connects `client` to `address` in `server`.
+    ///
+    /// # Errors
+    /// When the connection is not made within `timeout`.
+    pub(crate) fn new(
+        server: &DemoNamespace,
+        client: &DemoNamespace,
+        address: Ipv4Addr,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let (listener, stream) = connect(server, client, address, timeout)?;
+        let ends = [stream, listener.accept()?.0];
+        for end in &ends {
+            end.set_nodelay(true)?;
+            end.set_read_timeout(Some(timeout))?;
+        }
+        Ok(Self(ends))
+    }
+
+    /// Sends a byte there and back for `time` at least; returns how often, and how long that took. One thread serves both ends, so
+    /// that the time is the network's and not the scheduler's.
+    ///
+    /// # Errors
+    /// When a byte does not arrive in time.
+    pub(crate) fn round_trips(&self, time: Duration) -> io::Result<(u64, Duration)> {
+        /// Round trips between two looks at the clock.
+        const BATCH: u64 = 100;
+        let [mut client, mut server] = self.0.each_ref();
+        let (started, mut trips, mut byte) = (Instant::now(), 0, [0]);
+        while trips == 0 || started.elapsed() < time {
+            for _ in 0..BATCH {
+                client.write_all(&byte)?;
+                server.read_exact(&mut byte)?;
+                server.write_all(&byte)?;
+                client.read_exact(&mut byte)?;
+            }
+            trips += BATCH;
+        }
+        Ok((trips, started.elapsed()))
+    }
 }
 
 fn exchange(mut stream: TcpStream, sent: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {

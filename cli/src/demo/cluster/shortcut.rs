@@ -1,0 +1,185 @@
+//! The last step: counts TCP round trips between two containers, with the shortcut through their hosts and without it.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay::datapath::status::client::Client;
+use overlay::datapath::status::{Report, ShortcutReport};
+use tokio::runtime::Runtime;
+
+use super::DemoCluster;
+use super::checks::{TRAFFIC_TIMEOUT, retry_for};
+use crate::demo::network::HostNetwork;
+use crate::demo::network::hosts::DockerBridge;
+use crate::demo::network::probe::Connection;
+use crate::demo::plan::Datapath;
+
+/// Both ways take turns, so that what else the machine does slows both.
+const ROUNDS: usize = 5;
+const ROUND: Duration = Duration::from_millis(100);
+/// Longer than a round can take. The next round ends it.
+const PAUSE: Duration = Duration::from_secs(60);
+/// Each host counts the question and the answer of a round trip.
+const COUNTS_PER_TRIP: u64 = 4;
+
+/// The rounds of one way.
+#[derive(Debug, Default)]
+struct Rounds {
+    per_second: Vec<u64>,
+    trips: u64,
+    /// Packets that the hosts have counted on the shortcut meanwhile.
+    by_shortcut: u64,
+}
+
+impl Rounds {
+    fn median(&self) -> u64 {
+        let mut sorted = self.per_second.clone();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied().unwrap_or_default()
+    }
+
+    fn percent_by_shortcut(&self) -> u64 {
+        self.by_shortcut * 100 / (self.trips * COUNTS_PER_TRIP).max(1)
+    }
+}
+
+/// The overlayd of one of the two hosts.
+struct Overlayd<'a> {
+    node: &'a HostNetwork,
+    client: Client,
+    runtime: &'a Runtime,
+}
+
+impl Overlayd<'_> {
+    fn report(&self) -> Result<Report> {
+        Ok(self.runtime.block_on(self.client.report())?)
+    }
+
+    fn shortcut(&self) -> Result<ShortcutReport> {
+        self.report()?.shortcut.with_context(|| format!("{} reports no shortcut", self.node.host.name))
+    }
+
+    /// Why the host has no shortcut, if so.
+    fn why_not(&self) -> Result<Option<String>> {
+        let Report { shortcut, engine, .. } = self.report()?;
+        let why = match shortcut {
+            Some(shortcut) if shortcut.on => return Ok(None),
+            Some(shortcut) => shortcut.reason,
+            None => engine.map(|engine| engine.tier.reason).unwrap_or_default(),
+        };
+        Ok(Some(format!("{} has none: {why}", self.node.host.name)))
+    }
+
+    /// Pauses the shortcut or ends the pause, and waits until that holds.
+    fn switch(&self, on: bool) -> Result<()> {
+        self.runtime.block_on(self.client.pause_shortcut(if on { Duration::ZERO } else { PAUSE }))?;
+        retry_for(TRAFFIC_TIMEOUT, || {
+            let now = self.shortcut()?;
+            ensure!(now.on == on, "the shortcut of {} ignores the pause: {now:?}", self.node.host.name);
+            Ok(())
+        })
+    }
+}
+
+impl DemoCluster {
+    /// Measures from the first container to the last. Returns the result in one line, or why there is none.
+    pub(super) fn measure_shortcut(&self, bridges: &[DockerBridge]) -> Result<String> {
+        if !self.plan.is_root {
+            return Ok(unmeasured("its BPF programs need root, so run the demo with sudo"));
+        }
+        if self.plan.datapath != Datapath::Rust {
+            return Ok(unmeasured("only --datapath rust has it"));
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let last = self.network.hosts.len() - 1;
+        let hosts = [0, last].map(|at| &self.network.hosts[at]).map(|node| Overlayd {
+            node,
+            client: Client::new(&self.paths.status_socket(&node.host)),
+            runtime: &runtime,
+        });
+        for host in &hosts {
+            if let Some(why) = host.why_not()? {
+                return Ok(unmeasured(&why));
+            }
+        }
+        let (client, server) = (&hosts[0].node.container, &hosts[1].node.container);
+        let connection = Connection::new(server, client, bridges[last].container().address, TRAFFIC_TIMEOUT)?;
+        // On older kernels a port gets the shortcut only some time after its container has begun to send.
+        let attached = retry_for(TRAFFIC_TIMEOUT, || {
+            connection.round_trips(Duration::ZERO)?;
+            hosts.iter().try_for_each(|host| {
+                let port = host.node.host.container;
+                ensure!(
+                    host.shortcut()?.ports.iter().any(|has| has == port),
+                    "the port of {port} did not get it"
+                );
+                Ok(())
+            })
+        });
+        if let Err(why) = attached {
+            return Ok(unmeasured(&format!("{why:#}")));
+        }
+        let (mut with, mut without) = (Rounds::default(), Rounds::default());
+        for _ in 0..ROUNDS {
+            // In this order the shortcut is on at the end.
+            round(&hosts, &connection, false, &mut without)?;
+            round(&hosts, &connection, true, &mut with)?;
+        }
+        Ok(in_words(&with, &without))
+    }
+}
+
+fn round(hosts: &[Overlayd<'_>], connection: &Connection, on: bool, rounds: &mut Rounds) -> Result<()> {
+    let counted = || -> Result<u64> {
+        hosts.iter().map(|host| host.shortcut().map(|now| now.sent.shortcut + now.received.shortcut)).sum()
+    };
+    hosts.iter().try_for_each(|host| host.switch(on))?;
+    let before = counted()?;
+    let way = if on { "with" } else { "without" };
+    let (trips, took) =
+        connection.round_trips(ROUND).with_context(|| format!("round trips {way} the shortcut"))?;
+    rounds.by_shortcut += counted()?.saturating_sub(before);
+    rounds.trips += trips;
+    rounds.per_second.push(u64::try_from(u128::from(trips) * 1_000_000 / took.as_micros().max(1))?);
+    Ok(())
+}
+
+fn unmeasured(why: &str) -> String {
+    format!("The shortcut was not measured: {why}.")
+}
+
+/// The result, if the hosts' counters bear out that the packets took the ways that they were to take.
+fn in_words(with: &Rounds, without: &Rounds) -> String {
+    let (on, off) = (with.percent_by_shortcut(), without.percent_by_shortcut());
+    if on < 90 || off > 0 {
+        return unmeasured(&format!("{on}% of the packets took it, and {off}% while it was paused"));
+    }
+    let (with, without) = (with.median(), without.median());
+    let tenths = (with * 10 + without / 2) / without.max(1);
+    format!(
+        "TCP round trips per second between two hosts' containers: {with} with the shortcut, {without} without ({}.{} times).",
+        tenths / 10,
+        tenths % 10
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_are_given_only_if_the_packets_took_their_ways() {
+        let rounds =
+            |rates: [u64; 3], by_shortcut| Rounds { per_second: rates.into(), trips: 100, by_shortcut };
+        let (fast, slow) = ([900, 20, 880], [500, 510, 9000]);
+        let line = in_words(&rounds(fast, 396), &rounds(slow, 0));
+        assert!(line.ends_with(": 880 with the shortcut, 510 without (1.7 times)."), "{line}");
+        assert_eq!(
+            in_words(&rounds(fast, 200), &rounds(slow, 0)),
+            "The shortcut was not measured: 50% of the packets took it, and 0% while it was paused."
+        );
+        assert!(in_words(&rounds(fast, 400), &rounds(slow, 40)).ends_with("10% while it was paused."));
+    }
+}
