@@ -44,6 +44,11 @@ pub(super) fn enter() -> Result<Privilege> {
     Ok(Privilege::UserNamespace)
 }
 
+/// Whether this process is outside of every user namespace but the machine's own, which maps all ids. Root of a rootless container is not.
+pub(super) fn is_machines_root() -> bool {
+    read_setting("/proc/self/uid_map").is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
+}
+
 fn write(path: &str, value: &str) -> Result<()> {
     fs::write(path, value).with_context(|| format!("{path}: cannot set up the user namespace"))
 }

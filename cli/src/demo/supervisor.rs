@@ -79,7 +79,7 @@ pub(super) fn run(
         "the path {} is too long for sockets: set TMPDIR to a shorter one, such as /tmp",
         env::temp_dir().display()
     );
-    let is_root = privilege != Privilege::UserNamespace;
+    let is_root = privilege::is_machines_root();
     // In a user namespace the kernel loads no BPF programs, and `rust` would need /dev/net/tun.
     let datapath = datapath.unwrap_or(if is_root { Datapath::Rust } else { Datapath::Auto });
     let plan = DemoPlan {

@@ -87,7 +87,9 @@ impl DemoCluster {
     /// Measures from the first container to the last. Returns the result in one line, or why there is none.
     pub(super) fn measure_shortcut(&self, bridges: &[DockerBridge]) -> Result<String> {
         if !self.plan.is_root {
-            return Ok(unmeasured("its BPF programs need root, so run the demo with sudo"));
+            return Ok(unmeasured(
+                "its BPF programs need root outside a user namespace, so run the demo with sudo",
+            ));
         }
         if self.plan.datapath != Datapath::Rust {
             return Ok(unmeasured("only --datapath rust has it"));
