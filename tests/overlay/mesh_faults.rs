@@ -725,21 +725,24 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
     })
 }
 
-/// The host's stack marks the tunnel's packets, and its uplink drops those without the mark: these have come by the shortcut.
-const ONLY_THE_STACK: &str = r#"nft -f - <<END
-table ip stack {
-    chain out { type filter hook output priority 0; udp dport 8472 meta mark set 7; }
+/// Loses the packets that a host sends by the shortcut. A rule gives those of its stack the outer identification 0, from which the shortcut
+/// counts on, and the switch drops all others.
+fn lose_the_shortcuts_packets(fabric: &Fabric, host: &Host) -> Result<()> {
+    let stack =
+        "table ip stack { chain out { type filter hook output priority 0; udp dport 8472 ip id set 0; }; }";
+    host.ns.run("nft", stack)?.ok()?;
+    let port = &host.port;
+    let switch = format!(
+        "table netdev switch {{ chain in {{ type filter hook ingress device {port} priority 0; udp dport 8472 ip id != 0 drop; }}; }}"
+    );
+    fabric.outside.run("nft", &switch)?.ok().map(drop)
 }
-table netdev uplink {
-    chain out { type filter hook egress device "eth0" priority 0; udp dport 8472 meta mark != 7 drop; meta mark set 0; }
-}
-END"#;
 
 #[test]
 fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
-    shell(&fabric.hosts[1], ONLY_THE_STACK)?;
+    lose_the_shortcuts_packets(&fabric, &fabric.hosts[1])?;
     let told = |pair: &ContainerPair<'_>, hosts: &str| {
         let cut = [(A, B), (B, A)].map(|(from, to)| {
             format!(

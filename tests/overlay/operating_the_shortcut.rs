@@ -58,7 +58,7 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
 
     let watching = Process::spawn("cli", command(&["--watch"])?, &overlay.file("watch.log"))?;
     wait_for("packets on the shortcut", SOON, || transfer(true))?;
-    says(&[], "shortcut on at ")?;
+    says(&[], "\n  shortcut on at ")?;
     ensure!(metric("shortcut_on")? == 1 && metric(r#"packets_total{direction="sent"}"#)? > 0);
 
     says(&["--pause", "10m"], "the ordinary way for 10 min")?;

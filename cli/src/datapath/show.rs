@@ -24,7 +24,8 @@ fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
     let ShortcutReport { on, reason, ports, shaped_ports, sent, received } = shortcut;
     let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    writeln!(out, "\n  shortcut {state}{why}")?;
+    writeln!(out)?;
+    writeln!(out, "  shortcut {state}{why}")?;
     if !shaped_ports.is_empty() {
         let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
