@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::{BURST, Identity, REPLIES_PER_S};
 use crate::backend::claim::is_of_another_network;
-use crate::datapath::kernel::tap;
+use crate::datapath::kernel::tap::{self, TapError};
 use crate::mesh::crossing::Crossings;
 use crate::mesh::heard::Senders;
 use crate::mesh::station::{FrameMeaning, Station};
@@ -38,6 +38,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const CHECK: Duration = Duration::from_millis(10);
 /// How long the last echo of a train may take to come back.
 const LAST_ANSWER: Duration = Duration::from_millis(300);
+/// How long the device of the stand-in before may take to go.
+const LEAVING: Duration = Duration::from_millis(500);
 /// Room for the longest frame.
 const FRAME_BYTES: usize = 65_536 + 18;
 
@@ -113,7 +115,7 @@ impl StandIn {
             failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
         })?;
         let name = device(me);
-        let tap = tap::open_short_lived(&name).map_err(failed)?;
+        let tap = open(&name).await.map_err(failed)?;
         // It is a port, not a station of the host.
         let _ = sysctl::no_ipv6(&name);
         let [.., a, b, c, d] = station.mac;
@@ -336,6 +338,17 @@ fn now() -> Instant {
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
 fn failed(error: impl ToString) -> Unprobed {
     Unprobed::Failed { error: error.to_string() }
+}
+
+/// Makes the device. That of a stand-in that has ended stays until the last probe has let go of it.
+async fn open(name: &str) -> Result<File, TapError> {
+    let end = now() + LEAVING;
+    loop {
+        match tap::open_short_lived(name) {
+            Err(TapError::OtherKind(_)) if now() < end => sleep(CHECK).await,
+            opened => return opened,
+        }
+    }
 }
 
 /// The device of the stand-in for a network and family.
