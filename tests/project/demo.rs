@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::demo::{DemoScene, NOBODY, PATIENCE};
+use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
 use weft_tests::wait::wait_for;
 use weft_tests::{command, ns, programs};
@@ -85,6 +86,22 @@ fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
     ensure!(status.success(), "cli demo --datapath kernel: {status}\n{log}");
     ensure!(log.contains("-datapath=kernel"), "overlayd was not told:\n{log}");
     ensure!(log.ends_with("The shortcut was not measured: only --datapath rust has it.\n"), "{log}");
+    scene.nothing_is_left()
+}
+
+#[test]
+fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()> {
+    programs::require_root()?;
+    let scene = DemoScene::new()?;
+    let mut demo = without_tunnel_programs(|| scene.start())?;
+    let status = demo.wait_exit(PATIENCE)?;
+    let log = demo.log();
+    ensure!(status.success(), "cli demo: {status}\n{log}");
+    let why = log
+        .lines()
+        .last()
+        .and_then(|last| last.strip_prefix("The shortcut was not measured: host1 has none: "));
+    ensure!(why.is_some_and(|why| why != "."), "no reason:\n{log}");
     scene.nothing_is_left()
 }
 
