@@ -142,7 +142,7 @@ fn the_host_sees_whatever_is_not_plain() {
     };
     let (plain, ipv6) = (tcp(segment()), ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30));
     for (what, bytes) in [
-        ("SYN", tcp(TcpHeader { syn: true, ..segment() })),
+        ("SYN", tcp(TcpHeader { syn: true, ack: false, ..segment() })),
         ("FIN", tcp(TcpHeader { fin: true, ..segment() })),
         ("RST", tcp(TcpHeader { rst: true, ..segment() })),
         ("IP options", changed(plain.clone(), 0, &[0x46])),
@@ -159,6 +159,9 @@ fn the_host_sees_whatever_is_not_plain() {
     ] {
         assert_eq!(step(&read(&bytes), &way(&plain), &settings(), NOW), Step::Show, "{what}");
     }
+    let accepting = tcp(TcpHeader { syn: true, ..segment() });
+    assert_eq!(step(&read(&accepting), &way(&plain), &settings(), NOW), Step::Ask);
+    assert_eq!(step(&read(&plain), &way(&accepting), &settings(), NOW), Step::Shortcut);
     let padded = [&ip("172.21.1.130", "172.22.2.2", Some(segment()), 0)[..], &[0; 6]].concat();
     assert_eq!(step(&read(&padded), &way(&plain), &settings(), NOW), Step::Shortcut);
     let only_udp = Settings { has_tcp: 0, ..settings() };

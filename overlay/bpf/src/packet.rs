@@ -20,6 +20,9 @@ pub(crate) const ECN: u8 = 3;
 pub(crate) const FRAGMENT: u16 = 0x3fff;
 /// FIN, SYN and RST, which connection tracking must see.
 const OPENS_OR_CLOSES: u8 = 0x07;
+/// SYN, and ACK.
+const OPENS: u8 = 0x02;
+const ACKNOWLEDGES: u8 = 0x10;
 /// PSH and CWR, which change when segments are joined, in their word of the header.
 const JOINED_FLAGS: u32 = 0x88 << 16;
 
@@ -74,6 +77,9 @@ pub struct Packet {
     pub wire_bytes: u32,
     /// Whether it is TCP or UDP in the midst of a flow, with nothing that the host has to see.
     pub is_plain: bool,
+    /// Whether it accepts a connection of TCP. The host has to see that, but does with it what it will do with the data that follow, so
+    /// it counts as plain.
+    pub accepts: bool,
 }
 
 impl Packet {
@@ -115,8 +121,12 @@ impl Packet {
         if self.flow.hops <= 1 || stated > size.bytes || (stated < size.bytes && size.bytes > 46) {
             return;
         }
+        self.accepts =
+            self.flow.protocol == TCP && head[13] & (OPENS_OR_CLOSES | ACKNOWLEDGES) == OPENS | ACKNOWLEDGES;
         let headers = match self.flow.protocol {
-            TCP if head[12] >= 5 << 4 && head[13] & OPENS_OR_CLOSES == 0 => ip + u32::from(head[12] >> 4) * 4,
+            TCP if head[12] >= 5 << 4 && (head[13] & OPENS_OR_CLOSES == 0 || self.accepts) => {
+                ip + u32::from(head[12] >> 4) * 4
+            }
             // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.
             UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
             _ => return,

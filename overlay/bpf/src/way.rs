@@ -175,7 +175,7 @@ pub fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
         Step::Ask
     } else if way.exit == Exit::Later {
         Step::Pass
-    } else if way.held == 0 && packet.longest <= way.longest {
+    } else if way.held == 0 && packet.longest <= way.longest && !packet.accepts {
         Step::Shortcut
     } else {
         Step::Ask
