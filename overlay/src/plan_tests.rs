@@ -215,7 +215,9 @@ fn over_ipv6_the_route_through_an_external_device_names_its_peer_wherever_that_i
     state.routes.insert(Route::to_peer(to));
     for host in ["fd99::2", "fd99::3", "fd99::2"].map(|host| host.parse().unwrap()) {
         wanted.peers.insert(to, VxlanPeer { mac: mac(2), public_ip: IpAddr::V6(host) });
-        plan(&wanted, &state).iter().for_each(|change| state.note(change));
+        for change in plan(&wanted, &state) {
+            state.note(&change);
+        }
         let tunnel = Some(RouteTunnel { vni: 1, from, to: host });
         assert_eq!(state.routes, [Route { tunnel, ..Route::to_peer(to) }].into());
         assert_eq!(plan(&wanted, &state), []);

@@ -8,15 +8,13 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, Server};
-use crate::command;
 use crate::fabric::{Container, Fabric, Host, ROUTER};
 use crate::http;
 use crate::notify::NotifySocket;
@@ -228,15 +226,4 @@ fn start_here(
     let mut process = Process::spawn(&name, command, &dir.join("overlayd.log"))?;
     process.wait_until("READY=1", READY_LIMIT, |_| manager.ready())?;
     Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
-}
-
-/// Whether our `overlayd` has a flag of that name (without the dash).
-///
-/// # Errors
-/// When it cannot be started.
-pub fn overlayd_knows(flag: &str) -> Result<bool> {
-    let out = command::run(Command::new(programs::ours("overlayd")?).arg("-help"))?;
-    let usage = format!("{}{}", out.stdout, out.stderr);
-    out.ok().context("overlayd -help")?;
-    Ok(usage.split_ascii_whitespace().any(|word| word.trim_start_matches('-') == flag && word != flag))
 }

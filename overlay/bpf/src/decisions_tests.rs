@@ -341,7 +341,7 @@ proptest! {
         let mut header = Ipv4Header::new(payload, hops, etherparse::IpNumber::UDP, source, [10, 0, 0, 1]).unwrap();
         header.identification = id;
         header.header_checksum = header.calc_header_checksum();
-        let (after, _) = Ipv4Header::from_slice(&forwarded(&header.to_bytes())).map(|(header, _)| (header, ())).unwrap();
+        let after = Ipv4Header::from_slice(&forwarded(&header.to_bytes())).unwrap().0;
         prop_assert_eq!((after.time_to_live, after.header_checksum), (hops - 1, after.calc_header_checksum()));
     }
 

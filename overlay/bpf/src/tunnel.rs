@@ -59,8 +59,8 @@ impl Settings {
 pub struct PeerKey(u64);
 
 impl PeerKey {
-    pub fn new([a, b, c, d, e, f]: [u8; 6], underlay: Underlay) -> Self {
-        Self(u64::from_le_bytes([a, b, c, d, e, f, underlay as u8, 0]))
+    pub fn new(mac: [u8; 6], underlay: Underlay) -> Self {
+        Self(u64::from_le_bytes([mac[0], mac[1], mac[2], mac[3], mac[4], mac[5], underlay as u8, 0]))
     }
 
     /// Where packets are counted that no peer has to do with: those for a single station, or those for a group.

@@ -211,7 +211,7 @@ impl Requests {
         let mut attributes: Vec<(u16, &[u8])> = vec![(1, &to), (4, &device)];
         attributes.extend(gateway.as_deref().map(|gateway| (5, gateway)));
         if let Some(tunnel) = &tunnel {
-            attributes.extend([(21, &over_ipv6[..]), (NESTED | 22, tunnel)]);
+            attributes.extend([(21, &over_ipv6[..]), (NESTED + 22, tunnel)]);
         }
         self.attributes(&attributes);
     }

@@ -12,6 +12,7 @@ use super::traffic_control::{Side, Slot};
 
 /// A device, as far as it bears on the way of a packet through the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub struct Wired {
     pub index: u32,
     pub name: String,

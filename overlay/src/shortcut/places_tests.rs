@@ -56,7 +56,7 @@ fn at(places: &Places, device: usize) -> [Option<(Program, Hook)>; 2] {
 fn each_device_of_this_network_gets_its_programs() {
     use {Hook::*, Program::*};
     let found = places(true, &[], |devices| {
-        devices[PORT].filters.push((Side::Leaving, Slot::shortcut(Vni::DEFAULT)))
+        devices[PORT].filters.push((Side::Leaving, Slot::shortcut(Vni::DEFAULT)));
     });
     let wanted = [
         [Some((Arriving, Link)), Some((Leaving, Link))],
@@ -76,7 +76,7 @@ fn each_device_of_this_network_gets_its_programs() {
         Some((ToPort, Link))
     );
     let ipip = places(true, &[], |devices| {
-        (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false)
+        (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false);
     });
     assert_eq!(at(&ipip, DEVICE), [Some((ArrivingBare, Link)), Some((LeavingBare, Link))]);
     assert!(ipip.needs_route && !found.needs_route);

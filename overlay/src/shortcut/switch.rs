@@ -100,7 +100,7 @@ impl Switch {
         match programs.tell(settings) {
             Ok(()) => state.told = settings,
             Err(error) => {
-                log_warn(&format!("the shortcut ends, because its settings cannot be written: {error}"))
+                log_warn(&format!("the shortcut ends, because its settings cannot be written: {error}"));
             }
         }
     }

@@ -1,7 +1,5 @@
 //! The last step: counts TCP round trips between two containers, with the shortcut through their hosts and without it.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
-
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
