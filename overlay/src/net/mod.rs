@@ -15,6 +15,7 @@ mod nftables;
 pub mod notifications;
 pub mod own_routes;
 mod requests;
+mod sources;
 pub mod sysctl;
 pub(crate) mod trace;
 pub(crate) mod trace_events;

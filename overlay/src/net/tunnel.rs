@@ -9,6 +9,7 @@ use std::io;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+use nix::libc::EOPNOTSUPP;
 
 use super::answers::{ERROR, messages};
 use crate::types::Vni;
@@ -23,7 +24,7 @@ const FAMILY: u8 = 7;
 const ENTRY: u16 = 0x8001;
 const FIRST: u16 = 1;
 
-/// Has the device of this index get the packets of this network.
+/// Has the device of this index get the packets of this network. An older kernel has ignored `vnifilter`, and gives it those of all.
 pub(super) fn add_vni(device: u32, vni: Vni) -> io::Result<()> {
     let words = |words: [u16; 2]| words.map(u16::to_ne_bytes).concat();
     let number = |number: u32| number.to_ne_bytes().to_vec();
@@ -43,7 +44,7 @@ pub(super) fn add_vni(device: u32, vni: Vni) -> io::Result<()> {
     let mut answer = Vec::with_capacity(4096);
     socket.recv(&mut answer, 0)?;
     match messages(&answer).next().filter(|message| message.kind == ERROR).map(|message| message.error()) {
-        None | Some(0) => Ok(()),
+        None | Some(0 | EOPNOTSUPP) => Ok(()),
         Some(error) => Err(io::Error::from_raw_os_error(error)),
     }
 }

@@ -15,13 +15,14 @@ use std::time::Duration;
 use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
-use overlay::backend::DataPath;
 use overlay::backend::vxlan as carrier;
 use overlay::backend::vxlan::rust::{HostOptions, RustVxlan};
 use overlay::backend::vxlan::waiting::Waiting;
 use overlay::backend::vxlan::{Vxlan, VxlanConfig};
+use overlay::backend::{DataPath, Place};
 use overlay::config::DatapathOptions;
 use overlay::datapath::status::{Kind, Report};
+use overlay::iface::External;
 use overlay::net::netlink::Netlink;
 use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
 use overlay::wire::handover::Handover;
@@ -41,6 +42,11 @@ fn local(choice: DatapathChoice, dir: &Path) -> HostOptions {
     HostOptions { options, handover: dir.join("handover.json"), waiting: Waiting::default() }
 }
 
+fn place(netlink: Netlink, external: External, local: &HostOptions) -> Place {
+    let (network, key_file) = ("10.32.0.0/16".parse().unwrap(), local.handover.with_file_name("wgkey"));
+    Place { netlink, external, network, former: None, key_file }
+}
+
 fn own() -> Subnet {
     "10.32.77.0/24".parse().unwrap()
 }
@@ -53,8 +59,8 @@ async fn open_with(config: &VxlanConfig, local: HostOptions) -> Result<Box<dyn D
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
     let external = external(&netlink).await;
     let resumed = carrier::resume(&netlink, &external, &local).await;
-    let opened =
-        carrier::open(netlink, &Vxlan::from(*config), &external, local, [2, 0, 0, 0, 0, 1], resumed).await;
+    let place = place(netlink, external, &local);
+    let opened = carrier::open(&place, &Vxlan::from(*config), local, [2, 0, 0, 0, 0, 1], resumed).await;
     opened.map_err(|e| e.to_string())
 }
 
@@ -220,8 +226,8 @@ async fn share_a_port(has_vxlan: bool) {
         let [own, other] = subnets.map(|subnet| subnet.parse::<Subnet>().unwrap());
         let external = namespace::external_of(&netlink, family).await;
         let local = local(DatapathChoice::Rust, dir.path());
-        let opened =
-            carrier::open(netlink.of(family), &network, &external, local, [2, 0, 0, 0, 1, last], None);
+        let place = place(netlink.of(family), external, &local);
+        let opened = carrier::open(&place, &network, local, [2, 0, 0, 0, 1, last], None);
         let mut half = opened.await.unwrap();
         half.configure(own).await.unwrap();
         let mac = VtepMac::try_from([2, 0, 0, 0, 2, last]).unwrap();
@@ -330,7 +336,8 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         let netlink = Netlink::open().unwrap().without_vxlan();
         let external = external(&netlink).await;
         let local = local(DatapathChoice::Rust, dir.path());
-        let opened = carrier::open(netlink, &VXLAN.into(), &external, local, [9; 6], Some(resumed)).await;
+        let place = place(netlink, external, &local);
+        let opened = carrier::open(&place, &VXLAN.into(), local, [9; 6], Some(resumed)).await;
         let mut second = opened.map_err(|e| e.to_string()).unwrap();
         second.configure(own()).await.unwrap();
         assert_eq!((mac(&*second), index()), (address.clone(), device.clone()));

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -21,8 +22,10 @@ use overlay_bpf::vxlan::End;
 use serde_json::Value;
 use tracing::{info, warn};
 
+use super::before_linux_6::{Facts, check_sources};
 use super::status::wrong_marks;
 use super::{DataPath, Vxlan, VxlanConfig, device_name, overhead};
+use crate::backend::Place;
 use crate::backend::device::{Device, DeviceError, inner_mtu, retry_while_taken};
 use crate::backend::status::{DeviceStatus, lock};
 use crate::config::DatapathOptions;
@@ -129,22 +132,25 @@ impl KernelVxlan {
     ///
     /// # Errors
     /// Why it cannot.
-    pub async fn programs(
-        netlink: &Netlink,
-        vxlan: &Vxlan,
-        external: &External,
-        options: &DatapathOptions,
-    ) -> Result<Tunnel, String> {
+    pub async fn programs(place: &Place, vxlan: &Vxlan, options: &DatapathOptions) -> Result<Tunnel, String> {
+        let Place { netlink, external, .. } = place;
         if !netlink.has_vxlan().await.map_err(|error| error.to_string())? {
             return Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned());
         }
         let job = ProgramJob::Carry { vni: vxlan.config.vni, source_check: options.source_check };
-        Tunnel::load(job, external.address, &vxlan.peers).map_err(|error| match error.kind() {
-            std::io::ErrorKind::PermissionDenied => {
-                format!("BPF: {error}; run overlayd as root or with CAP_BPF")
-            }
-            _ => format!("BPF: {error}"),
-        })
+        let tunnel =
+            Tunnel::load(job, external.address, &vxlan.peers).map_err(|error| match error.kind() {
+                std::io::ErrorKind::PermissionDenied => {
+                    format!("BPF: {error}; run overlayd as root or with CAP_BPF")
+                }
+                _ => format!("BPF: {error}"),
+            })?;
+        if tunnel.names_local() {
+            return Ok(tunnel);
+        }
+        let is_dual_stack = vxlan.is_dual_stack.load(Ordering::Relaxed);
+        let facts = Facts::find(place, &vxlan.config, options.shortcut, is_dual_stack).await;
+        facts.map_err(|error| error.to_string())?.obstacle().map_or(Ok(tunnel), Err)
     }
 
     /// The same with programs that tell the device where packets go.
@@ -321,6 +327,10 @@ impl DataPath for KernelVxlan {
             if has_changed {
                 // Before there are routes to them.
                 self.tell(new);
+                if lock(&self.status.tunnel).as_ref().is_some_and(|tunnel| !tunnel.names_local()) {
+                    let hosts = new.unwrap_or(&self.device.desired.peers).values().map(|peer| peer.public_ip);
+                    check_sources(&self.device.netlink, self.options.local, hosts.collect()).await;
+                }
             }
             let made = self.device.program(new).await?;
             if new.is_none()

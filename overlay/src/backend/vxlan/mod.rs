@@ -2,6 +2,7 @@
 //!
 //! | file | holds |
 //! |---|---|
+//! | `before_linux_6` | whether our programs can guide the device of an older kernel |
 //! | `config` | the options in the network config |
 //! | [`kernel`] | the kernel's VXLAN device |
 //! | [`rust`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
@@ -9,6 +10,7 @@
 //! | `status` | what the status socket reports |
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
 
+mod before_linux_6;
 mod config;
 pub mod kernel;
 mod queues;
@@ -27,7 +29,7 @@ pub use self::config::VxlanConfig;
 use self::kernel::KernelVxlan;
 use self::rust::{HostOptions, RustVxlan};
 use super::routed::{Routed, Way};
-use super::{Backend, DataPath, DeviceError, HostSetup, Place};
+use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
 use crate::datapath::kernel::tunnel::PeerMap;
 use crate::file;
 use crate::iface::External;
@@ -45,11 +47,12 @@ pub struct Vxlan {
     peers: PeerMap,
     /// Whether a device of this run is open.
     is_open: AtomicBool,
+    is_dual_stack: AtomicBool,
 }
 
 impl From<VxlanConfig> for Vxlan {
     fn from(config: VxlanConfig) -> Self {
-        Self { config, peers: PeerMap::default(), is_open: AtomicBool::new(false) }
+        Self { config, peers: PeerMap::default(), is_open: false.into(), is_dual_stack: false.into() }
     }
 }
 
@@ -109,10 +112,19 @@ impl Backend for Vxlan {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
             let HostSetup { place, local, random, resumed, .. } = host;
-            let tunnel = open(place.netlink.clone(), self, &place.external, local, random, resumed).await?;
+            let tunnel = open(&place, self, local, random, resumed).await?;
             let way = if self.config.direct_routing { Way::DirectOrTunnel } else { Way::Tunnel };
             Ok(Box::new(Routed::new(place, self.config.vni, way, Some(tunnel))) as Box<dyn DataPath>)
         })
+    }
+
+    fn open_both(
+        &self,
+        ipv4: HostSetup,
+        ipv6: HostSetup,
+    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+        self.is_dual_stack.store(true, Ordering::Relaxed);
+        open_each(self, ipv4, ipv6)
     }
 }
 
@@ -154,14 +166,13 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
 /// # Errors
 /// Those of the data path chosen: [`KernelVxlan::open`], [`RustVxlan::open`].
 pub async fn open(
-    netlink: Netlink,
+    place: &Place,
     vxlan: &Vxlan,
-    external: &External,
     local: HostOptions,
     random: [u8; 6],
     resumed: Option<RustVxlan>,
 ) -> Result<Box<dyn DataPath>, DeviceError> {
-    let config = &vxlan.config;
+    let (netlink, external, config) = (place.netlink.clone(), &place.external, &vxlan.config);
     for flag in &local.options.without_effect {
         warn!("the flag -{flag} has no effect any more: remove it");
     }
@@ -170,7 +181,7 @@ pub async fn open(
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => Some(KernelVxlan::programs(&netlink, vxlan, external, &local.options).await),
+        DatapathChoice::Rust => Some(KernelVxlan::programs(place, vxlan, &local.options).await),
         // Asked before the device is changed: it may be the one that an earlier run left.
         DatapathChoice::Auto if netlink.has_vxlan().await? => None,
         DatapathChoice::Auto => {

@@ -58,6 +58,7 @@ pub struct Tunnel {
     peers: BTreeMap<Subnet, Counted>,
     leaving: OwnedFd,
     arriving: OwnedFd,
+    names_local: bool,
 }
 
 #[derive(Debug)]
@@ -84,7 +85,7 @@ impl Tunnel {
     /// packets.
     ///
     /// # Errors
-    /// The kernel does not let us, or is too old: Linux 5.2 to count, 6.0 to carry.
+    /// The kernel does not let us, or is older than Linux 5.2.
     pub fn load(job: ProgramJob, local: IpAddr, map: &PeerMap) -> io::Result<Self> {
         let (underlay, known) = (if local.is_ipv4() { Underlay::V4 } else { Underlay::V6 }, map.get()?);
         for is_group in [false, true] {
@@ -103,12 +104,25 @@ impl Tunnel {
                 ["guide_leaving", "check_arriving"]
             }
         };
-        let settings = programs::settings(settings)?;
-        let maps = [("PEERS", known.as_fd()), ("TUNNEL_SETTINGS", settings.as_fd())];
+        let told = programs::settings(settings)?;
+        let maps = [("PEERS", known.as_fd()), ("TUNNEL_SETTINGS", told.as_fd())];
         let [leaving, arriving] = names.map(|name| programs::load(Purpose::DEVICE, name, &maps));
-        let tunnel = Self { underlay, known, peers: BTreeMap::new(), leaving: leaving?, arriving: arriving? };
-        tunnel.test()?;
+        let (leaving, arriving) = (leaving?, arriving?);
+        let mut tunnel =
+            Self { underlay, known, peers: BTreeMap::new(), leaving, arriving, names_local: true };
+        if !tunnel.sends()? {
+            tunnel.names_local = false;
+            told.set(0, Settings { names_local: 0, ..settings })?;
+            if !tunnel.sends()? {
+                return Err(io::Error::other("the kernel does not let programs say where a tunnel ends"));
+            }
+        }
         Ok(tunnel)
+    }
+
+    /// Whether packets leave from this host's address whatever the routes say. Programs can name it from Linux 6.0 on.
+    pub fn names_local(&self) -> bool {
+        self.names_local
     }
 
     /// For the shortcut, which counts there too.
@@ -116,17 +130,14 @@ impl Tunnel {
         PeerMap(Arc::new(Mutex::new(Some(Arc::clone(&self.known)))))
     }
 
-    /// Has the first program look at a frame that is not sent.
-    fn test(&self) -> io::Result<()> {
+    /// Whether the first program lets a frame for a peer pass. It is not sent.
+    fn sends(&self) -> io::Result<bool> {
         let mac = [2, 0, 0, 0, 0, 2];
         self.known.set(PeerKey::new(mac, self.underlay), KnownPeer::default())?;
         let frame = [&mac[..], &[2, 0, 0, 0, 0, 1, 8, 0, 0x45], &[0; 59]].concat();
         let tried = try_out(self.leaving.as_fd(), &frame, &mut vec![0; frame.len()]);
         self.known.remove(PeerKey::new(mac, self.underlay))?;
-        match tried? {
-            (GOES_ON, _) => Ok(()),
-            _ => Err(io::Error::other("the kernel is older than Linux 6.0")),
-        }
+        Ok(tried?.0 == GOES_ON)
     }
 
     /// The programs for what leaves by the device of this index, and for what comes in by it. The other family's program passes its packets
@@ -266,7 +277,7 @@ mod tests {
 
     fn load(job: ProgramJob, local: &str, map: &PeerMap) -> Tunnel {
         let loaded = Tunnel::load(job, local.parse().unwrap(), map);
-        loaded.expect("BPF (these tests need root, and Linux 6.0)")
+        loaded.expect("BPF (these tests need root)")
     }
 
     /// Another host of the family of `local`.
