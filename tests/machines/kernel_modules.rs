@@ -1,4 +1,5 @@
-//! Backends that are parts of the kernel, with a kernel that has them: two hosts in an emulated machine.
+//! Backends that are parts of the kernel, and the shortcut, with a kernel that has these parts and is older than the one here: two hosts in
+//! an emulated machine.
 
 use anyhow::{Result, ensure};
 use weft_tests::emulated;
@@ -7,7 +8,8 @@ const HOSTS: &str = r#"
 store=http://10.99.0.2:2379
 export WEFT_ENDPOINTS=$store
 ip netns add a; ip netns add b
-ip link add eth0 netns a type veth peer name eth0 netns b
+ip link set eth0 netns a
+ip link set eth1 netns b name eth0
 ip -n a addr add 10.99.0.2/24 dev eth0
 ip -n b addr add 10.99.0.3/24 dev eth0
 for host in a b; do
@@ -16,20 +18,28 @@ done
 ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store &
 until ip netns exec a cli health; do sleep 1; done
 
+. /shortcut.sh
+
 mkdir -p /run/flannel /run/a /run/b
+# The packaged service's capabilities. With these the kernel is stricter with BPF programs than with root's.
+service='setpriv --bounding-set -all,+net_admin,+net_raw,+bpf'
 start() { # HOST
-    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec overlayd --etcd-endpoints $store" &
+    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust" &
     eval $1=$!
 }
+leased() { until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done; }
 reach() {
-    until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done
+    leased
     # The hosts' reports take seconds here.
     until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s; do sleep 1; done
 }
-network() { # BACKEND KEYS
-    until ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$2'}'; do sleep 1; done
+start_both() { # KEYS
+    until ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'; do sleep 1; done
     rm -f /run/?/subnet.env
-    start a; start b; reach
+    start a; start b
+}
+network() { # BACKEND KEYS
+    start_both "$2"; reach
     echo "$1: $(ip -n a -o link show type $1)"
 }
 
@@ -47,14 +57,23 @@ echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; 
 for _ in $(seq 20); do [ $(echoes InEchoReplies) = $(echoes OutEchos) ] && break; sleep 1; done
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
+containers; flows WireGuard ${ipv6}2; remove_containers
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
+containers; flows ipip ${ipv4}2; remove_containers
+kill $a $b; wait $a $b
+
+start_both '"Backend":{"Type":"vxlan"}'; leased
+containers; flows VXLAN ${ipv4}2; ipsec
 "#;
 
 #[test]
-fn hosts_reach_each_other_by_the_kernels_own_wireguard_and_ipip() -> Result<()> {
-    let shown = emulated::run(HOSTS)?;
+fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
+    let shown = emulated::run(
+        HOSTS,
+        &[("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))],
+    )?;
     ensure!(shown.contains("\nexit status 0\n"), "{shown}");
     let (wireguard, ipip) = shown.split_once("\nwireguard: ").unwrap_or_default();
     ensure!(
@@ -63,5 +82,9 @@ fn hosts_reach_each_other_by_the_kernels_own_wireguard_and_ipip() -> Result<()> 
     );
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
+    for way in ["WireGuard", "ipip", "VXLAN"] {
+        ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
+    }
+    ensure!(shown.contains("with IPsec, sent unencrypted: 0\n"), "{shown}");
     Ok(())
 }

@@ -18,15 +18,18 @@ const INIT: &str = "#!/bin/sh
     export PATH=/usr/sbin:/usr/bin HOME=/root
     mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t tmpfs run /run; mount -t cgroup2 cgroup /sys/fs/cgroup
     ip link set lo up; mkdir -p /dev/net; mknod /dev/net/tun c 10 200
+    modprobe -a virtio_pci virtio_net
     sh -e /script 2>&1; echo \"exit status $?\"
     echo o >/proc/sysrq-trigger; sleep 60";
 
-/// Runs a shell script as root, with our programs and `busybox` on its `PATH`, in a machine without a network card. Returns what its
-/// console shows; the last line but those of the kernel is `exit status` and the script's.
+/// Runs a shell script as root, with our programs and `busybox` on its `PATH`, and these files in `/`. Returns what the console shows; the
+/// last line but those of the kernel is `exit status` and the script's.
+///
+/// The cards `eth0` and `eth1` lead only to each other. Unlike a veth pair they have packets cut, summed, checked and joined again.
 ///
 /// # Errors
 /// When the kernel cannot be downloaded, or the machine does not end in time.
-pub fn run(script: &str) -> Result<String> {
+pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     let kernel = prepared::directory("debian-kernel")?;
     let dir = tempfile::tempdir()?;
     let file = |path: &str| dir.path().join(path);
@@ -38,19 +41,20 @@ pub fn run(script: &str) -> Result<String> {
         command::run(&mut strip)?.ok()?;
     }
     std::fs::copy(programs::tool("busybox")?, file("usr/bin/busybox"))?;
-    std::fs::write(file("script"), script)?;
-    std::fs::write(file("init"), INIT)?;
+    for (name, text) in [("script", script), ("init", INIT)].iter().chain(files) {
+        std::fs::write(file(name), text)?;
+    }
     // The kernel unpacks one archive after the other.
-    let pack =
-        "chmod 755 init; find init script usr/bin/* | busybox cpio -o -H newc | cat \"$0/root.cpio\" - >disk";
+    let pack = "chmod 755 init; find * -type f ! -name disk | busybox cpio -o -H newc | cat \"$0/root.cpio\" - >disk";
     command::run(Command::new("sh").args(["-ec", pack]).arg(&kernel).current_dir(dir.path()))?.ok()?;
 
     let mut qemu = Command::new(programs::tool("qemu-system-x86_64")?);
     // Not by KVM: where it is offered inside a virtual machine, machines may hang.
-    qemu.args(
-        "-accel tcg -cpu max -m 2600 -nic none -display none -monitor none -serial stdio -no-reboot"
-            .split(' '),
-    );
+    qemu.args("-accel tcg -cpu max -m 2600 -display none -monitor none -serial stdio -no-reboot".split(' '));
+    for card in ["a", "b"] {
+        qemu.arg("-netdev").arg(format!("hubport,id={card},hubid=0"));
+        qemu.arg("-device").arg(format!("virtio-net-pci,netdev={card},romfile="));
+    }
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
     qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet panic=-1"]);
     let out = command::run_with(qemu.current_dir(dir.path()), b"", LIMIT)?;

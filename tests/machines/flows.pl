@@ -1,0 +1,55 @@
+# Traffic for the emulated machine, whose only language besides the shell is Debian's Perl. Every byte is checked.
+#
+#   flows.pl echo              sends back what comes to port 7
+#   flows.pl tcp ADDRESS       256 KiB to such a port and back
+#   flows.pl udp ADDRESS       datagrams of many sizes likewise, also several in one call
+#   flows.pl stream ADDRESS    one flow of datagrams to such a port, until it is killed
+use strict;
+use Socket qw(:DEFAULT inet_pton pack_sockaddr_in6);
+
+my ($job, $address) = @ARGV;
+my $noise = pack 'N*', map { rand 2**32 } 1 .. 4200;
+$noise x= 4;
+
+sub opened {
+    my ($kind, $address, $use) = @_;
+    my $is_ipv6 = $address =~ /:/;
+    socket(my $socket, $is_ipv6 ? AF_INET6 : AF_INET, $kind, 0) or die "socket: $!";
+    my $place = $is_ipv6 ? pack_sockaddr_in6(7, inet_pton(AF_INET6, $address)) : pack_sockaddr_in(7, inet_aton($address));
+    ($use ? bind($socket, $place) : connect($socket, $place)) or die "$address: $!";
+    return $socket;
+}
+
+if ($job eq 'echo') {
+    my ($udp, $tcp, $data) = map { opened($_, '::', 'bind') } SOCK_DGRAM, SOCK_STREAM;
+    listen $tcp, 1;
+    if (fork) {
+        while (my $sender = recv $udp, $data, 65536, 0) { send $udp, $data, 0, $sender }
+    }
+    while (accept my $client, $tcp) { syswrite $client, $data while sysread $client, $data, 65536 }
+} elsif ($job eq 'tcp') {
+    my $tcp = opened(SOCK_STREAM, $address);
+    alarm 60;
+    for my $round (1 .. 4) {
+        my $sent = substr $noise, $round, 65536;
+        syswrite $tcp, $sent;
+        read $tcp, my $got, length $sent;
+        $got eq $sent or die "block $round came back changed";
+    }
+} elsif ($job eq 'udp') {
+    my $udp = opened(SOCK_DGRAM, $address);
+    alarm 60;
+    # UDP_SEGMENT
+    setsockopt $udp, 17, 103, 1200 or die "UDP_SEGMENT: $!";
+    for my $bytes ((1, 64, 513, 1200, 11500) x 4) {
+        my $sent = substr $noise, $bytes, $bytes;
+        send $udp, $sent, 0 or die "send: $!";
+        # The packet that asks for the way may be overtaken, so their order is not checked.
+        my @parts = sort unpack '(a1200)*', $sent;
+        my @got = sort map { recv $udp, my $got, 65536, 0; $got } @parts;
+        "@got" eq "@parts" or die "$bytes bytes came back changed";
+    }
+} else {
+    my $udp = opened(SOCK_DGRAM, $address);
+    while (1) { send $udp, 'secret', 0; select undef, undef, undef, 0.05 }
+}

@@ -1,0 +1,84 @@
+# shellcheck shell=sh
+# Checks of the shortcut between the hosts a and b of kernel_modules.rs. Their containers are ca and cb.
+# overlayd can be so slow here that the shortcut lapses, so a check goes on until packets have taken it.
+
+for container in ca cb; do ip netns add $container; done
+ip netns exec cb perl /flows.pl echo &
+for host in a b; do ip netns exec $host busybox sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; done
+
+# Runs a command until it succeeds, at most a hundred times.
+eventually() {
+    for _ in $(seq 100); do "$@" && return; sleep 0.2; done
+    echo "in vain: $*"; status a; status b; exit 1
+}
+# It may take overlayd longer to answer than cli waits.
+status() { for _ in $(seq 10); do cli overlay datapath -o json --socket /run/$1/overlayd.sock && return; done; }
+
+container() { # HOST
+    unset FLANNEL_IPV6_SUBNET; . /run/$1/subnet.env
+    ipv4=${FLANNEL_SUBNET%1/24} ipv6=${FLANNEL_IPV6_SUBNET%1/64}
+    ip -n $1 -batch - <<END
+link add docker0 up mtu $FLANNEL_MTU type bridge
+link add port up mtu $FLANNEL_MTU master docker0 type veth peer name eth0 mtu $FLANNEL_MTU netns c$1
+addr add ${ipv4}1/24 dev docker0
+${ipv6:+addr add ${ipv6}1/64 dev docker0 nodad}
+END
+    ip -n c$1 -batch - <<END
+link set eth0 up
+addr add ${ipv4}2/24 dev eth0
+route add default via ${ipv4}1
+${ipv6:+addr add ${ipv6}2/64 dev eth0 nodad}
+${ipv6:+route add default via ${ipv6}1}
+END
+}
+# This kernel has no TCX, so a port gets its programs only when the container has sent some packets.
+has_programs() { # HOST
+    ip netns exec ca busybox ping -qA -c 25 -w 3 ${ipv4}2 >/dev/null
+    tc -n $1 filter show dev port egress | grep -q weft_
+}
+# Leaves the beginnings of cb's addresses in $ipv4 and $ipv6.
+containers() { container a; container b; eventually has_programs a; eventually has_programs b; counts='0 0'; }
+remove_containers() { for host in a b; do ip -n $host link del port; ip -n $host link del docker0; done; }
+
+# Packets that b has sent and received by the shortcut.
+taken() { status b | grep -o '"shortcut":[0-9][0-9]*' | cut -d: -f2 | xargs; }
+# Whether both are more than at the last call, or than 0 with new containers.
+has_taken_more() {
+    set -- $counts
+    counts=$(taken)
+    [ ${counts% *} -gt $1 ] && [ ${counts#* } -gt $2 ]
+}
+flow() { # PROTOCOL ADDRESS
+    ip netns exec ca perl /flows.pl $1 $2 || exit
+    has_taken_more
+}
+flows() { # NAME ADDRESS
+    for protocol in tcp udp; do eventually flow $protocol $2; done
+    echo "the shortcut carries $1"
+}
+
+delivered() { ip netns exec cb awk '/^Udp: [0-9]/ { print $2 }' /proc/net/snmp; }
+unencrypted() { ip netns exec b awk '/^XfrmInTmplMismatch/ { print $2 }' /proc/net/xfrm_stat; }
+has_refused() { [ $(unencrypted) -ge 5 ]; }
+# In tunnel mode, where the uplink sees each packet a second time, as it would come without IPsec.
+ipsec() {
+    esp='src 10.99.0.2 dst 10.99.0.3 proto esp'
+    for end in 'a out' 'b in'; do
+        set -- $end
+        ip -n $1 xfrm state add $esp spi 256 mode tunnel enc 'cbc(aes)' 0x000102030405060708090a0b0c0d0e0f
+        ip -n $1 xfrm policy add src 10.99.0.2 dst 10.99.0.3 proto udp dir $2 tmpl $esp mode tunnel
+    done
+    before=$(delivered)
+    ip netns exec ca perl /flows.pl stream ${ipv4}2 &
+    stream=$!
+    eventually has_taken_more
+    echo "with IPsec, sent unencrypted: $(unencrypted)"
+    ip -n a xfrm policy flush
+    eventually has_refused
+    kill $stream
+    arrived=$(($(delivered) - before))
+    decrypted=$(ip -n b -s xfrm state | sed -n 's/.*(bytes), \([0-9]*\)(packets)$/\1/p')
+    echo "$arrived arrived, $decrypted were decrypted"
+    [ $arrived -gt 0 ]
+    [ $arrived -le $decrypted ]
+}
