@@ -44,9 +44,8 @@ if ($job eq 'echo') {
     for my $bytes ((1, 64, 513, 1200, 11500) x 4) {
         my $sent = substr $noise, $bytes, $bytes;
         send $udp, $sent, 0 or die "send: $!";
-        # The packet that asks for the way may be overtaken, so their order is not checked.
-        my @parts = sort unpack '(a1200)*', $sent;
-        my @got = sort map { recv $udp, my $got, 65536, 0; $got } @parts;
+        my @parts = unpack '(a1200)*', $sent;
+        my @got = map { recv $udp, my $got, 65536, 0; $got } @parts;
         "@got" eq "@parts" or die "$bytes bytes came back changed";
     }
 } else {

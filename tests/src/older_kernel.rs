@@ -13,7 +13,7 @@ const PROG_TEST_RUN: u32 = 10;
 const NUMBER: u32 = 0;
 const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
 
-/// Runs `start` with a kernel that has no BPF programs for tunnels, as those before Linux 6.0. That holds for all programs that it starts, as
+/// Runs `start` with a kernel that has no BPF programs for tunnels. That holds for all programs that it starts, as
 /// long as they run.
 ///
 /// # Errors

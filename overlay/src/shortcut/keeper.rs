@@ -99,6 +99,8 @@ impl Keeper {
             }
             match self.put(place, program, hook).await {
                 Ok(link) => drop(self.placed.insert(place, (program, link))),
+                // It has gone meanwhile, and the kernel will say so.
+                Err(_) if !self.netlink.has_link(place.0).await? => {}
                 Err(why) => {
                     let device = devices.iter().find(|device| device.index == place.0);
                     let name = device.map_or("a device", |device| &device.name);

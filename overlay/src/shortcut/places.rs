@@ -125,7 +125,8 @@ impl Places {
             return;
         }
         let hook = if facts.has_links { Hook::Link } else { Hook::Filter };
-        let leaving = if is_container { Program::ToContainer } else { Program::ToPort };
+        // Older kernels leave packets that arrive at once out of the container's counters, which `docker stats` shows.
+        let leaving = if is_container && facts.has_links { Program::ToContainer } else { Program::ToPort };
         self.programs.insert((port.index, Side::Arriving), (Program::FromContainer, hook));
         self.programs.insert((port.index, Side::Leaving), (leaving, hook));
         self.ports.insert(port.index, port.name.clone());

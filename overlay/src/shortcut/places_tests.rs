@@ -116,4 +116,5 @@ fn filters_wait_until_the_container_runs_and_stay_clear_of_an_ingress_queue() {
     assert!(!running.is_waiting && running.programs.values().all(|(_, hook)| *hook == Hook::Filter));
     assert!(running.ports.values().eq(["veth1", "mesh.1"]), "{running:?}");
     assert_eq!(at(&running, UPLINK), [None, None]);
+    assert_eq!(at(&running, PORT)[1], Some((Program::ToPort, Hook::Filter)));
 }
