@@ -153,7 +153,7 @@ fn bpf_programs_that_somebody_removes_come_back() -> Result<()> {
         wait_for("the programs", SOON, || {
             for side in ["ingress", "egress"] {
                 let shown = fabric.hosts[A].ns.run("tc", &format!("filter show dev flannel.1 {side}"))?;
-                ensure!(shown.ok()?.contains("overlayd"), "{side}: {shown}");
+                ensure!(shown.ok()?.contains("pref 8472 "), "{side}: {shown}");
             }
             Ok(())
         })?;

@@ -2,10 +2,11 @@
 
 use std::net::Ipv4Addr;
 use std::slice;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
+use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS, ROUTER};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
 use weft_tests::flows::udp::Mailbox;
@@ -114,6 +115,45 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
         let next = |_| wait_for("a datagram for the new container", SOON, || mailbox.next()?.context("none"));
         (0..ENOUGH).map(next).try_for_each(|datagram| datagram.map(drop))
     })
+}
+
+#[test]
+fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let (node, receiver) = (&scene.nodes[B], &scene.boxes[B]);
+    let watcher = node.container_at("watcher", Ipv4Addr::from_bits(receiver.address.to_bits() + 7))?;
+    let _back = Stamped::start(Path { from: &watcher.ns, ..scene.path(B, A) })?;
+    wait_listed(node, "ports", &watcher.port())?;
+
+    let (port, other) = (receiver.port(), watcher.port());
+    let since = Instant::now();
+    // Each stays, and the last makes the receiver's port one without programs.
+    for (at, command) in [
+        (A, format!("iptables -t mangle -A POSTROUTING -p udp --dport 8472 -j TEE --gateway {ROUTER}")),
+        (
+            B,
+            format!(
+                "iptables -t mangle -A FORWARD -d {} -j TEE --gateway {}",
+                receiver.address, watcher.address
+            ),
+        ),
+        (B, "ip link set docker0 type bridge ageing_time 0".to_owned()),
+        (B, format!("tc qdisc replace dev {port} clsact")),
+        (
+            B,
+            format!(
+                "tc filter add dev {port} egress u32 match u32 0 0 action mirred egress mirror dev {other}"
+            ),
+        ),
+    ] {
+        let (program, args) = command.split_once(' ').context("a command")?;
+        fabric.hosts[at].ns.run(program, args)?.ok()?;
+        flows[0].arrivals_after(in_a_second())?;
+        flows[0].is_whole_since(since).context(command)?;
+    }
+    Ok(())
 }
 
 /// The router has to cut what the host hands it in one piece, so the segments' size must be right.

@@ -218,11 +218,18 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
         }
         wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
         ensure!(invalid()? == before, "invalid packets on each host: {before:?}, then {:?}", invalid()?);
+        let reset_port = reset.far.local_addr()?.port();
         closed.close()?;
         reset.reset()?;
         for host in &fabric.hosts {
             let (state, seconds) = tracked(&host.ns, path.address, port)?;
             ensure!(seconds <= 120, "{}: {state} for {seconds} s after the end", host.address);
+            wait_for("the entry of the reset connection to run out soon", SOON, || {
+                match tracked(&host.ns, path.address, reset_port) {
+                    Ok((state, seconds @ 11..)) => anyhow::bail!("{}: {state} for {seconds} s", host.address),
+                    _ => Ok(()),
+                }
+            })?;
         }
     }
     Ok(())

@@ -7,7 +7,8 @@ use etherparse::{
 };
 use proptest::prelude::*;
 
-use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, Packet, Size, one_hop_on};
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, Packet, Signal, Size, address, one_hop_on};
+use crate::resident::Resident;
 use crate::shortcut::{Addresses, Direction, Prefix, Settings};
 use crate::tunnel::{self, Source, check_source, in_tunnel};
 use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope};
@@ -172,6 +173,39 @@ fn the_host_sees_whatever_is_not_plain() {
 }
 
 #[test]
+fn a_reset_is_told_from_a_refusal_and_from_an_orderly_end() {
+    for (tcp, signal) in [
+        (TcpHeader { psh: true, ..segment() }, Signal::None),
+        (TcpHeader { syn: true, ack: false, ..segment() }, Signal::Opens),
+        (TcpHeader { fin: true, ..segment() }, Signal::Closes),
+        (TcpHeader { rst: true, ..segment() }, Signal::Resets),
+        (TcpHeader { rst: true, sequence_number: 0, ..segment() }, Signal::Closes),
+    ] {
+        assert_eq!(read(&ip("172.21.1.130", "172.22.2.2", Some(tcp), 0)).signal, signal);
+    }
+}
+
+#[test]
+fn whoever_has_sent_from_a_port_is_the_one_whom_answers_are_for() {
+    let (container, bridge) = ([2; 6], [4; 6]);
+    let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &container, &[172, 21, 1, 130], &[0; 10]].concat();
+    for (own, other, ether_type, sent) in [
+        ("172.21.1.130", "172.22.2.2", ETHER_IPV4, None),
+        ("172.21.1.130", "172.22.2.2", 0x0806, Some(arp)),
+        ("fd00:17:0:1::2", "fd00:17:0:2::2", ETHER_IPV6, None),
+    ] {
+        let frame =
+            |to: [u8; 6], from: [u8; 6], packet: &[u8]| at(&[&to[..], &from, &[0; 2], packet].concat(), 0);
+        let (sent, answer) = (sent.unwrap_or_else(|| ip(own, other, None, 0)), ip(other, own, None, 0));
+        let [mut sender, mut receiver] = [Resident::default(); 2];
+        let version = sender.of_sender(ether_type, &frame(bridge, container, &sent), 7).unwrap();
+        receiver.of_receiver(&read(&answer).flow, &frame(container, bridge, &answer), 7);
+        assert_eq!([sender, receiver], [Resident::new(address(own.parse().unwrap()), container, 7); 2]);
+        assert!(settings().is_own(&sender.address, version));
+    }
+}
+
+#[test]
 fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
         let (packet, mut way, last) = (read(&bytes), way(&bytes), NOW + u64::from(TICKS) - 1);
@@ -242,7 +276,7 @@ fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
 #[test]
 fn a_packet_that_the_host_has_changed_is_no_answer() {
     for (bytes, ip_bytes) in outgoing(30) {
-        let (mut question, passed) = (question(&bytes, NOW), forwarded(&bytes));
+        let (question, passed) = (question(&bytes, NOW), forwarded(&bytes));
         let answers = |question: &Question, bytes: &[u8], direction| {
             read_with(bytes, 0, 0).is_some_and(|packet| question.is_about(&packet, direction, 1))
         };
@@ -257,8 +291,6 @@ fn a_packet_that_the_host_has_changed_is_no_answer() {
             let is_answer = answers(&question, &changed, Direction::Out);
             assert_eq!(is_answer, is_checksum || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
         }
-        question.close();
-        assert!(!answers(&question, &passed, Direction::Out));
     }
 }
 

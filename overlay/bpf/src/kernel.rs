@@ -271,6 +271,10 @@ impl<K, V> Map<K, V> {
     pub fn set(&self, key: &K, value: &V) {
         helper!(2, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K, ptr::from_ref(value) => *const V, 0 => u64) -> i64);
     }
+
+    pub fn remove(&self, key: &K) {
+        helper!(3, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K) -> i64);
+    }
 }
 
 /// `struct sk_reuseport_md`: a datagram for a port that several sockets share.

@@ -7,6 +7,7 @@
 //! | [`packet`] | reads a packet's flow, and changes its header as a router does |
 //! | [`vxlan`] | reads and writes the outer headers |
 //! | [`way`] | what the shortcut asks of the host, what it learns, and when it uses that |
+//! | [`resident`] | which port may answer |
 //! | [`shortcut`] | what overlayd tells the shortcut, and what that counts |
 //! | [`tunnel`] | the same for the programs at the VXLAN device, and the source check |
 //! | `programs` | the entry points |
@@ -22,6 +23,7 @@ pub mod kernel;
 pub mod packet;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod programs;
+pub mod resident;
 pub mod shortcut;
 pub mod tunnel;
 pub mod vxlan;
@@ -40,7 +42,7 @@ pub unsafe trait Plain: Copy + Default {}
 
 #[allow(unsafe_code, reason = "the compiler cannot check a layout")]
 mod plain {
-    use crate::{Plain, shortcut, tunnel};
+    use crate::{Plain, packet, resident, shortcut, tunnel};
 
     macro_rules! plain {
         ($($name:ty: $bytes:literal,)+) => {$(
@@ -52,6 +54,8 @@ mod plain {
 
     plain! {
         u32: 4,
+        packet::Flow: 40,
+        resident::Resident: 28,
         shortcut::Settings: 192,
         shortcut::ProcessorBytes: 512,
         tunnel::Settings: 32,

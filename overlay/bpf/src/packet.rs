@@ -1,5 +1,7 @@
 //! Reads the flow of an IP packet, and changes its header as a router does.
 
+use core::net::IpAddr;
+
 use crate::{at, put, settle};
 
 pub const ETHERNET_BYTES: usize = 14;
@@ -18,11 +20,6 @@ pub const ETHER_IPV6: u16 = 0x86dd;
 pub(crate) const ECN: u8 = 3;
 /// "More fragments" and the fragment's offset.
 pub(crate) const FRAGMENT: u16 = 0x3fff;
-/// FIN, SYN and RST, which connection tracking must see.
-const OPENS_OR_CLOSES: u8 = 0x07;
-/// SYN, and ACK.
-const OPENS: u8 = 0x02;
-const ACKNOWLEDGES: u8 = 0x10;
 /// PSH and CWR, which change when segments are joined, in their word of the header.
 const JOINED_FLAGS: u32 = 0x88 << 16;
 
@@ -77,9 +74,45 @@ pub struct Packet {
     pub wire_bytes: u32,
     /// Whether it is TCP or UDP in the midst of a flow, with nothing that the host has to see.
     pub is_plain: bool,
-    /// Whether it accepts a connection of TCP. The host has to see that, but does with it what it will do with the data that follow, so
-    /// it counts as plain.
-    pub accepts: bool,
+    pub signal: Signal,
+}
+
+/// What a packet of TCP says about its connection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Signal {
+    #[default]
+    None,
+    Opens,
+    /// The host has to see that, but does with it what it will do with the data that follow. So it counts as plain.
+    Accepts,
+    Closes,
+    /// Not the refusal of a new connection, which has no sequence number.
+    Resets,
+}
+
+impl Signal {
+    fn of(tcp: &[u8]) -> Self {
+        const FIN: u8 = 0x01;
+        const SYN: u8 = 0x02;
+        const RST: u8 = 0x04;
+        const ACK: u8 = 0x10;
+        match tcp[13] & (FIN | SYN | RST) {
+            0 => Self::None,
+            SYN if tcp[13] & ACK == 0 => Self::Opens,
+            SYN => Self::Accepts,
+            RST if at(tcp, 4) != [0; 4] => Self::Resets,
+            _ => Self::Closes,
+        }
+    }
+}
+
+/// An address as it is in a packet.
+pub fn address(ip: IpAddr) -> Address {
+    match ip {
+        IpAddr::V4(ip) => [u32::from_ne_bytes(ip.octets()), 0, 0, 0],
+        IpAddr::V6(ip) => [0, 4, 8, 12].map(|place| u32::from_ne_bytes(at(&ip.octets(), place))),
+    }
 }
 
 impl Packet {
@@ -88,6 +121,7 @@ impl Packet {
         let word = |place| u32::from_ne_bytes(at(head, place));
         let number = |place| u16::from_be_bytes(at(head, place));
         (self.longest, self.segments, self.wire_bytes, self.is_plain) = (size.bytes, 1, size.bytes, false);
+        self.signal = Signal::None;
         settle(self);
         let flow = &mut self.flow;
         match (ether_type, head[0] >> 4) {
@@ -121,10 +155,11 @@ impl Packet {
         if self.flow.hops <= 1 || stated > size.bytes || (stated < size.bytes && size.bytes > 46) {
             return;
         }
-        self.accepts =
-            self.flow.protocol == TCP && head[13] & (OPENS_OR_CLOSES | ACKNOWLEDGES) == OPENS | ACKNOWLEDGES;
+        if self.flow.protocol == TCP {
+            self.signal = Signal::of(head);
+        }
         let headers = match self.flow.protocol {
-            TCP if head[12] >= 5 << 4 && (head[13] & OPENS_OR_CLOSES == 0 || self.accepts) => {
+            TCP if head[12] >= 5 << 4 && matches!(self.signal, Signal::None | Signal::Accepts) => {
                 ip + u32::from(head[12] >> 4) * 4
             }
             // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.

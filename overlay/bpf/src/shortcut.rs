@@ -7,6 +7,10 @@ use crate::{at, vxlan};
 
 /// Flows that the shortcut knows at once, each direction by itself. The one that was idle longest makes room.
 pub const WAYS: u32 = 1 << 16;
+/// Addresses behind ports that it knows.
+pub const RESIDENTS: u32 = 1 << 12;
+/// Connections that were reset, and that overlayd has not looked at yet.
+pub const RESETS: u32 = 1 << 13;
 /// Questions that each processor remembers, and the processors that can ask.
 pub const QUESTIONS_EACH: u32 = 128;
 pub const PROCESSORS: u32 = 511;
@@ -104,6 +108,11 @@ impl Settings {
     /// tunnel's, and cut them wrongly if the container passes them on.
     pub fn unwraps_joined(&self) -> bool {
         self.unwrap_flags & OUT_OF_UDP != 0
+    }
+
+    /// Whether an address of this version of IP is in this host's subnet.
+    pub fn is_own(&self, address: &Address, version: u8) -> bool {
+        if version == 4 { self.ipv4.own.contains(address) } else { self.ipv6.own.contains(address) }
     }
 
     /// Whether the packets of a flow go this way.

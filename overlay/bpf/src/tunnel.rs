@@ -2,8 +2,7 @@
 
 use core::net::IpAddr;
 
-use crate::at;
-use crate::packet::Address;
+use crate::packet::{self, Address};
 
 /// Most peers that the programs know.
 pub const PEERS: u32 = 1 << 16;
@@ -29,7 +28,7 @@ impl Underlay {
 pub fn in_tunnel(address: IpAddr) -> Address {
     match address {
         IpAddr::V4(ip) => [ip.to_bits(), 0, 0, 0],
-        IpAddr::V6(ip) => [0, 4, 8, 12].map(|place| u32::from_ne_bytes(at(&ip.octets(), place))),
+        IpAddr::V6(_) => packet::address(address),
     }
 }
 

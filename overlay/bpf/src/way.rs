@@ -6,7 +6,7 @@
 //! The ordinary way has queues that the shortcut lacks. So that no packet overtakes another, a flow's way is *held* from the moment that a
 //! packet goes the ordinary way until the last such packet has come out.
 
-use crate::packet::{Details, Flow, Packet, TCP};
+use crate::packet::{Details, Flow, Packet, Signal, TCP};
 use crate::shortcut::{Direction, Settings};
 use crate::vxlan::{self, Envelope};
 
@@ -95,7 +95,7 @@ pub struct Question {
     until: u64,
     epoch: u32,
     longest: u32,
-    /// A [`Direction`]; 0 once it is answered.
+    /// A [`Direction`].
     direction: u32,
 }
 
@@ -152,7 +152,8 @@ impl Way {
         self.hold(NO_TICKET);
     }
 
-    /// The packet of a question has come out. Where and with which headers, the caller has noted.
+    /// The packet of a question has come out, perhaps not for the last time: it passes a tunnel's device before the uplink, and a copy
+    /// that a rule makes leaves before it. Where and with which headers, the caller has noted.
     pub fn learn(&mut self, question: &Question, ticket: Ticket, exit: Exit, settings: &Settings, now: u64) {
         if self.exit != Exit::Later && self.counts(settings, now) {
             // Not for longer, or what was seen to fit before would never be asked for again.
@@ -175,7 +176,7 @@ pub fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
         Step::Ask
     } else if way.exit == Exit::Later {
         Step::Pass
-    } else if way.held == 0 && packet.longest <= way.longest && !packet.accepts {
+    } else if way.held == 0 && packet.longest <= way.longest && packet.signal == Signal::None {
         Step::Shortcut
     } else {
         Step::Ask
@@ -203,10 +204,5 @@ impl Question {
             && packet.is_plain
             && self.details == packet.details
             && self.key.flow == flow
-    }
-
-    /// No other packet can answer it from now on.
-    pub fn close(&mut self) {
-        self.direction = 0;
     }
 }

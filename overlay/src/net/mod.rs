@@ -6,6 +6,7 @@ mod apply;
 pub mod arp;
 pub mod bridge;
 mod bulk;
+pub mod conntrack;
 mod decode;
 pub mod firewall;
 pub(crate) mod hooks;

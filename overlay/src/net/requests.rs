@@ -39,7 +39,7 @@ const REPLACE: u16 = 0x100;
 const EXCLUSIVE: u16 = 0x200;
 const CREATE: u16 = 0x400;
 const DUMP: u16 = 0x300;
-const NESTED: u16 = 0x8000;
+pub(super) const NESTED: u16 = 0x8000;
 
 // Of linux/neighbour.h.
 const PERMANENT: u16 = 0x80;
@@ -75,7 +75,7 @@ pub(super) enum List {
 }
 
 /// As the kernel calls a family.
-fn code(family: Family) -> u8 {
+pub(super) fn code(family: Family) -> u8 {
     match family {
         Family::V4 => INET,
         Family::V6 => INET6,
@@ -225,7 +225,7 @@ impl Requests {
     }
 }
 
-fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
+pub(super) fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
     for (kind, value) in attributes {
         let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
         bytes.extend(length.to_ne_bytes());

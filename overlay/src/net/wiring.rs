@@ -1,14 +1,18 @@
 //! Lists the host's devices with their bridges, queues and filters.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt as _;
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
 
+use super::answers::{any_neighbour, attribute, number};
 use super::decode::{interface, link_state, local_address};
 use super::netlink::{Netlink, NetlinkError, failed};
+use super::requests::List;
 use super::traffic_control::{Side, Slot};
+use crate::types::{Family, VtepMac};
 
 /// A device, as far as it bears on the way of a packet through the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,6 +61,32 @@ impl Netlink {
             }
         }
         Ok(devices)
+    }
+
+    /// The neighbours of these bridges, each with its hardware address and the port that the bridge has seen that at.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn behind_bridges(&self, bridges: &[u32]) -> Result<Vec<(IpAddr, [u8; 6], u32)>, NetlinkError> {
+        let ours = bridges.to_vec();
+        // `struct ndmsg`, `NDA_MASTER` and `NDA_LLADDR`.
+        let station = move |body: &[u8]| {
+            let bridge = number(attribute(body, 12, 9)?, 0)?;
+            let mac = <[u8; 6]>::try_from(attribute(body, 12, 2)?).ok()?;
+            ours.contains(&bridge).then_some(((bridge, mac), number(body, 4)?))
+        };
+        let ports: BTreeMap<_, _> =
+            self.bulk.list((List::Fdb, self.family), station).await?.into_iter().collect();
+        let mut found = Vec::new();
+        for (bridge, family) in bridges.iter().flat_map(|bridge| Family::ALL.map(|family| (*bridge, family)))
+        {
+            let neighbours =
+                self.bulk.list((List::Neighbours, family), move |body| any_neighbour(body, bridge)).await?;
+            let behind =
+                |(mac, ip): (VtepMac, IpAddr)| Some((ip, mac.octets(), *ports.get(&(bridge, mac.octets()))?));
+            found.extend(neighbours.into_iter().filter_map(behind));
+        }
+        Ok(found)
     }
 }
 

@@ -9,6 +9,7 @@ use overlay_bpf::shortcut::{Addresses, Prefix, Settings};
 use overlay_bpf::vxlan::End;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
 
 use super::Half;
 use super::places::{Facts, Hook, Places};
@@ -17,10 +18,10 @@ use crate::datapath::kernel::shortcut::{Program, Programs, linked};
 use crate::datapath::status::ShortcutReport;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::notifications::WiringChanges;
-use crate::net::sysctl;
 use crate::net::traffic_control::{Side, Slot};
 use crate::net::wiring::Wired;
-use crate::repeated_warning::log_info;
+use crate::net::{conntrack, sysctl};
+use crate::repeated_warning::{log_info, log_warn};
 use crate::types::{Family, Subnet};
 
 /// How often it looks at what the kernel does not report, and tells the programs that it has.
@@ -66,6 +67,7 @@ impl Keeper {
             let due = Instant::now() + if is_complete { LOOK_LATER } else { LOOK_SOON };
             loop {
                 self.confirm();
+                self.pass_on_resets().await;
                 if timeout(BEAT, changes.next()).await.is_ok() {
                     sleep(CHANGE_DELAY).await;
                     break;
@@ -92,7 +94,7 @@ impl Keeper {
         self.places =
             Places::of(&devices, &Facts { halves: &self.halves, has_links, has_tunnel, watched: &watched });
         self.remove_outdated(&devices).await;
-        let mut is_complete = !self.places.is_waiting;
+        let (mut is_complete, before) = (!self.places.is_waiting, self.placed.len());
         for (place, (program, hook)) in self.places.programs.clone() {
             if self.placed.contains_key(&place) {
                 continue;
@@ -111,7 +113,27 @@ impl Keeper {
             // With many ports all this takes seconds.
             self.confirm();
         }
+        if self.placed.len() > before {
+            // A container that only receives would be unknown until the host asks for its hardware address again.
+            for (ip, mac, port) in self.netlink.behind_bridges(&self.places.bridges).await? {
+                self.programs.introduce(ip, mac, port);
+            }
+        }
         Ok(is_complete)
+    }
+
+    /// Connection tracking would keep a connection for days whose reset does not follow on the last packet that it has seen.
+    async fn pass_on_resets(&self) {
+        let programs = Arc::clone(&self.programs);
+        let passed = spawn_blocking(move || match &programs.take_resets()[..] {
+            [] => Ok(()),
+            resets => conntrack::expire_soon(resets),
+        });
+        if let Ok(Err(error)) = passed.await {
+            log_warn(&format!(
+                "connection tracking cannot be told of connections that were reset, and keeps them for days: {error}"
+            ));
+        }
     }
 
     /// Takes the programs away that belong nowhere, and forgets the filters that somebody else has taken away.
@@ -179,7 +201,7 @@ impl Keeper {
         if self.said != news {
             let (state, link) = if report.on { ("on", ", but ") } else { ("off", ": ") };
             let link = if report.reason.is_empty() { "" } else { link };
-            log_info(&format!("the shortcut through the host is {state}{link}{}", report.reason));
+            info!("the shortcut through the host is {state}{link}{}", report.reason);
             self.said = news;
         }
         let settings = Settings {

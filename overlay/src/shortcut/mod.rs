@@ -4,7 +4,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `places` | decides at which devices the programs belong |
-//! | `keeper` | puts them there while containers come and go |
+//! | `keeper` | puts them there while containers come and go, and passes on the resets that they have seen |
 //! | `switch` | turns them on and off, and reports |
 
 mod keeper;

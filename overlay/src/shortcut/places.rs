@@ -37,6 +37,7 @@ pub(super) struct Facts<'a> {
 pub(super) struct Places {
     /// By the index of the device.
     pub(super) programs: BTreeMap<(u32, Side), (Program, Hook)>,
+    pub(super) bridges: Vec<u32>,
     /// The ports that get programs, by their indexes.
     pub(super) ports: BTreeMap<u32, String>,
     pub(super) shaped_ports: Vec<String>,
@@ -74,6 +75,7 @@ impl Places {
                 && facts.halves.iter().any(|half| bridge.addresses.contains(&half.own.first_host()))
         };
         for bridge in devices.iter().filter(is_ours) {
+            places.bridges.push(bridge.index);
             if is_shaped(bridge) {
                 let name = &bridge.name;
                 places.obstacle = Some(format!(

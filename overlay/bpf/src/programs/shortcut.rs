@@ -9,8 +9,10 @@
 use super::{PEERS, count};
 use crate::kernel::{self, Map, Refused, Skb, Verdict, given, programs};
 use crate::packet::{
-    ETHER_IPV4, ETHERNET_BYTES, HEAD_BYTES, HOP_BYTES, IPV4_BYTES, IPV6_HOP_IN_SUM, Packet, Size, one_hop_on,
+    ETHER_IPV4, ETHERNET_BYTES, Flow, HEAD_BYTES, HOP_BYTES, IPV4_BYTES, IPV6_HOP_IN_SUM, Packet, Signal,
+    Size, one_hop_on,
 };
+use crate::resident::{FRAME_BYTES, Resident};
 use crate::shortcut::{Direction, ProcessorBytes, QUESTIONS_EACH, Settings, Tally};
 use crate::tunnel::{KnownPeer, PeerKey, Underlay};
 use crate::vxlan::{self, ENVELOPE_BYTES, Envelope, OVERHEAD_BYTES};
@@ -23,10 +25,16 @@ given! {
     /// By ticket. Each processor writes to its own, in turn, so nobody can replace the question of a packet that is passing the host.
     QUESTIONS: Map<u32, Question>;
     PROCESSORS: Map<u32, Processor>;
+    /// The values of these two mean nothing.
+    RESIDENTS: Map<Resident, u32>;
+    /// Connection tracking believes a reset only if it has seen the packets before it, so overlayd tells it of these.
+    RESETS: Map<Flow, u32>;
 }
 
 /// The ticket of a packet that is on the shortcut.
 const ON_SHORTCUT: Ticket = Ticket::MAX;
+/// That of a reset, which counts only if the host lets it through.
+const RESET: Ticket = Ticket::MAX - 1;
 
 /// What the programs keep for each processor. They work here and not on the stack: see [`settle`].
 #[repr(C)]
@@ -38,6 +46,7 @@ struct Processor {
     /// For a new flow.
     way: Way,
     peer: PeerKey,
+    resident: Resident,
     asked: u32,
     /// A key of `QUESTIONS`.
     ticket: u32,
@@ -54,6 +63,10 @@ struct Frame([u8; ENVELOPE_BYTES + HEAD_BYTES]);
 impl Frame {
     fn envelope(&self) -> &Envelope {
         self.0.first_chunk().unwrap_or(&[0; ENVELOPE_BYTES])
+    }
+
+    fn start(&self) -> &[u8; FRAME_BYTES] {
+        self.0.first_chunk().unwrap_or(&[0; FRAME_BYTES])
     }
 
     /// The packet behind headers of this length.
@@ -135,14 +148,18 @@ programs! {
 
 fn send(skb: &mut Skb) -> Option<Verdict> {
     let here = Processor::with(skb, Link::Ethernet)?;
-    here.read(skb, Link::Ethernet, Direction::Out)?;
-    let verdict = here.forward(skb, Link::Ethernet, Direction::Out);
-    let (share, segments) = (&mut here.tally.sent, u64::from(here.packet.segments));
-    match verdict {
-        Some(_) => share.shortcut += segments,
-        None => share.ordinary += segments,
+    if here.read(skb, Link::Ethernet, Direction::Out).is_some() {
+        if let Some(verdict) = here.forward(skb, Link::Ethernet, Direction::Out) {
+            here.tally.sent.shortcut += u64::from(here.packet.segments);
+            return Some(verdict);
+        }
+        here.tally.sent.ordinary += u64::from(here.packet.segments);
     }
-    verdict
+    let version = here.resident.of_sender(skb.ether_type(), here.frame.start(), skb.device())?;
+    if SETTINGS.is_own(&here.resident.address, version) && RESIDENTS.get(&here.resident).is_none() {
+        RESIDENTS.set(&here.resident, &here.ticket);
+    }
+    None
 }
 
 fn receive(skb: &mut Skb, link: Link) -> Option<Verdict> {
@@ -192,10 +209,19 @@ fn see_arriving(skb: &Skb, exit: Exit) -> Option<()> {
     let here = Processor::with(skb, Link::Ethernet)?;
     here.read(skb, Link::Ethernet, Direction::In)?;
     here.tally.received.ordinary += u64::from(here.packet.segments);
+    here.note_reset()?;
     let question = here.question(skb, Link::Ethernet, Direction::In, 1)?;
+    here.resident.of_receiver(&here.packet.flow, here.frame.start(), skb.device());
+    RESIDENTS.get(&here.resident)?;
     here.learn(skb, question, exit);
-    question.close();
     Some(())
+}
+
+/// Writes the packet's key of `RESETS` to `room`.
+fn connection<'a>(room: &'a mut Flow, packet: &Packet) -> &'a Flow {
+    *room = packet.flow;
+    (room.class, room.hops) = (0, 0);
+    room
 }
 
 /// A way for decrypted packets would let in the same ones unencrypted.
@@ -229,6 +255,10 @@ impl Processor {
 
     /// Sends the packet on if its way is known. `None` leaves it to the host.
     fn forward(&mut self, skb: &mut Skb, link: Link, direction: Direction) -> Option<Verdict> {
+        if matches!(self.packet.signal, Signal::Opens | Signal::Accepts) {
+            // The addresses and ports are in use again.
+            RESETS.remove(connection(&mut self.key.flow, &self.packet));
+        }
         let (device, envelope) = (skb.device(), self.frame.envelope());
         self.key.flow = self.packet.flow;
         self.key.origin = match link {
@@ -242,7 +272,7 @@ impl Processor {
             },
         };
         settle(self);
-        skb.set_ticket(NO_TICKET);
+        skb.set_ticket(if self.packet.signal == Signal::Resets { RESET } else { NO_TICKET });
         // Such packets are left to the program at the overlay's device, with all others of their flow so that they keep their order.
         let is_joined = link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined();
         let way = match WAYS.get(&self.key) {
@@ -301,13 +331,19 @@ impl Processor {
 
     fn answer_leaving(&mut self, skb: &Skb, link: Link, exit: Exit) -> Option<()> {
         self.read(skb, link, Direction::Out)?;
+        self.note_reset()?;
         let question = self.question(skb, link, Direction::Out, 1)?;
         self.learn(skb, question, exit);
-        // From the overlay's device it may go on to the uplink, and answer again.
-        if exit != Exit::Frame {
-            question.close();
-        }
         Some(())
+    }
+
+    /// The packet has passed the host. `None` if it is a reset.
+    fn note_reset(&mut self) -> Option<()> {
+        if self.packet.signal != Signal::Resets {
+            return Some(());
+        }
+        RESETS.set(connection(&mut self.key.flow, &self.packet), &self.ticket);
+        None
     }
 
     fn learn(&self, skb: &Skb, question: &Question, exit: Exit) {

@@ -1,11 +1,14 @@
 //! Loads the shortcut's BPF programs with their maps. [`crate::shortcut`] puts them in their places.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::{fs, io};
 
 use nix::time::{ClockId, clock_getres};
-use overlay_bpf::shortcut::{PROCESSORS, ProcessorBytes, QUESTIONS_EACH, Settings, WAYS};
+use overlay_bpf::packet::{Address, Flow, address};
+use overlay_bpf::resident::Resident;
+use overlay_bpf::shortcut::{PROCESSORS, ProcessorBytes, QUESTIONS_EACH, RESETS, RESIDENTS, Settings, WAYS};
 use overlay_bpf::way::{Key, Question, Way};
 
 use super::programs;
@@ -45,6 +48,8 @@ pub struct Programs {
     settings: Map<u32, Settings>,
     processors: Map<u32, ProcessorBytes>,
     processor_count: u32,
+    residents: Map<Resident, u32>,
+    resets: Map<Flow, u32>,
     /// The settings that depend on the kernel alone.
     pub basis: Settings,
 }
@@ -60,19 +65,24 @@ impl Programs {
         let processors = Map::create(array("processors", count))?;
         let questions = Map::<u32, Question>::create(array("questions", 1 + count * QUESTIONS_EACH))?;
         let ways = Map::<Key, Way>::create(MapSpec { kind: MapKind::RECENT, name: "ways", entries: WAYS })?;
+        let residents =
+            Map::create(MapSpec { kind: MapKind::RECENT, name: "residents", entries: RESIDENTS })?;
+        let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: RESETS })?;
         let (settings, peers) = (programs::settings(Settings::default())?, peers.get()?);
         let maps = [
             ("SETTINGS", settings.as_fd()),
             ("PROCESSORS", processors.as_fd()),
             ("QUESTIONS", questions.as_fd()),
             ("WAYS", ways.as_fd()),
+            ("RESIDENTS", residents.as_fd()),
+            ("RESETS", resets.as_fd()),
             ("PEERS", peers.as_fd()),
         ];
         let load = |name| programs::load(Purpose::DEVICE, name, &maps);
         let basis = basis(&settings, load("try_flags")?.as_fd())?;
         let loaded = NAMES.into_iter().map(|(program, name)| Ok((program, load(name)?)));
         let loaded = loaded.collect::<io::Result<_>>()?;
-        Ok(Self { loaded, settings, processors, processor_count: count, basis })
+        Ok(Self { loaded, settings, processors, processor_count: count, residents, resets, basis })
     }
 
     pub fn file(&self, program: Program) -> BorrowedFd<'_> {
@@ -83,6 +93,29 @@ impl Programs {
     /// When the kernel refuses.
     pub fn tell(&self, settings: Settings) -> io::Result<()> {
         self.settings.set(0, settings)
+    }
+
+    /// Says who is behind a port. The programs see that for themselves as soon as it sends something.
+    pub fn introduce(&self, ip: IpAddr, mac: [u8; 6], port: u32) {
+        let _ = self.residents.set(Resident::new(address(ip), mac, port), 0);
+    }
+
+    /// The two ends of each connection that was reset since the last call.
+    pub fn take_resets(&self) -> Vec<[SocketAddr; 2]> {
+        let ends = |flow: Flow| {
+            let end = |address: Address, port: [u8; 2]| {
+                let bytes = address.map(u32::to_ne_bytes);
+                let ipv6 = || IpAddr::from(std::array::from_fn::<u8, 16, _>(|n| bytes[n / 4][n % 4]));
+                SocketAddr::new(
+                    if flow.version == 4 { bytes[0].into() } else { ipv6() },
+                    u16::from_be_bytes(port),
+                )
+            };
+            let [from @ .., _, _] = flow.ports;
+            let [_, _, to @ ..] = flow.ports;
+            [end(flow.source, from), end(flow.destination, to)]
+        };
+        (0..RESETS).map_while(|_| self.resets.take_key().ok()).map(ends).collect()
     }
 
     /// What was sent, and what was received.

@@ -16,6 +16,7 @@ const MAP_CREATE: libc::c_long = 0;
 const MAP_LOOK_UP: libc::c_long = 1;
 const MAP_UPDATE: libc::c_long = 2;
 const MAP_DELETE: libc::c_long = 3;
+const MAP_NEXT_KEY: libc::c_long = 4;
 const PROG_LOAD: libc::c_long = 5;
 const PROG_TEST_RUN: libc::c_long = 10;
 const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
@@ -344,6 +345,16 @@ impl<K: Plain, V: Plain> Map<K, V> {
     /// `NotFound` if there is nothing.
     pub(in crate::datapath::kernel) fn remove(&self, key: K) -> io::Result<()> {
         self.call(MAP_DELETE, key, None, 0)
+    }
+
+    /// Removes one of the keys, and returns it. `NotFound` if there is none.
+    pub(in crate::datapath::kernel) fn take_key(&self) -> io::Result<K> {
+        let mut key = K::default();
+        let first = ptr::from_mut(&mut key).expose_provenance() as u64;
+        let attributes = UpdateMap { map: number(self.0.as_fd())?, _pad: 0, key: 0, value: first, flags: 0 };
+        // SAFETY: the kernel writes a key of the map's size to `key`, which lives until the call returns and is `Plain`.
+        unsafe { call(MAP_NEXT_KEY, &attributes) }?;
+        self.remove(key).map(|()| key)
     }
 
     fn call(&self, command: libc::c_long, key: K, value: Option<&mut V>, flags: u64) -> io::Result<()> {
