@@ -307,9 +307,10 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
             Ok(())
         }
         Ok(output) => {
-            // Behind a picture that says that kernels have WireGuard today.
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(DeviceError::WireGuardGo(said.lines().last().unwrap_or_default().to_owned()))
+            // Beside a box that says that kernels have WireGuard today.
+            let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+            let last = said.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
+            Err(DeviceError::WireGuardGo(last.map_or_else(|| output.status.to_string(), str::to_owned)))
         }
         Err(_) => Err(DeviceError::NoWireGuard),
     }
