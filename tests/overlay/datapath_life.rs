@@ -110,9 +110,9 @@ fn five_thousand_peers_are_taken_in() -> Result<()> {
         let status = node.datapath_status()?;
         ensure!(status["datapath"] == "rust", "{status}");
         ensure!(status["peers"] == PEERS + 1, "{} peers", status["peers"]);
-        let megabytes = node.process()?.peak_kib()? / 1024;
+        let megabytes = node.process()?.peak_data_kib()? / 1024;
         eprintln!("{} peers: {megabytes} MiB at most", PEERS + 1);
-        ensure!(megabytes < 48, "{megabytes} MiB resident");
+        ensure!(megabytes < 32, "{megabytes} MiB of data");
     }
     Ok(())
 }

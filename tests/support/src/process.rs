@@ -176,6 +176,14 @@ impl Process {
         self.memory_kib("VmHWM:")
     }
 
+    /// The same without the program's own file, of which the kernel maps more or less as its cache has it.
+    ///
+    /// # Errors
+    /// When the process has ended.
+    pub fn peak_data_kib(&self) -> Result<u64> {
+        Ok(self.peak_kib()?.saturating_sub(self.memory_kib("RssFile:")?))
+    }
+
     fn memory_kib(&self, field: &str) -> Result<u64> {
         let path = format!("/proc/{}/status", self.pid());
         let status = std::fs::read_to_string(&path).with_context(|| format!("{path} of {}", self.name))?;
