@@ -57,7 +57,7 @@ mod plain {
         packet::Flow: 40,
         resident::Resident: 28,
         shortcut::Settings: 192,
-        shortcut::ProcessorBytes: 512,
+        shortcut::ProcessorBytes: 576,
         tunnel::Settings: 32,
         tunnel::PeerKey: 8,
         tunnel::KnownPeer: 72,

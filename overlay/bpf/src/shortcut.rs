@@ -148,5 +148,5 @@ pub struct Tally {
 #[repr(C)]
 pub struct ProcessorBytes {
     pub tally: Tally,
-    workspace: [[u64; 6]; 10],
+    workspace: [[u64; 17]; 4],
 }

@@ -64,8 +64,12 @@ pub enum Exit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct Way {
-    /// The headers before the packet, as many as the exit needs.
-    pub headers: Envelope,
+    /// The headers and the device of [`Exit::Tunnel`], and those of the other exits. A packet answers first with one and then with the other,
+    /// while another processor may be using the way: it must not get a part of each.
+    pub envelope: Envelope,
+    pub uplink: u32,
+    pub device: u32,
+    pub ethernet: [u8; 16],
     /// The tick from which it no longer counts.
     until: u64,
     /// The tick of the last answer.
@@ -73,7 +77,6 @@ pub struct Way {
     epoch: u32,
     /// The longest packet that is known to fit.
     longest: u32,
-    pub device: u32,
     /// For the device's queue.
     pub priority: u32,
     pub exit: Exit,
@@ -114,7 +117,9 @@ pub enum Step {
 impl Way {
     /// That of a flow of which nothing is known.
     pub const UNKNOWN: Self = Self {
-        headers: [0; 64],
+        envelope: [0; 64],
+        uplink: 0,
+        ethernet: [0; 16],
         until: 0,
         answered: 0,
         epoch: 0,

@@ -348,20 +348,27 @@ impl Processor {
 
     fn learn(&self, skb: &Skb, question: &Question, exit: Exit) {
         if let Some(way) = WAYS.get(&question.key).filter(|_| !skb.has_ipsec()) {
-            way.headers = *self.frame.envelope();
-            (way.device, way.priority) = (skb.device(), skb.priority());
+            if exit == Exit::Tunnel {
+                way.envelope = *self.frame.envelope();
+                way.uplink = skb.device();
+            } else {
+                (way.ethernet, way.device) = (at(&self.frame.0, 0), skb.device());
+            }
+            way.priority = skb.priority();
+            settle(way);
             way.learn(question, skb.ticket(), exit, &SETTINGS, kernel::ticks());
         }
     }
 
     /// Gives the packet the headers of its way, and hands it over. `None` if it is as it was.
     fn take(&mut self, skb: &mut Skb, link: Link, way: &mut Way) -> Option<Verdict> {
-        if !fits(way.exit, skb.bytes().wrapping_sub(link.bytes())) {
+        let exit = way.exit;
+        if !fits(exit, skb.bytes().wrapping_sub(link.bytes())) {
             return None;
         }
-        let written = match (link, way.exit) {
+        let written = match (link, exit) {
             (Link::Ethernet, Exit::Tunnel) => {
-                let peer = self.peer(at(&vxlan::inner_addresses(&way.headers), 0))?;
+                let peer = self.peer(at(&vxlan::inner_addresses(&way.envelope), 0))?;
                 skb.adjust_room(OVERHEAD_BYTES.into(), SETTINGS.wrap_flags).ok()?;
                 count(
                     &mut peer.sent,
@@ -388,7 +395,8 @@ impl Processor {
         }
         skb.set_priority(way.priority);
         skb.set_ticket(ON_SHORTCUT);
-        Some(match way.exit {
+        Some(match exit {
+            Exit::Tunnel => kernel::send_by(way.uplink),
             Exit::Bare if SETTINGS.needs_route != 0 => kernel::route_by(way.device),
             // Before Linux 5.13 the kernel would lose the header that was just added.
             _ if link != Link::Bare && way.arrives_at_once(self.packet.flow.protocol, kernel::ticks()) => {
@@ -414,7 +422,7 @@ impl Processor {
         self.move_head(Link::Ethernet, Link::Vxlan);
         let class = self.frame.0[ENVELOPE_BYTES + 1];
         let envelope = self.frame.0.first_chunk_mut().ok_or(Refused)?;
-        *envelope = way.headers;
+        *envelope = way.envelope;
         settle(envelope);
         vxlan::fill_in(envelope, inner_bytes(skb), class, way.id);
         way.id = way.id.wrapping_add(u16::try_from(self.packet.segments).unwrap_or(1));
@@ -425,7 +433,7 @@ impl Processor {
     fn write_frame(&mut self, skb: &mut Skb, link: Link, way: &Way) -> Result<(), Refused> {
         self.move_head(link, Link::Ethernet);
         if way.exit != Exit::Bare {
-            put(&mut self.frame.0, 0, at::<ETHERNET_BYTES>(&way.headers, 0));
+            put(&mut self.frame.0, 0, at::<ETHERNET_BYTES>(&way.ethernet, 0));
         }
         if self.packet.flow.version == 6 {
             skb.add_to_sum(IPV6_HOP_IN_SUM);
