@@ -1,5 +1,7 @@
 //! The shortcut and what is at the containers' ports: queues of traffic control, containers that are replaced, and routers.
 
+#![allow(clippy::disallowed_methods, reason = "a test")]
+
 use std::net::Ipv4Addr;
 use std::slice;
 use std::time::Instant;
@@ -128,7 +130,6 @@ fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
     wait_listed(node, "ports", &watcher.port())?;
 
     let (port, other) = (receiver.port(), watcher.port());
-    let since = Instant::now();
     // Each stays, and the last makes the receiver's port one without programs.
     for (at, command) in [
         (A, format!("iptables -t mangle -A POSTROUTING -p udp --dport 8472 -j TEE --gateway {ROUTER}")),
@@ -150,6 +151,8 @@ fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
     ] {
         let (program, args) = command.split_once(' ').context("a command")?;
         fabric.hosts[at].ns.run(program, args)?.ok()?;
+        // Not before: the kernel stops a device for a moment while it gets a queueing discipline.
+        let since = Instant::now();
         flows[0].arrivals_after(in_a_second())?;
         flows[0].is_whole_since(since).context(command)?;
     }
