@@ -546,13 +546,16 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
         }
         for (at, stream) in watching.iter_mut().enumerate() {
             let of_stream = changed.iter().filter(|n| *n / each == at);
-            let expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
+            let mut expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
             let lines = stream.wait_lines((each + expected.len()) - 1, LIMIT)?;
             let told = lines[each..].iter().map(|line| {
                 let event: Value = serde_json::from_str(line)?;
                 Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
             });
-            let told = told.collect::<Result<Vec<_>>>()?;
+            let mut told = told.collect::<Result<Vec<_>>>()?;
+            // The order is promised for each watch, not among those of a stream.
+            told.sort();
+            expected.sort();
             ensure!(told == expected, "stream {at} of {streams}: {told:?} instead of {expected:?}");
         }
     }
