@@ -121,7 +121,8 @@ impl Authority {
 
     /// The certificate of this name for the key of a request. What stands in it is decided here.
     pub(super) fn sign(&self, name: &str, host: &Host, request: &str) -> Result<String> {
-        let hosts = vec![Name::Ip(host.address.into()), Name::parse(&host.name)?];
+        let addresses = [host.address].into_iter().chain(host.public).map(|ip| Name::Ip(ip.into()));
+        let hosts = addresses.chain([Name::parse(&host.name)?]).collect();
         let (wanted, profile) = cluster::leaf(name, &spec(hosts));
         let key = SigningRequest::from_pem(&format!("the request of {}", host.name), request.as_bytes())?;
         let issued = self.signer.issue_for(&key, &wanted, &profile, Serial::random()?, now())?.cert_pem;
@@ -256,7 +257,13 @@ mod tests {
     };
 
     fn web1() -> Host {
-        Host { name: "web1".to_owned(), address: [10, 0, 0, 1].into(), is_store: true, ssh: String::new() }
+        Host {
+            name: "web1".to_owned(),
+            address: [10, 0, 0, 1].into(),
+            public: None,
+            is_store: true,
+            ssh: String::new(),
+        }
     }
 
     fn overlay_of(host: &Host, authority: &Authority, dir: &Path) -> String {

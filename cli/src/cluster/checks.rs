@@ -297,7 +297,7 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
                 format!(
                     "Docker is started in a special way and keeps its own network. Copy {} to {}, and add your options to its last line",
                     files::DOCKER_CONF,
-                    files::DOCKER_DROP_IN
+                    super::docker::DROP_IN
                 ),
             ),
             None | Some(_) => {}
@@ -522,6 +522,7 @@ mod tests {
         Host {
             name: name.to_owned(),
             address: Ipv4Addr::new(10, 0, 0, last),
+            public: None,
             is_store: true,
             ssh: name.to_owned(),
         }

@@ -30,7 +30,6 @@ pub(super) const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 /// By which file containerd and podman learn the host's subnet, as a setting of overlayd's.
 pub(super) const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub(super) const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
-pub(super) const DOCKER_DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 
 /// What `cli cluster` reads on a host.
 pub(super) const SEEN: [&str; 12] = [
@@ -44,7 +43,7 @@ pub(super) const SEEN: [&str; 12] = [
     "/etc/weft/ssl/admin.pem",
     "/etc/weft/ssl/overlay.pem",
     SUBNET_ENV,
-    DOCKER_DROP_IN,
+    "/etc/systemd/system/docker.service.d/weft.conf",
     CNI_CONF[1],
 ];
 
@@ -160,25 +159,8 @@ pub(super) fn last_words(service: &str) -> String {
     format!("journalctl _SYSTEMD_UNIT={service}.service --lines=1 --quiet --output=cat --no-pager")
 }
 
-/// Lets Docker's unit read the host's subnet from its next start on.
-pub(super) const LINK_DOCKER: &str = "mkdir -p /etc/systemd/system/docker.service.d &&
-    ln -sf /usr/share/weft/docker.conf /etc/systemd/system/docker.service.d/weft.conf && systemctl daemon-reload";
-
 /// What a host does that has left the cluster. Its files stay, under names that nothing reads.
 pub(super) const TAKE_LEAVE: &str = "set -e
-    if [ -e /etc/systemd/system/docker.service.d/weft.conf ]; then
-        # It may not be installed yet, or wait for a subnet.
-        docker=$(systemctl is-active docker || true)
-        networks=unknown
-        [ $docker != active ] || networks=$(docker network ls --quiet --filter type=custom 2>&1 || true)
-        systemctl stop docker 2>/dev/null || true
-        ip link delete docker0 2>/dev/null || true
-        # Docker gives docker0 the address that it finds here. Networks that somebody has made are here as well.
-        [ -n \"$networks\" ] || rm -f /var/lib/docker/network/files/local-kv.db
-        rm /etc/systemd/system/docker.service.d/weft.conf
-        systemctl daemon-reload
-        case $docker in active | activating) systemctl start docker ;; esac
-    fi
     rm -rf /run/flannel
     # Last what tells whose data it is.
     for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
@@ -188,14 +170,12 @@ pub(super) const TAKE_LEAVE: &str = "set -e
 
 /// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
 pub(super) fn store_settings(host: &Host, cluster: &str, is_new: bool) -> Vec<(&'static str, String)> {
-    let peer = peer_url(host.address);
-    let client = client_url(host.address);
     vec![
         ("ETCD_NAME", host.name.clone()),
-        ("ETCD_LISTEN_PEER_URLS", peer.clone()),
-        ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer),
-        ("ETCD_LISTEN_CLIENT_URLS", client.clone()),
-        ("ETCD_ADVERTISE_CLIENT_URLS", client),
+        ("ETCD_LISTEN_PEER_URLS", peer_url(host.address)),
+        ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_url(host.reached_at())),
+        ("ETCD_LISTEN_CLIENT_URLS", client_url(host.address)),
+        ("ETCD_ADVERTISE_CLIENT_URLS", client_url(host.reached_at())),
         ("ETCD_INITIAL_CLUSTER", cluster.to_owned()),
         ("ETCD_INITIAL_CLUSTER_STATE", if is_new { "new" } else { "existing" }.to_owned()),
         // Empty at first. If a host is lost, its certificate is added without a restart.
@@ -215,13 +195,13 @@ pub(super) fn client_url(address: Ipv4Addr) -> String {
 
 /// All members, as a new cluster's settings name them.
 pub(super) fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> String {
-    members.map(|host| format!("{}={}", host.name, peer_url(host.address))).collect::<Vec<_>>().join(",")
+    members.map(|host| format!("{}={}", host.name, peer_url(host.reached_at()))).collect::<Vec<_>>().join(",")
 }
 
 /// Where clients reach the store.
 pub(super) fn endpoints(hosts: &[Host]) -> String {
     let stores = hosts.iter().filter(|host| host.is_store);
-    stores.map(|host| client_url(host.address)).collect::<Vec<_>>().join(",")
+    stores.map(|host| client_url(host.reached_at())).collect::<Vec<_>>().join(",")
 }
 
 /// Where `cli` finds the store, for every login shell.

@@ -10,8 +10,10 @@ const STORES: usize = 3;
 pub(crate) struct Host {
     /// Its own name.
     pub(crate) name: String,
-    /// Where the other hosts reach it.
+    /// The address of its interface to the other hosts.
     pub(crate) address: Ipv4Addr,
+    /// Where the other hosts reach it instead, if it is behind 1:1 NAT.
+    pub(crate) public: Option<Ipv4Addr>,
     /// Whether it has a member of the store.
     pub(crate) is_store: bool,
     /// What `ssh` is given.
@@ -19,14 +21,19 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// Where the other hosts reach it. Unlike `address`, no two hosts have the same.
+    pub(crate) fn reached_at(&self) -> Ipv4Addr {
+        self.public.unwrap_or(self.address)
+    }
+
     /// Whether somebody who says `name` means this host.
     pub(super) fn is_called(&self, name: &str) -> bool {
-        self.name == name || self.ssh == name || self.address.to_string() == name
+        self.name == name || self.ssh == name || self.reached_at().to_string() == name
     }
 
     /// The one with the same name or address.
     pub(super) fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
-        hosts.iter().find(|other| other.name == self.name || other.address == self.address)
+        hosts.iter().find(|other| other.name == self.name || other.reached_at() == self.reached_at())
     }
 }
 
@@ -59,7 +66,8 @@ fn host(line: &str) -> Result<Host, String> {
     let address = address.parse().map_err(|_| {
         format!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
-    let mut host = Host { name: name.to_owned(), address, is_store: false, ssh: address.to_string() };
+    let mut host =
+        Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
     for word in words {
         match word.split_once('=') {
             None if word == "store" => host.is_store = true,
@@ -67,7 +75,12 @@ fn host(line: &str) -> Result<Host, String> {
             Some(("ssh", destination)) if !destination.is_empty() && !destination.starts_with('-') => {
                 destination.clone_into(&mut host.ssh);
             }
-            _ => return Err(format!("{word:?} is neither `store` nor `ssh=DESTINATION`")),
+            Some(("public", public)) => {
+                host.public = Some(public.parse().map_err(|_| format!("{public:?} is no IPv4 address"))?);
+            }
+            _ => {
+                return Err(format!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"));
+            }
         }
     }
     Ok(host)
@@ -100,9 +113,10 @@ pub(super) fn print(hosts: &[Host]) -> String {
 }
 
 /// The line of a host.
-pub(super) fn line(Host { name, address, is_store, ssh }: &Host) -> String {
+pub(super) fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
     let store = if *is_store { " store" } else { "" };
-    format!("{name} {address}{store} ssh={ssh}\n")
+    let public = public.map_or(String::new(), |public| format!(" public={public}"));
+    format!("{name} {address}{public}{store} ssh={ssh}\n")
 }
 
 /// Chooses where the store runs: on the first host, and on three if there are as many. A host that has one keeps it, and only those that
@@ -126,7 +140,8 @@ mod tests {
 
     #[test]
     fn the_list_is_read_and_written() {
-        let text = "# ours\n\nweb1 192.168.31.63 store ssh=root@web1\r\n  web2 192.168.31.65\n";
+        let text =
+            "# ours\n\nweb1 192.168.31.63 store ssh=root@web1\r\n  web2 192.168.31.65 public=203.0.113.5\n";
         let hosts = parse(text).unwrap();
         assert_eq!(hosts[0].ssh, "root@web1");
         assert!(hosts[0].is_store && !hosts[1].is_store);
@@ -161,6 +176,7 @@ mod tests {
                 .map(|(number, &is_store)| Host {
                     name: format!("web{number}"),
                     address: Ipv4Addr::new(10, 0, 0, number),
+                    public: None,
                     is_store,
                     ssh: String::new(),
                 })

@@ -6,7 +6,6 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{self, IsTerminal as _},
-    net::Ipv4Addr,
     time::SystemTime,
 };
 
@@ -15,7 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
 
 use super::{
-    HostsArgs, authority,
+    HostsArgs, address, authority,
     checks::{self, Finding, Seen},
     connection::Connection,
     files,
@@ -114,12 +113,12 @@ pub(super) async fn look(
     if args.pass_over(&mut look.found) {
         return Ok(Some(look));
     }
-    match addresses(&look.hosts, &seen) {
+    match address::choose(&look.hosts, &seen) {
         Ok(addresses) => {
-            for (seen, address) in seen.iter().zip(addresses) {
+            for (seen, (address, public)) in seen.iter().zip(addresses) {
                 if !look.hosts.iter().any(|host| host.name == seen.facts.name) {
                     let (name, ssh) = (seen.facts.name.clone(), seen.ssh.clone());
-                    look.hosts.push(Host { name, address, is_store: false, ssh });
+                    look.hosts.push(Host { name, address, public, is_store: false, ssh });
                 }
             }
         }
@@ -207,19 +206,6 @@ async fn reach(
         }
     }
     (reached, found)
-}
-
-/// The addresses of all hosts that were reached. One that is listed keeps its own.
-fn addresses(listed: &[Host], seen: &[Seen]) -> Result<Vec<Ipv4Addr>, Finding> {
-    let mut seen = seen.to_vec();
-    for seen in &mut seen {
-        let Some(host) = listed.iter().find(|host| host.name == seen.facts.name) else { continue };
-        if let Some(finding) = checks::has_address(host, seen) {
-            return Err(finding);
-        }
-        seen.facts.addresses.retain(|address| address.ip == host.address);
-    }
-    checks::addresses(&seen)
 }
 
 /// Logs in to these hosts. Those that want an answer get the terminal, one after the other.

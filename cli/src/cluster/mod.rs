@@ -11,9 +11,11 @@
 //!
 //! Only the hosts know how far they are. A command that was cut off is run again, and does what is missing.
 
+mod address;
 mod authority;
 mod checks;
 mod connection;
+mod docker;
 mod files;
 pub(crate) mod host;
 mod hosts;
@@ -251,7 +253,8 @@ impl ConsentArgs {
 /// no such list, and neither have those that were made by hand.
 pub(crate) fn hosts_around(endpoints: &[String], prefix: &str) -> Vec<Host> {
     let listed = fs::read_to_string(HOSTS).ok().and_then(|text| hosts::parse(&text).ok()).unwrap_or_default();
-    let is_its_store = |host: &Host| host.is_store && endpoints.contains(&files::client_url(host.address));
+    let is_its_store =
+        |host: &Host| host.is_store && endpoints.contains(&files::client_url(host.reached_at()));
     if files::CONFIG_KEY == format!("{prefix}/config") && listed.iter().any(is_its_store) {
         listed
     } else {

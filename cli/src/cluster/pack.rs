@@ -18,7 +18,7 @@ use super::{
     authority::{self, Authority},
     checks::Seen,
     connection::Connection,
-    files,
+    docker, files,
     hosts::{self, Host},
     plan::Work,
     programs::{Programs, Release},
@@ -78,7 +78,7 @@ fn host(text: &str) -> Result<Host, String> {
         return Err(format!("{name:?} is no name of a host"));
     }
     let address: Ipv4Addr = address.parse().map_err(|_| format!("{address:?} is no IPv4 address"))?;
-    Ok(Host { name: name.to_owned(), address, is_store: false, ssh: address.to_string() })
+    Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
 }
 
 pub(super) async fn run(args: &PackArgs) -> Result<Exit> {
@@ -180,7 +180,7 @@ async fn pack(
     );
     site.connection.shell(&runtimes, STEP).await?;
     site.connection.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
-    site.connection.shell(files::LINK_DOCKER, STEP).await?;
+    docker::link(&mut site.connection).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
     site.connection.ask::<()>(Request::Tell { text: done.to_owned() }).await
 }

@@ -1,11 +1,12 @@
 //! What is left to do on each host, from what the hosts have already. Nothing else keeps a record, so a command that was cut off goes on
 //! where it stopped. Pure.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr};
+use std::{fmt::Write as _, net::Ipv4Addr};
 
 use super::{
-    checks::{Seen, is_usual},
-    files,
+    address,
+    checks::Seen,
+    docker, files,
     hosts::Host,
     ports,
     wire::{Docker, Firewall},
@@ -32,12 +33,7 @@ pub(super) struct Work {
     /// Its list of hosts, or of revoked certificates, is an older one.
     pub(super) list: bool,
     pub(super) start_overlayd: bool,
-    /// Docker is to get the host's subnet.
-    pub(super) docker: bool,
-    /// Docker runs and has to be restarted for that.
-    pub(super) restart_docker: bool,
-    /// The containers that this stops, and whether they come back.
-    pub(super) containers: Vec<(String, bool)>,
+    pub(super) docker: docker::Work,
 }
 
 impl Work {
@@ -54,15 +50,6 @@ impl Work {
             || host.is_store && !has_endpoints(files::CLI_ENV, "export WEFT_ENDPOINTS")
             // The settings may have been written without the restart that belongs to them.
             || weft.endpoints.as_ref().is_some_and(|used| *used != endpoints);
-        let docker = seen.facts.docker.as_ref().filter(|docker| is_usual(docker));
-        let subnet = files::variable(file(files::SUBNET_ENV), "FLANNEL_SUBNET")
-            .and_then(|subnet| subnet.split('/').next());
-        let has_subnet =
-            docker.is_none_or(|docker| docker.bridge.map(|ip| ip.to_string()).as_deref() == subnet);
-        let is_docker_running = docker.is_some_and(|docker| docker.is_running);
-        // One that waited for the subnet of then is started when that is put aside.
-        let restart_docker = is_docker_running && !has_subnet || docker.is_some() && seen.is_former;
-        let is_special = seen.facts.docker.is_some() && docker.is_none();
         Self {
             open: seen.opens,
             tidy: seen.is_former,
@@ -70,15 +57,10 @@ impl Work {
             certificates: files::certificates_of(host).iter().filter(lacks).copied().collect(),
             new_member: host.is_store && !weft.has_data,
             start_store: host.is_store && weft.has_data && !runs("store"),
-            settings: lacks_endpoints || lacks_cni(seen),
+            settings: lacks_endpoints || lacks_cni(seen) || address::is_to_change(host, seen),
             list: file(files::HOSTS) != super::hosts::print(all) || file(files::CRL) != revoked,
             start_overlayd: !runs("overlayd"),
-            docker: !is_special && file(files::DOCKER_DROP_IN).is_empty(),
-            restart_docker,
-            containers: docker
-                .filter(|_| restart_docker)
-                .map(|docker| docker.containers.clone())
-                .unwrap_or_default(),
+            docker: docker::Work::new(seen),
         }
     }
 
@@ -107,7 +89,7 @@ impl Work {
         if parts.is_empty() && !self.certificates.is_empty() {
             parts.push("new certificates".to_owned());
         }
-        if parts.is_empty() && (self.settings || self.docker) {
+        if parts.is_empty() && (self.settings || self.docker.configure) {
             parts.push("new settings".to_owned());
         }
         parts.join("; ")
@@ -154,9 +136,7 @@ pub(super) fn print(work: &[(&Host, Work)], version: &str, network: &str) -> Str
     for (host, firewall) in work.iter().filter_map(|(host, work)| Some((host, work.open?))) {
         let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, ports::of(host)));
     }
-    for (host, work) in work.iter().filter(|(_, work)| work.restart_docker) {
-        let _ = writeln!(text, "  {}: restart Docker{}", host.name, stopped(&work.containers));
-    }
+    text.extend(work.iter().map(|(host, work)| work.docker.in_words(&host.name)));
     text
 }
 
@@ -169,43 +149,26 @@ pub(super) fn leaving(host: &Host, is_reached: bool, docker: Option<&Docker>) ->
     } else {
         "It does not answer, and never comes back as a member, also if it is found again\n"
     };
-    if let Some(docker) = docker {
-        let _ =
-            writeln!(text, "  {name}: restart Docker with its own network{}", stopped(&docker.containers));
-    }
-    text
-}
-
-/// What a restart of Docker does to these containers.
-fn stopped(containers: &[(String, bool)]) -> String {
-    if containers.is_empty() {
-        return String::new();
-    }
-    let mut by_fate: BTreeMap<bool, Vec<&str>> = BTreeMap::new();
-    for (name, comes_back) in containers {
-        by_fate.entry(*comes_back).or_default().push(name);
-    }
-    let mut text = match containers.len() {
-        1 => ", which stops a container".to_owned(),
-        count => format!(", which stops {count} containers"),
-    };
-    if let Some(names) = by_fate.get(&true) {
-        let _ = write!(text, ". These come back with new addresses: {}", names.join(", "));
-    }
-    if let Some(names) = by_fate.get(&false) {
-        let _ = write!(text, ". Without a restart policy, these stay down: {}", names.join(", "));
-    }
+    text.extend(docker.map(|docker| docker::release_in_words(name, docker)));
     text
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::cluster::wire::{Facts, Installed};
 
     fn host(number: u8) -> Host {
         let address = Ipv4Addr::new(10, 0, 0, number);
-        Host { name: format!("web{number}"), address, is_store: number < 4, ssh: format!("root@web{number}") }
+        Host {
+            name: format!("web{number}"),
+            address,
+            public: None,
+            is_store: number < 4,
+            ssh: format!("root@web{number}"),
+        }
     }
 
     /// A host on which everything is done.
@@ -220,7 +183,7 @@ mod tests {
                 files::SUBNET_ENV.to_owned(),
                 "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.9.1/24".to_owned(),
             ),
-            (files::DOCKER_DROP_IN.to_owned(), "[Service]".to_owned()),
+            (docker::DROP_IN.to_owned(), "[Service]".to_owned()),
         ]);
         for name in if host.is_store { &["server", "admin", "overlay"][..] } else { &["overlay"] } {
             contents.insert(files::certificate(name)[0].clone(), "certificate".to_owned());

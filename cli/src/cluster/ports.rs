@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn shut_ports_are_named_once_with_all_who_need_them() {
         let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
-        let host = Host { ssh: name.clone(), name, address, is_store: true };
+        let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
         let mut seen = Seen::default();
         seen.facts.firewall = Some(Firewall::Ufw);
         let sent = [
@@ -226,7 +226,13 @@ mod tests {
     fn of_hosts_that_lose_long_packets_the_one_is_named_that_mends_most() {
         let hosts = [1, 2, 3].map(|last| {
             let name = format!("web{last}");
-            Host { ssh: name.clone(), name, address: Ipv4Addr::new(10, 0, 0, last), is_store: true }
+            Host {
+                ssh: name.clone(),
+                name,
+                address: Ipv4Addr::new(10, 0, 0, last),
+                public: None,
+                is_store: true,
+            }
         });
         let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
             let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };

@@ -5,10 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 use super::{
+    address,
     authority::Authority,
     checks::Seen,
     connection::Connection,
-    files,
+    docker, files,
     hosts::{self, Host},
     plan::Work,
     programs::Release,
@@ -32,6 +33,7 @@ pub(super) struct Site {
 pub(super) async fn take_leave(host: &mut Connection) -> Result<()> {
     host.shell("systemctl disable --now overlayd store", STEP).await?;
     host.ask::<()>(Request::ClearNetwork).await?;
+    docker::release(host).await?;
     host.shell(files::TAKE_LEAVE, STEP).await.map(drop)
 }
 
@@ -81,6 +83,7 @@ impl Site {
         };
         let overlayd = present(files::OVERLAYD_ENV, include_str!("../../../packaging/overlayd.env"));
         let mut settings = vec![("FLANNELD_ETCD_ENDPOINTS", files::endpoints(all))];
+        settings.extend(address::overlayd_settings(&self.host, &overlayd));
         let [name, file] = files::CNI_CONF;
         let Facts { docker, has_other_runtime, .. } = &self.seen.facts;
         if docker.is_none() && *has_other_runtime && files::variable(&overlayd, name).is_none() {

@@ -228,21 +228,8 @@ impl Cluster<'_> {
 
     /// Gives Docker the host's subnet, on one host after the other.
     pub(super) async fn configure_docker(&mut self) -> Result<()> {
-        for site in self.sites.iter_mut().filter(|site| site.work.docker || site.work.restart_docker) {
-            let restart = if site.work.restart_docker { "systemctl try-restart docker" } else { "true" };
-            let script = format!(
-                "{} && {{ {restart} || {{ {}; exit 1; }}; }}",
-                files::LINK_DOCKER,
-                files::last_words("docker")
-            );
-            let name = &site.host.name;
-            if site.work.restart_docker {
-                self.screen.wait(&format!("{name}: restarting Docker"));
-            }
-            site.connection.shell(&script, STEP).await.with_context(|| format!("{name}: Docker"))?;
-            if site.work.restart_docker {
-                self.screen.step(&format!("{name}: Docker uses the subnet"));
-            }
+        for Site { host, work, connection, .. } in &mut self.sites {
+            work.docker.apply(&host.name, connection, self.screen).await?;
         }
         Ok(())
     }

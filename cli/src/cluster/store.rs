@@ -115,8 +115,9 @@ impl Cluster<'_> {
         });
         let wanted = files::initial_cluster(self.hosts.iter().filter(|host| host.is_store));
         let cluster = known.as_ref().map_or(&wanted, |(_, cluster)| cluster);
-        let is_named =
-            |host: &Host| cluster.split(',').any(|member| member.ends_with(&files::peer_url(host.address)));
+        let is_named = |host: &Host| {
+            cluster.split(',').any(|member| member.ends_with(&files::peer_url(host.reached_at())))
+        };
         self.each(
             |site| site.work.new_member && is_named(&site.host),
             async |site| site.start_member(cluster, true).await,
@@ -153,7 +154,7 @@ impl Cluster<'_> {
     /// Adds a member, unless that is done; returns all members for its settings.
     async fn add_member(&mut self, at: usize) -> Result<String> {
         let host = self.sites[at].host.clone();
-        let url = files::peer_url(host.address);
+        let url = files::peer_url(host.reached_at());
         let is_it = |member: &Member| member.peer_urls.contains(&url);
         let mut members = self.members().await?;
         if !members.iter().any(is_it) {
@@ -187,7 +188,7 @@ impl Cluster<'_> {
         connection: Option<Connection>,
         authority: &Authority,
     ) -> Result<()> {
-        let url = files::peer_url(host.address);
+        let url = files::peer_url(host.reached_at());
         let member = self.members().await?.into_iter().find(|member| member.peer_urls.contains(&url));
         let is_member = member.is_some();
         if let Some(member) = member {
@@ -224,7 +225,7 @@ impl Cluster<'_> {
         let is_its = |value: &str| {
             let value: Option<serde_json::Value> =
                 text(value).and_then(|json| serde_json::from_str(&json).ok());
-            value.is_some_and(|value| value["PublicIP"] == host.address.to_string())
+            value.is_some_and(|value| value["PublicIP"] == host.reached_at().to_string())
         };
         Ok(found
             .kvs
@@ -299,7 +300,7 @@ fn serving(mut members: Vec<Status>, hosts: &[Host]) -> Vec<Ipv4Addr> {
     members.retain(|member| member.status.leader != 0);
     members.sort_by_key(|member| member.status.header.member_id == member.status.leader);
     let address = |member: Status| {
-        let is_its = |host: &&Host| member.endpoint == files::client_url(host.address);
+        let is_its = |host: &&Host| member.endpoint == files::client_url(host.reached_at());
         Some(hosts.iter().find(is_its)?.address)
     };
     members.into_iter().filter_map(address).collect()
@@ -315,6 +316,7 @@ mod tests {
         let host = |last| Host {
             name: format!("web{last}"),
             address: Ipv4Addr::new(10, 0, 0, last),
+            public: None,
             is_store: true,
             ssh: String::new(),
         };

@@ -132,7 +132,7 @@ pub(super) async fn run(
 /// What is going to be done, and whether that stops containers.
 fn to_do(cluster: &Cluster<'_>, leaves: Option<&Leaving>) -> (String, bool) {
     let work: Vec<(&Host, Work)> = cluster.sites.iter().map(|site| (&site.host, site.work.clone())).collect();
-    let mut stops_containers = work.iter().any(|(_, work)| !work.containers.is_empty());
+    let mut stops_containers = work.iter().any(|(_, work)| work.docker.stops_containers());
     let mut text = plan::print(&work, VERSION, &cluster.network.to_string());
     if let Some((host, reached)) = leaves {
         let docker = reached.as_ref().and_then(|(seen, _)| seen.facts.docker.as_ref());
@@ -272,7 +272,7 @@ async fn in_the_way_of_leaving(look: &mut Look, is_replaced: bool) -> Result<Opt
         return Ok(is_replaced.then(|| Finding::problem("leaving", &host.name, text)));
     }
     // Perhaps only this machine does not get in.
-    let targets = [22, 2379, 2380].map(|port| Target { address: host.address, port: Port::Tcp(port) });
+    let targets = [22, 2379, 2380].map(|port| Target { address: host.reached_at(), port: Port::Tcp(port) });
     let ask = async |(other, _, connection): &mut (Host, Seen, Connection)| {
         let reached: Vec<Reached> = connection.ask(Request::Reach { targets: targets.to_vec() }).await?;
         anyhow::Ok(reached.iter().any(|reached| reached.arrives).then(|| other.name.clone()))

@@ -671,6 +671,7 @@ pub(super) mod tests {
     #[test]
     fn a_host_of_the_cluster_without_a_lease_is_missed() {
         let host = |number: u8| Host {
+            public: None,
             name: format!("host{number}"),
             address: [192, 168, 31, number].into(),
             is_store: true,
