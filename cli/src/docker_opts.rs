@@ -160,12 +160,13 @@ fn render(
     let ipv6 =
         flannel("FLANNEL_IPV6_SUBNET").map(|subnet| ("IPV6", format!("--ipv6 --fixed-cidr-v6={subnet}")));
     let mtu = flannel("FLANNEL_MTU").map(|mtu| ("MTU", format!("--mtu={mtu}")));
-    let ip_masq = match flannel("FLANNEL_IPMASQ").filter(|_| wanted.ip_masq).as_deref() {
+    let ip_masq = match flannel("FLANNEL_IPMASQ").filter(|_| wanted.ip_masq) {
         None => None,
-        // Either overlayd masquerades or Docker does, not both.
-        Some("true") => Some(("IPMASQ", "--ip-masq=false".to_owned())),
-        Some("false") => Some(("IPMASQ", "--ip-masq=true".to_owned())),
-        Some(other) => return Err(DockerOptsError::IpMasq(other.to_owned(), input_name.to_owned())),
+        Some(value) => match flags::parse_bool(&value) {
+            // Either overlayd masquerades or Docker does, not both.
+            Some(masquerades) => Some(("IPMASQ", format!("--ip-masq={}", !masquerades))),
+            None => return Err(DockerOptsError::IpMasq(value, input_name.to_owned())),
+        },
     };
     let mark = format!("{ACCEPT_MARK}={MARK}");
     let has_another = all.values().any(|value| value.contains(ACCEPT_MARK) && !value.contains(&mark));
@@ -255,6 +256,14 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     fn docker_masquerades_where_the_overlay_does_not() {
         let text = rendered(&SUBNET_ENV.replace("IPMASQ=true", "IPMASQ=false"), &[], ALL).unwrap();
         assert!(text.contains("DOCKER_OPT_IPMASQ=\"--ip-masq=true\"\n"), "{text}");
+    }
+
+    #[test]
+    fn booleans_are_read_as_the_plugin_reads_them() {
+        for (other, usual) in [("=TRUE", "=true"), ("=1", "=true"), ("=False", "=false")] {
+            let with = |value| rendered(&SUBNET_ENV.replace("=true", value), &[], ALL).unwrap();
+            assert_eq!(with(other), with(usual));
+        }
     }
 
     #[test]

@@ -198,7 +198,8 @@ fn life_of_a_cluster(
     goes_on("cli cluster remove web2 --restart-docker")?;
     has_nothing_left(&machines[1])?;
 
-    becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)
+    becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)?;
+    crate::docker_settings::are_kept(&machines[1], "web2", "root@192.168.31.65", &asks)
 }
 
 /// A container sends a megabyte to `hello`, which is at this address on the server.
@@ -233,7 +234,7 @@ fn names_what_is_in_the_way(
     web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
     let refused = up("")?;
     ensure!(refused.code == Some(3), "{refused}");
-    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp cannot be reached from web1, web3.")?;
+    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp of 192.168.31.65 cannot be reached from web1, web3.")?;
     says(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
     says(&refused, "web3: etcd runs there, and is left alone.")?;
     web3.run("systemctl stop etcd")?.ok()?;
@@ -244,7 +245,10 @@ fn names_what_is_in_the_way(
     let opened = up("--open-ports")?;
     ensure!(opened.code == Some(1), "{opened}");
     says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
-    says(&opened, "web2: 8472/udp cannot be reached from web1, web3. Open it in the packet filter of web2")?;
+    says(
+        &opened,
+        "web2: 8472/udp of 192.168.31.65 cannot be reached from web1, web3. Open it in the packet filter of web2",
+    )?;
     web2.run(&format!("iptables -D {rule}"))?.ok()?;
 
     // Longer packets get lost on the way to web2.

@@ -9,7 +9,7 @@ import fcntl, json, os, signal, subprocess, sys, threading, time
 
 SSH = "/usr/bin/ssh"
 # Requests, and words of commands, that change nothing.
-LOOKS = ["look", "answer", "reach", "tell"]
+LOOKS = ["look", "answer", "reach", "tell", "tunnel"]
 READS = ["true", "health", "get", "list", "status", "ping-mesh"]
 
 if not any("host serve" in word for word in sys.argv):

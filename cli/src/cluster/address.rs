@@ -1,38 +1,250 @@
-//! By which address the other hosts reach a host, and overlayd's settings for it. Pure.
+//! Chooses by which address the other hosts reach a host, and sees that its tunnel uses it.
+//!
+//! | a host that | gets |
+//! |---|---|
+//! | is in the list | the address that it has there |
+//! | is added to hosts which share a network, and is in that too | its address in that network |
+//! | was named by one of its addresses | that one |
+//! | was named by a foreign address, and is reached by none of its own (1:1 NAT) | that of its default route, and the other as its public one |
+//! | shares a network with all others | its address in that network |
+//! | has one address | that one |
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, time::Duration};
+
+use anyhow::{Result, bail};
+use futures_util::future::try_join_all;
+use overlay::types::{Subnet, not_of_a_host};
 
 use super::{
     checks::{self, Finding, Seen},
-    files,
+    connection::Connection,
     hosts::Host,
+    ports, tunnel,
+    wire::{Address, Facts, Port, Request, Target, Tunnel},
 };
 
-const IFACE: &str = "FLANNELD_IFACE";
-const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
+/// Interfaces that no other host reaches.
+const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
 
-/// The address of each host that was reached, and its public one if it is behind NAT. One that is listed keeps its own.
-pub(super) fn choose(listed: &[Host], seen: &[Seen]) -> Result<Vec<(Ipv4Addr, Option<Ipv4Addr>)>, Finding> {
-    let mut seen = seen.to_vec();
-    for seen in &mut seen {
-        let Some(host) = listed.iter().find(|host| host.name == seen.facts.name) else { continue };
-        if let Some(finding) = checks::has_address(host, seen) {
-            return Err(finding);
-        }
-        seen.facts.addresses.retain(|address| address.ip == host.address);
+/// A host's own address, and its public one if it is behind NAT.
+type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
+
+/// The address in a destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
+fn typed(seen: &Seen) -> Option<Ipv4Addr> {
+    let host = seen.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
+    host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
+}
+
+/// The addresses by which others may reach it.
+fn outward(facts: &Facts) -> impl Iterator<Item = &Address> {
+    facts.addresses.iter().filter(|Address { ip, interface, .. }| {
+        not_of_a_host((*ip).into()).is_none()
+            && !ip.is_link_local()
+            && !LOCAL.iter().any(|prefix| interface.starts_with(prefix))
+    })
+}
+
+fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
+    facts.addresses.iter().find(|address| address.ip == ip)
+}
+
+/// Finds the new hosts that are behind NAT. That the typed address is not a host's own does not show it: in a cloud the operator comes from
+/// outside, while the hosts mostly reach each other inside.
+pub(super) async fn find_nat(mut hosts: Vec<(&mut Seen, &mut Connection)>) -> Result<()> {
+    for at in 0..hosts.len() {
+        let seen = &*hosts[at].0;
+        let others =
+            || hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (seen, _))| &**seen);
+        // Ports of one address that lead to several hosts are no 1:1 NAT.
+        let is_public = |ip: &Ipv4Addr| {
+            own(&seen.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
+        };
+        let is_new = seen.facts.weft.running.is_empty() && hosts.len() > 1;
+        let Some(public) = typed(seen).filter(is_public).filter(|_| is_new) else { continue };
+        let addresses = outward(&seen.facts).map(|address| address.ip);
+        let addresses: Vec<Ipv4Addr> =
+            addresses.filter(|ip| others().all(|other| own(&other.facts, *ip).is_none())).collect();
+        // A firewall that is still shut mostly lets ssh in.
+        let to = |&address: &Ipv4Addr| [ports::OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
+        let targets: Vec<Target> = addresses.iter().flat_map(to).collect();
+        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![ports::OVERLAY] }).await?;
+        let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != at);
+        let sent = try_join_all(senders.map(|(_, (_, from))| ports::reach(from, targets.clone()))).await?;
+        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
+        let is_reached = |ip: &Ipv4Addr| {
+            sent.iter()
+                .all(|from| from.iter().any(|reached| reached.arrives && reached.target.address == *ip))
+        };
+        hosts[at].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
     }
-    Ok(checks::addresses(&seen)?.into_iter().map(|address| (address, None)).collect())
+    Ok(())
 }
 
-/// What overlayd is told, beside its `present` settings, so that the tunnel uses the host's address.
-pub(super) fn overlayd_settings(host: &Host, present: &str) -> Vec<(&'static str, String)> {
-    let wanted = [(IFACE, host.address)].into_iter().chain(host.public.map(|public| (PUBLIC_IP, public)));
-    let missing = wanted.filter(|(name, _)| files::variable(present, name).is_none());
-    missing.map(|(name, address)| (name, address.to_string())).collect()
+/// The addresses of the hosts that were reached, in their order.
+///
+/// # Errors
+/// A host that has lost its address, or for which none is clearly the right one.
+pub(super) fn choose(listed: &[Host], seen: &[Seen]) -> Result<Vec<Chosen>, Finding> {
+    let listed_as = |seen: &Seen| listed.iter().find(|host| host.name == seen.facts.name);
+    if let Some(lost) = seen.iter().find_map(|seen| checks::has_address(listed_as(seen)?, seen)) {
+        return Err(lost);
+    }
+    let of_listed = seen.iter().filter_map(|seen| {
+        let host = listed_as(seen)?;
+        Some(own(&seen.facts, host.address).filter(|_| host.public.is_none()).map(|address| address.network))
+    });
+    let of_cluster = of_listed.reduce(|one, other| one.filter(|_| one == other)).flatten();
+    let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = seen
+        .iter()
+        .map(|seen| match listed_as(seen) {
+            Some(host) => (Vec::from_iter(own(&seen.facts, host.address)), host.public),
+            None => (candidates(seen, of_cluster), seen.nat),
+        })
+        .collect();
+    let direct = || narrowed.iter().filter(|(_, public)| public.is_none()).map(|(addresses, _)| addresses);
+    let is_common = |network: &Subnet| {
+        let found: Option<Vec<Ipv4Addr>> =
+            direct().map(|addresses| in_network(addresses, *network)).collect();
+        // Vagrant gives every machine 10.0.2.15.
+        found.is_some_and(|found| (1..found.len()).all(|at| !found[..at].contains(&found[at])))
+    };
+    let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
+    let mut chosen: Vec<Chosen> = Vec::new();
+    for ((addresses, public), Seen { facts, .. }) in narrowed.iter().zip(seen) {
+        let address = match addresses[..] {
+            [only] => Some(only.ip),
+            _ => common.and_then(|network| in_network(addresses, network)),
+        };
+        let is_free = |ip: &Ipv4Addr| {
+            chosen.iter().all(|(other, outer)| outer.unwrap_or(*other) != public.unwrap_or(*ip))
+        };
+        let Some(address) = address.filter(is_free) else {
+            let list: Vec<String> = outward(facts).map(|address| address.ip.to_string()).collect();
+            let text = format!(
+                "it shares no network with all others, and has the addresses {}: write the right one into weft.hosts, as in \
+                 `{} ADDRESS ssh=DESTINATION`. Behind NAT, add public=ADDRESS",
+                list.join(", "),
+                facts.name
+            );
+            return Err(Finding::problem("address", &facts.name, text));
+        };
+        chosen.push((address, *public));
+    }
+    Ok(chosen)
 }
 
-/// Whether overlayd needs other settings and a restart, to use the host's address.
-pub(super) fn is_to_change(host: &Host, seen: &Seen) -> bool {
-    let present = seen.facts.weft.files.get(files::OVERLAYD_ENV).map_or("", String::as_str);
-    host.public.is_some() && !overlayd_settings(host, present).is_empty()
+fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
+    addresses.iter().find(|address| address.network == network).map(|address| address.ip)
+}
+
+/// The addresses that a new host may get. `of_cluster` is the network that the cluster's hosts share.
+fn candidates(seen: &Seen, of_cluster: Option<Subnet>) -> Vec<&Address> {
+    let facts = &seen.facts;
+    let preferred = if seen.nat.is_some() {
+        facts.default_address.and_then(|ip| own(facts, ip))
+    } else {
+        let typed = typed(seen).and_then(|ip| own(facts, ip));
+        // The others' tunnels are bound to that network.
+        let beside_others =
+            typed.into_iter().chain(outward(facts)).find(|address| Some(address.network) == of_cluster);
+        beside_others.or(typed)
+    };
+    preferred.map_or_else(|| outward(facts).collect(), |address| vec![address])
+}
+
+/// Sees that an overlayd which has just been started uses the host's address. `facts` are those of before.
+pub(super) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
+    const PAUSE: Duration = Duration::from_millis(200);
+    const ATTEMPTS: u32 = 50;
+    if tunnel::is_left_alone(host, facts) {
+        return Ok(());
+    }
+    let mut other = None;
+    for _ in 0..ATTEMPTS {
+        let found: Tunnel = to.ask(Request::Tunnel).await?;
+        other = tunnel::other_address(host, found);
+        if other.is_none() && found != Tunnel::default() {
+            return Ok(());
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let address = host.reached_at();
+    match other {
+        Some(other) => bail!(
+            "its tunnel uses {other}, not {address}. A flag may win over the settings: systemctl cat overlayd"
+        ),
+        None => bail!("there is no tunnel at {address}: journalctl -u overlayd"),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    /// A host with an interface for each address, and the default route at the first.
+    fn seen(name: &str, ssh: &str, cidrs: &[&str]) -> Seen {
+        let address = |(at, cidr): (usize, &&str)| {
+            let (ip, len) = cidr.split_once('/').unwrap();
+            let ip: Ipv4Addr = ip.parse().unwrap();
+            let network = Subnet::containing(ip.into(), len.parse().unwrap()).unwrap();
+            Address { ip, network, interface: format!("eth{at}") }
+        };
+        let addresses: Vec<Address> = cidrs.iter().enumerate().map(address).collect();
+        let default_address = Some(addresses[0].ip);
+        let facts = Facts { name: name.to_owned(), addresses, default_address, ..Facts::default() };
+        Seen { ssh: ssh.to_owned(), facts, ..Seen::default() }
+    }
+
+    fn chosen(list: &str, seen: &[Seen]) -> String {
+        let in_words =
+            |(own, public): Chosen| public.map_or(own.to_string(), |public| format!("{own}={public}"));
+        match choose(&crate::cluster::hosts::parse(list).unwrap(), seen) {
+            Ok(all) => all.into_iter().map(in_words).collect::<Vec<_>>().join(" "),
+            Err(finding) => finding.text,
+        }
+    }
+
+    #[test]
+    fn the_typed_address_is_preferred() {
+        let both = |a, b| {
+            [
+                seen("a", a, &["192.168.31.7/24", "10.0.0.7/24"]),
+                seen("b", b, &["192.168.31.8/24", "10.0.0.8/24"]),
+            ]
+        };
+        assert_eq!(chosen("", &both("a", "b")), "192.168.31.7 192.168.31.8");
+        assert_eq!(chosen("", &both("root@10.0.0.7", "ssh://me@10.0.0.8:2222")), "10.0.0.7 10.0.0.8");
+        assert_eq!(chosen("", &both("a", "10.0.0.8:2222")), "10.0.0.7 10.0.0.8");
+        assert_eq!(
+            chosen("a 10.0.0.7", &both("a", "192.168.31.8")),
+            "10.0.0.7 10.0.0.8",
+            "the cluster has a network"
+        );
+        assert!(chosen("a 10.0.0.9", &both("a", "b")).starts_with("its address is 10.0.0.9 in the list"));
+    }
+
+    #[test]
+    fn an_address_that_several_have_is_not_taken() {
+        let vagrant = |name, own| seen(name, "vagrant@127.0.0.1:2222", &["10.0.2.15/24", own]);
+        assert_eq!(
+            chosen("", &[vagrant("a", "192.168.56.11/24"), vagrant("b", "192.168.56.12/24")]),
+            "192.168.56.11 192.168.56.12"
+        );
+        let same = ["a", "b"].map(|name| seen(name, name, &["10.0.2.15/24"]));
+        assert!(chosen("", &same).contains("has the addresses 10.0.2.15"));
+        let routed = [seen("a", "a", &["203.0.113.5/32"]), seen("b", "b", &["198.51.100.7/24"])];
+        assert_eq!(chosen("", &routed), "203.0.113.5 198.51.100.7");
+    }
+
+    #[test]
+    fn behind_nat_hosts_may_have_the_same_address() {
+        let mut hosts =
+            [seen("a", "a", &["10.0.0.2/24"]), seen("b", "198.51.100.8", &["10.0.0.2/24", "10.9.0.2/24"])];
+        hosts[1].nat = typed(&hosts[1]);
+        assert_eq!(
+            chosen("a 10.0.0.2 public=198.51.100.7", &hosts),
+            "10.0.0.2=198.51.100.7 10.0.0.2=198.51.100.8"
+        );
+    }
 }

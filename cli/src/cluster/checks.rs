@@ -8,9 +8,10 @@ use serde::Serialize;
 use time::OffsetDateTime;
 
 use super::{
-    files,
+    dockerd, files,
     hosts::Host,
-    wire::{Address, Docker, Facts, Firewall, Installed},
+    tunnel,
+    wire::{Facts, Firewall, Installed},
 };
 use crate::output::quoted;
 
@@ -23,15 +24,13 @@ const WRONG_CLOCK_MS: i64 = 240_000;
 const LATE_CLOCK_MS: i64 = 10_000;
 /// Every step takes as long.
 const SLOW_ROOT: Duration = Duration::from_secs(5);
-/// Interfaces that no other host reaches.
-const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
 /// Networks for the containers, the first one that no host uses.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// The checks that find problems, for `--ignore`.
-pub(super) const NAMES: [&str; 15] = [
+pub(super) const NAMES: [&str; 16] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel",
+    "package", "store", "leaving", "login", "kernel", "docker",
 ];
 
 /// What a check has found.
@@ -71,6 +70,8 @@ pub(super) struct Seen {
     pub(super) is_former: bool,
     /// The firewall in which its ports are to be opened.
     pub(super) opens: Option<Firewall>,
+    /// The address that was typed for it, if the others reach it by none of its own.
+    pub(super) nat: Option<Ipv4Addr>,
 }
 
 impl Seen {
@@ -160,48 +161,6 @@ pub(super) fn identities(seen: &[Seen]) -> Vec<Finding> {
     found
 }
 
-/// Chooses by which address each host is reached by the others: that in a network that all share.
-///
-/// # Errors
-/// A host for which there is none.
-pub(super) fn addresses(seen: &[Seen]) -> Result<Vec<Ipv4Addr>, Finding> {
-    let is_shared = |address: &&Address| {
-        !address.ip.is_link_local() && !LOCAL.iter().any(|prefix| address.interface.starts_with(prefix))
-    };
-    let of =
-        |seen: &Seen| -> Vec<Address> { seen.facts.addresses.iter().filter(is_shared).cloned().collect() };
-    let all: Vec<Vec<Address>> = seen.iter().map(of).collect();
-    let in_network = |network: Subnet| -> Option<Vec<Ipv4Addr>> {
-        let own =
-            |addresses: &Vec<Address>| Some(addresses.iter().find(|address| address.network == network)?.ip);
-        let found: Option<Vec<Ipv4Addr>> = all.iter().map(own).collect();
-        // Vagrant gives every machine 10.0.2.15.
-        found.filter(|found| (1..found.len()).all(|at| !found[..at].contains(&found[at])))
-    };
-    let common = all.first().into_iter().flatten().find_map(|address| in_network(address.network));
-    if let Some(common) = common {
-        return Ok(common);
-    }
-    // Without a common network they reach each other through routers, if each has one address that is its own.
-    let mut chosen: Vec<Ipv4Addr> = Vec::new();
-    for (addresses, Seen { facts, .. }) in all.iter().zip(seen) {
-        match &addresses[..] {
-            [address] if !chosen.contains(&address.ip) => chosen.push(address.ip),
-            _ => {
-                let list: Vec<String> = addresses.iter().map(|address| address.ip.to_string()).collect();
-                let text = format!(
-                    "it shares no network with all others, and has the addresses {}: write the right one into weft.hosts, as in \
-                     `{} ADDRESS ssh=DESTINATION`",
-                    list.join(", "),
-                    facts.name
-                );
-                return Err(Finding::problem("address", &facts.name, text));
-            }
-        }
-    }
-    Ok(chosen)
-}
-
 /// Checks that a host has the address by which the others are to reach it.
 pub(super) fn has_address(host: &Host, seen: &Seen) -> Option<Finding> {
     if seen.facts.addresses.iter().any(|address| address.ip == host.address) {
@@ -211,7 +170,7 @@ pub(super) fn has_address(host: &Host, seen: &Seen) -> Option<Finding> {
     let (name, address) = (&host.name, host.address);
     let text = format!(
         "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or run `cli cluster remove {name}`, and then \
-         `cli cluster up` with the new one",
+         `cli cluster up` with the new one. Behind NAT its line is `{name} OWN_ADDRESS public={address}`",
         present.join(", ")
     );
     Some(Finding::problem("address", &host.name, text))
@@ -282,26 +241,6 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
             );
             note("root", text);
         }
-        match &facts.docker {
-            None if !facts.has_other_runtime => {
-                let text = "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For containerd or podman, \
-                            run `cli cluster up` again then";
-                note("docker", text.to_owned());
-            }
-            None if !facts.has_cni_plugins => {
-                let text = "containerd and podman find no plugins for containers' networks: apt-get install containernetworking-plugins";
-                note("docker", text.to_owned());
-            }
-            Some(docker) if !is_usual(docker) => note(
-                "docker",
-                format!(
-                    "Docker is started in a special way and keeps its own network. Copy {} to {}, and add your options to its last line",
-                    files::DOCKER_CONF,
-                    super::docker::DROP_IN
-                ),
-            ),
-            None | Some(_) => {}
-        }
         if host.is_store && facts.save_us > SLOW_DISK_US {
             let ms = facts.save_us / 1000;
             note(
@@ -311,41 +250,79 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
                 ),
             );
         }
+        found.extend(tunnel::warning(host, facts).map(|text| Finding::note("address", &host.name, text)));
+        found.extend(runtimes(host, seen));
     }
     found.extend(clocks(hosts));
     found
 }
 
-/// Compares each clock with the one in the middle.
+/// Compares each clock with the one in the middle. That of this machine counts as well, because it dates the certificates.
 fn clocks(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
-    let mut all: Vec<i64> = hosts.iter().map(|(_, seen)| seen.ahead_ms).collect();
+    let mut all: Vec<i64> = hosts.iter().map(|(_, seen)| seen.ahead_ms).chain([0]).collect();
     all.sort_unstable();
-    let Some(&middle) = all.get(all.len() / 2) else { return Vec::new() };
+    // Of two in the middle it is the one that is nearer to this machine's. A single host differs from no other.
+    let middle = match hosts {
+        [(_, only)] => only.ahead_ms,
+        _ => std::cmp::min_by_key(all[(all.len() - 1) / 2], all[all.len() / 2], |ahead| ahead.abs()),
+    };
+    let in_words = |ahead: i64, others: &str| {
+        let seconds = ahead.abs() / 1000;
+        let span =
+            if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
+        format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
+    };
     let wrong = hosts.iter().filter(|(_, seen)| (seen.ahead_ms - middle).abs() >= LATE_CLOCK_MS);
-    wrong
-        .map(|(host, seen)| {
-            let ahead = seen.ahead_ms - middle;
-            let seconds = ahead.abs() / 1000;
-            let span = if seconds < 120 { format!("{seconds} s") } else { format!("{} min", seconds / 60) };
-            let side = if ahead > 0 { "ahead of" } else { "behind" };
-            let text = format!("its clock is {span} {side} the others': timedatectl set-ntp true");
-            let is_problem = ahead.abs() >= WRONG_CLOCK_MS;
-            Finding { is_problem, ..Finding::problem("clock", &host.name, text) }
-        })
-        .collect()
+    let of_hosts = wrong.map(|(host, seen)| {
+        let ahead = seen.ahead_ms - middle;
+        let text = format!("{}: timedatectl set-ntp true", in_words(ahead, "the others'"));
+        Finding { is_problem: ahead.abs() >= WRONG_CLOCK_MS, ..Finding::problem("clock", &host.name, text) }
+    });
+    let own = (middle.abs() >= WRONG_CLOCK_MS).then(|| {
+        let is_problem = middle < 0;
+        let result = if is_problem { ", so they would refuse the certificates that it makes" } else { "" };
+        let text = format!(
+            "{}{result}. Where the time is wrong, run: timedatectl set-ntp true",
+            in_words(-middle, "the hosts'")
+        );
+        Finding { is_problem, ..Finding::problem("clock", "this machine", text) }
+    });
+    of_hosts.chain(own).collect()
 }
 
-/// Whether Docker is started as by the packages of Debian, Ubuntu and Docker, or by our settings already.
-pub(super) fn is_usual(docker: &Docker) -> bool {
-    let known = ["/usr/bin/env", "dockerd", "-H", "fd://", "--containerd=/run/containerd/containerd.sock"];
-    let is_known = |word: &str| {
-        known.contains(&word)
-            || word.ends_with("/dockerd")
-            || word.starts_with('$')
-            || word.contains("=$")
-            || word == "--ip-masq=false"
+/// Checks that a host's containers can get its subnet.
+fn runtimes(host: &Host, seen: &Seen) -> Vec<Finding> {
+    let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &seen.facts;
+    let note = |text: &str| Finding::note("docker", &host.name, text);
+    let docker = match docker {
+        Some(docker) => docker,
+        None if !has_other_runtime => {
+            return vec![note(
+                "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For containerd or podman, run \
+                 `cli cluster up` again then",
+            )];
+        }
+        None if !has_cni_plugins => {
+            return vec![note(
+                "containerd and podman find no plugins for containers' networks: apt-get install containernetworking-plugins",
+            )];
+        }
+        None => return Vec::new(),
     };
-    docker.command.split_whitespace().all(is_known)
+    let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(dockerd::DROP_IN).is_empty());
+    let obstacle = dockerd::obstacle(docker, subnet_env, is_linked).map(|why| {
+        // Who has passed over it once is not stopped again.
+        if subnet_env.is_empty() && !is_linked {
+            Finding::problem(
+                "docker",
+                &host.name,
+                format!("{why}. With --ignore docker it keeps its own network"),
+            )
+        } else {
+            Finding { is_problem: is_linked && docker.other_unit.is_none(), ..note(&why) }
+        }
+    });
+    obstacle.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
 }
 
 /// Chooses a network for the containers that no host uses for anything else.
@@ -412,8 +389,9 @@ pub(super) fn encryption(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
 
 /// Names hosts that no other one reaches by IPv6.
 pub(super) fn ipv6(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
-    let without = hosts.iter().filter(|(_, seen)| !seen.facts.has_ipv6);
-    let text = "it has no IPv6 address, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
+    let without =
+        hosts.iter().filter(|(host, seen)| !seen.facts.has_ipv6 || tunnel::lacks_ipv6(host, &seen.facts));
+    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 
@@ -487,7 +465,7 @@ pub(super) fn still_there(host: &Host, by: &str) -> Finding {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::wire::Port;
+    use crate::cluster::wire::{Address, Docker, Port};
 
     fn seen(name: &str, addresses: &[(&str, &str)]) -> Seen {
         let address = |(interface, cidr): &(&str, &str)| {
@@ -510,6 +488,7 @@ mod tests {
             free: 10 << 30,
             addresses: addresses.iter().map(address).collect(),
             docker: Some(Docker {
+                is_running: true,
                 command: "/usr/sbin/dockerd -H fd:// $DOCKER_OPTS".to_owned(),
                 ..Docker::default()
             }),
@@ -546,32 +525,6 @@ mod tests {
     }
 
     #[test]
-    fn the_network_that_all_share_is_taken() {
-        // As Vagrant has it.
-        let nat = ("eth0", "10.0.2.15/24");
-        let shared = [
-            seen("a", &[("lo", "127.0.0.1/8"), nat, ("eth1", "192.168.56.11/24")]),
-            seen("b", &[nat, ("docker0", "172.17.0.1/16"), ("eth1", "192.168.56.12/24")]),
-        ];
-        assert_eq!(
-            addresses(&shared).unwrap(),
-            ["192.168.56.11", "192.168.56.12"].map(|ip| ip.parse::<Ipv4Addr>().unwrap())
-        );
-        let routed = [seen("a", &[("eth0", "203.0.113.5/32")]), seen("b", &[("eth0", "198.51.100.7/24")])];
-        assert_eq!(
-            addresses(&routed).unwrap(),
-            ["203.0.113.5", "198.51.100.7"].map(|ip| ip.parse::<Ipv4Addr>().unwrap())
-        );
-        let moved = has_address(&host("web1", 1), &routed[0]).unwrap();
-        assert!(
-            moved.text.starts_with("its address is 10.0.0.1 in the list of hosts, and it has 203.0.113.5.")
-        );
-        assert!(moved.text.contains("`cli cluster remove web1`"));
-        let error = addresses(&[seen("a", &[nat]), seen("b", &[nat])]).unwrap_err();
-        assert!(error.text.contains("has the addresses 10.0.2.15"), "{error:?}");
-    }
-
-    #[test]
     fn what_is_in_the_way_is_named_with_its_cure() {
         let (one, two, mut a, mut b) =
             (host("web1", 1), host("web2", 2), seen("web1", &[]), seen("web2", &[]));
@@ -596,6 +549,26 @@ mod tests {
         }
         assert_eq!(found.iter().filter(|finding| finding.check == "taken").count(), 2);
         assert_eq!(found.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+    }
+
+    #[test]
+    fn the_clock_of_this_machine_counts() {
+        let found = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
+            let of = |(at, minutes): (u8, &i64)| {
+                (host(&format!("web{at}"), at), Seen { ahead_ms: minutes * 60_000, ..Seen::default() })
+            };
+            let all: Vec<(Host, Seen)> = (1..).zip(minutes_ahead).map(of).collect();
+            let all: Vec<_> = all.iter().map(|(host, seen)| (host, seen)).collect();
+            clocks(&all).into_iter().map(|finding| (finding.host, finding.is_problem)).collect()
+        };
+        for minutes in [&[-60][..], &[-60, -60], &[-60, -60, -60]] {
+            assert_eq!(found(minutes), [("this machine".to_owned(), true)]);
+        }
+        assert_eq!(found(&[60, 60]), [("this machine".to_owned(), false)], "its certificates are valid");
+        for minutes in [&[0, 10][..], &[0, -10], &[0, 10, 0]] {
+            assert_eq!(found(minutes), [("web2".to_owned(), true)]);
+        }
+        assert_eq!([found(&[]), found(&[2, 2])], [[], []]);
     }
 
     #[test]
@@ -693,22 +666,5 @@ mod tests {
         let found = locked_out(&all, &[(&all[0], &web1)]);
         assert!(words(&found)[0].starts_with("login web2: it is not reached, and would be locked out"));
         assert_eq!(found.len(), 1);
-    }
-
-    #[test]
-    fn docker_may_be_started_as_packages_do() {
-        for (command, expected) in [
-            ("/usr/sbin/dockerd -H fd:// $DOCKER_OPTS", true),
-            ("/usr/bin/dockerd -H fd:// --containerd=/run/containerd/containerd.sock", true),
-            ("/usr/bin/env dockerd -H fd:// $DOCKER_MARK --bip=${FLANNEL_SUBNET} --ip-masq=false", true),
-            ("/usr/bin/dockerd -H tcp://0.0.0.0:2375", false),
-            ("/usr/bin/dockerd --data-root=/data", false),
-        ] {
-            assert_eq!(
-                is_usual(&Docker { command: command.to_owned(), ..Docker::default() }),
-                expected,
-                "{command}"
-            );
-        }
     }
 }

@@ -5,15 +5,22 @@ use std::{fs::File, io::Write as _, path::Path, time::Duration};
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout},
+    time::timeout,
 };
 
 use super::{
+    checked::{last_line, to_line},
     host,
-    ssh::last_line,
     wire::{Answer, Output, Request},
 };
+
+/// The longest answer, in bytes.
+const MAX_ANSWER: u64 = 32 << 20;
+/// A host must take this many bytes of a request within [`STALL`]. So a slow line may take as long as it needs.
+const CHUNK: usize = 64 << 10;
+const STALL: Duration = Duration::from_secs(120);
 
 /// Where requests to a host go.
 pub(super) enum Connection {
@@ -26,6 +33,8 @@ pub(super) enum Connection {
     },
     /// They are written into a file, and carried out when that is on the host.
     File(File),
+    /// A request got no proper answer. One that came later would be taken for that of the next.
+    Lost,
 }
 
 impl Connection {
@@ -43,6 +52,7 @@ impl Connection {
         line.push('\n');
         let (input, output) = match self {
             Self::Ssh { input, output, .. } => (input, output),
+            Self::Lost => bail!("the connection is lost"),
             Self::File(file) => {
                 file.write_all(line.as_bytes())?;
                 file.write_all(contents)?;
@@ -56,17 +66,16 @@ impl Connection {
                 return Ok(serde_json::from_value(done)?);
             }
         };
-        let sent = async {
-            input.write_all(line.as_bytes()).await?;
-            input.write_all(contents).await?;
-            input.flush().await?;
-            line.clear();
-            output.read_line(&mut line).await
+        let answer = async {
+            for chunk in line.as_bytes().chunks(CHUNK).chain(contents.chunks(CHUNK)) {
+                let sent = timeout(STALL, input.write_all(chunk)).await;
+                let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", STALL.as_secs()))?;
+                sent.map_err(|_| anyhow!("the connection is lost"))?;
+            }
+            read_answer(output, request.limit()).await
         };
-        if !matches!(sent.await, Ok(1..)) {
-            bail!("the connection is lost");
-        }
-        match serde_json::from_str(&line)? {
+        let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
+        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_place(&error)))? {
             Answer::Done(value) => Ok(value),
             Answer::Failed(why) => Err(anyhow!(why)),
         }
@@ -111,5 +120,53 @@ impl Connection {
             bail!("{}", last_line(&(output.stderr + &output.stdout)));
         }
         Ok(output.stdout)
+    }
+}
+
+async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
+    let mut line = Vec::new();
+    let read = timeout(limit, output.take(MAX_ANSWER).read_until(b'\n', &mut line)).await;
+    match read {
+        Err(_) => bail!("it has not answered for {} s", limit.as_secs()),
+        Ok(Ok(_)) if line.ends_with(b"\n") => Ok(line),
+        Ok(_) if line.len() as u64 == MAX_ANSWER => {
+            bail!("its answer is longer than {} MiB", MAX_ANSWER >> 20)
+        }
+        Ok(_) => bail!("the connection is lost"),
+    }
+}
+
+/// Why an answer is refused. Where in it is of no use to somebody who does not see it.
+fn without_place(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
+    format!("its answer cannot be used: {}", to_line(why))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    fn shell(script: &str) -> Connection {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = shell.spawn().unwrap();
+        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        Connection::of_ssh(child, input, BufReader::new(output))
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_bounded_in_length_and_time() {
+        let mut endless = shell("read request; exec cat /dev/zero");
+        for why in ["its answer is longer than 32 MiB", "the connection is lost"] {
+            assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
+        }
+        let mut silent = shell("exec sleep 600");
+        let Connection::Ssh { output, .. } = &mut silent else { unreachable!() };
+        let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
+        assert!(error.to_string().starts_with("it has not answered"), "{error}");
     }
 }

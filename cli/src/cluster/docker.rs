@@ -1,27 +1,24 @@
-//! Gives Docker the host's subnet, and its own network back.
+//! Docker's part of the plan: whether it is to get the host's subnet, and what that stops. [`host`](super::host) carries it out in one
+//! request, so that a step which fails is taken back also if the connection is lost meanwhile.
 
-use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
+use std::{collections::BTreeMap, fmt::Write as _};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use super::{
-    checks::{Seen, is_usual},
+    checks::Seen,
     connection::Connection,
+    dockerd::{self, DROP_IN, Setup},
     files,
-    screen::Screen,
-    wire::Docker,
+    wire::{Docker, Request},
 };
-
-pub(super) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
-/// What a restart may take.
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// What is left to do for Docker on one host. The default is nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Work {
     /// Its unit is to get the host's subnet.
     pub(super) configure: bool,
-    /// It runs and has to be restarted for that.
+    /// It has to be restarted for that.
     pub(super) restart: bool,
     /// The containers that this stops, and whether they come back.
     containers: Vec<(String, bool)>,
@@ -29,31 +26,29 @@ pub(super) struct Work {
 
 impl Work {
     pub(super) fn new(seen: &Seen) -> Self {
-        let file = |path: &str| seen.facts.weft.files.get(path).map_or("", String::as_str);
-        let docker = seen.facts.docker.as_ref().filter(|docker| is_usual(docker));
-        let subnet = files::variable(file(files::SUBNET_ENV), "FLANNEL_SUBNET")
-            .and_then(|subnet| subnet.split('/').next());
-        let has_subnet =
-            docker.is_none_or(|docker| docker.bridge.map(|ip| ip.to_string()).as_deref() == subnet);
-        let is_running = docker.is_some_and(|docker| docker.is_running);
-        // One that waited for the subnet of then is started when that is put aside.
-        let restart = is_running && !has_subnet || docker.is_some() && seen.is_former;
-        let is_special = seen.facts.docker.is_some() && docker.is_none();
-        Self {
-            configure: !is_special && file(DROP_IN).is_empty(),
-            restart,
-            containers: docker
-                .filter(|_| restart)
-                .map(|docker| docker.containers.clone())
-                .unwrap_or_default(),
-        }
+        let weft = &seen.facts.weft;
+        let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
+        // One that is installed later finds its subnet.
+        let Some(docker) = &seen.facts.docker else {
+            return Self { configure: !is_linked, ..Self::default() };
+        };
+        let configure = match Setup::of(docker, subnet_env) {
+            Setup::DropIns(second) => !is_linked || second != docker.command_drop_in,
+            Setup::ByOperator => false,
+            Setup::Impossible(_) => return Self::default(),
+        };
+        // Only a restart shows that Docker starts with other settings.
+        let is_outdated = configure || !dockerd::has_subnet(docker, subnet_env);
+        // One that waited for the subnet of an earlier time is started when that is put aside.
+        let restart = docker.is_running && is_outdated || docker.has_failed || seen.is_former;
+        Self { configure, restart, containers: if restart { docker.containers.clone() } else { Vec::new() } }
     }
 
     pub(super) fn stops_containers(&self) -> bool {
         !self.containers.is_empty()
     }
 
-    /// Its lines in the plan, if it has any.
+    /// Its line in the plan, if it has one.
     pub(super) fn in_words(&self, host: &str) -> String {
         if self.restart {
             format!("  {host}: restart Docker{}\n", stopped(&self.containers))
@@ -62,52 +57,33 @@ impl Work {
         }
     }
 
-    /// Does the work, if there is any, and tells it. The host must have its subnet.
-    pub(super) async fn apply(&self, host: &str, to: &mut Connection, screen: &Screen) -> Result<()> {
+    /// Does the work, if there is any, on a host that has its subnet. Returns what was seen afterwards, if that is worth a line.
+    ///
+    /// # Errors
+    /// Docker did not get the subnet. It has its former settings then.
+    pub(super) async fn apply(&self, to: &mut Connection) -> Result<Option<&'static str>> {
         if self.configure || self.restart {
-            link(to).await.with_context(|| format!("{host}: Docker"))?;
+            to.ask::<()>(Request::ConfigureDocker { restart: self.restart }).await?;
         }
-        if self.restart {
-            screen.wait(&format!("{host}: restarting Docker"));
-            let script =
-                format!("systemctl try-restart docker || {{ {}; exit 1; }}", files::last_words("docker"));
-            to.shell(&script, LIMIT).await.with_context(|| format!("{host}: Docker"))?;
-            screen.step(&format!("{host}: Docker uses the subnet"));
-        }
-        Ok(())
+        Ok(self.restart.then_some("Docker uses the subnet"))
     }
 }
 
 /// Lets Docker's unit read the host's subnet from its next start on.
 pub(super) async fn link(to: &mut Connection) -> Result<()> {
-    let script = format!(
-        "mkdir -p /etc/systemd/system/docker.service.d && ln -sf {} {DROP_IN} && systemctl daemon-reload",
-        files::DOCKER_CONF
-    );
-    to.shell(&script, LIMIT).await.map(drop)
+    to.ask(Request::ConfigureDocker { restart: false }).await
 }
 
 /// Gives Docker its own network back.
 pub(super) async fn release(to: &mut Connection) -> Result<()> {
-    const SCRIPT: &str = "set -e
-    if [ -e /etc/systemd/system/docker.service.d/weft.conf ]; then
-        # It may not be installed yet, or wait for a subnet.
-        docker=$(systemctl is-active docker || true)
-        networks=unknown
-        [ $docker != active ] || networks=$(docker network ls --quiet --filter type=custom 2>&1 || true)
-        systemctl stop docker 2>/dev/null || true
-        ip link delete docker0 2>/dev/null || true
-        # Docker gives docker0 the address that it finds here. Networks that somebody has made are here as well.
-        [ -n \"$networks\" ] || rm -f /var/lib/docker/network/files/local-kv.db
-        rm /etc/systemd/system/docker.service.d/weft.conf
-        systemctl daemon-reload
-        case $docker in active | activating) systemctl start docker ;; esac
-    fi";
-    to.shell(SCRIPT, LIMIT).await.map(drop)
+    to.ask(Request::ReleaseDocker).await
 }
 
 /// The same as a line of the plan.
 pub(super) fn release_in_words(host: &str, docker: &Docker) -> String {
+    if docker.other_unit.is_some() {
+        return String::new();
+    }
     format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers))
 }
 
@@ -131,4 +107,39 @@ fn stopped(containers: &[(String, bool)]) -> String {
         let _ = write!(text, ". Without a restart policy, these stay down: {}", names.join(", "));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::wire::DockerOption;
+
+    #[test]
+    fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {
+        let work = |change: &dyn Fn(&mut Docker)| {
+            let mut docker = Docker {
+                is_running: true,
+                command: "/usr/bin/dockerd -H fd://".to_owned(),
+                bridge: Some([172, 17, 9, 1].into()),
+                ..Docker::default()
+            };
+            change(&mut docker);
+            let mut seen = Seen::default();
+            seen.facts.docker = Some(docker);
+            let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
+            seen.facts.weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+            let work = Work::new(&seen);
+            (work.configure, work.restart)
+        };
+        let option = |name: &str| DockerOption { name: name.to_owned(), value: "1".to_owned(), file: None };
+        assert_eq!(work(&|_| ()), (false, false));
+        assert_eq!(work(&|docker| docker.bridge = None), (false, true));
+        assert_eq!(work(&|docker| (docker.is_running, docker.has_failed) = (false, true)), (false, true));
+        assert_eq!(work(&|docker| docker.is_running = false), (false, false), "somebody has stopped it");
+        assert_eq!(work(&|docker| docker.options.push(option("mtu"))), (true, true));
+        assert_eq!(
+            work(&|docker| (docker.bridge, docker.options) = (None, vec![option("bip")])),
+            (false, false)
+        );
+    }
 }

@@ -106,6 +106,7 @@ pub(super) async fn look(
             look.found.extend(seen.forget_former(&authorities, SystemTime::now().into()).err());
         }
     }
+    address::find_nat(reached.iter_mut().map(|(seen, connection)| (seen, connection)).collect()).await?;
     let seen: Vec<Seen> = reached.iter().map(|(seen, _)| seen.clone()).collect();
     look.found.extend(checks::identities(&seen));
     let names: BTreeSet<String> = listed.iter().map(|host| host.name.clone()).collect();

@@ -13,9 +13,11 @@
 
 mod address;
 mod authority;
+mod checked;
 mod checks;
 mod connection;
 mod docker;
+mod dockerd;
 mod files;
 pub(crate) mod host;
 mod hosts;
@@ -29,6 +31,7 @@ mod site;
 mod ssh;
 mod steps;
 mod store;
+mod tunnel;
 mod up;
 mod upkeep;
 mod wire;

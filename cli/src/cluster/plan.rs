@@ -4,11 +4,10 @@
 use std::{fmt::Write as _, net::Ipv4Addr};
 
 use super::{
-    address,
     checks::Seen,
     docker, files,
     hosts::Host,
-    ports,
+    ports, tunnel,
     wire::{Docker, Firewall},
 };
 
@@ -57,7 +56,7 @@ impl Work {
             certificates: files::certificates_of(host).iter().filter(lacks).copied().collect(),
             new_member: host.is_store && !weft.has_data,
             start_store: host.is_store && weft.has_data && !runs("store"),
-            settings: lacks_endpoints || lacks_cni(seen) || address::is_to_change(host, seen),
+            settings: lacks_endpoints || lacks_cni(seen) || tunnel::is_to_change(host, &seen.facts),
             list: file(files::HOSTS) != super::hosts::print(all) || file(files::CRL) != revoked,
             start_overlayd: !runs("overlayd"),
             docker: docker::Work::new(seen),
@@ -183,7 +182,7 @@ mod tests {
                 files::SUBNET_ENV.to_owned(),
                 "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.9.1/24".to_owned(),
             ),
-            (docker::DROP_IN.to_owned(), "[Service]".to_owned()),
+            (crate::cluster::dockerd::DROP_IN.to_owned(), "[Service]".to_owned()),
         ]);
         for name in if host.is_store { &["server", "admin", "overlay"][..] } else { &["overlay"] } {
             contents.insert(files::certificate(name)[0].clone(), "certificate".to_owned());

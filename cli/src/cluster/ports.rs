@@ -5,7 +5,7 @@ use std::{
     net::Ipv4Addr,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use overlay::types::Subnet;
 
@@ -23,7 +23,7 @@ const SAFE_MTU: u16 = 1280;
 
 /// Those of a member of the store, and the overlay's.
 pub(super) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
-const OVERLAY: Port = Port::Udp(8472);
+pub(super) const OVERLAY: Port = Port::Udp(8472);
 
 /// The ports at which others must reach a host.
 pub(super) fn of(host: &Host) -> &'static [Port] {
@@ -39,7 +39,7 @@ pub(super) struct Sent {
 
 impl Sent {
     pub(super) fn is_lost_at(&self, host: &Host) -> bool {
-        !self.reached.arrives && self.reached.target.address == host.address
+        !self.reached.arrives && self.reached.target.address == host.reached_at()
     }
 }
 
@@ -59,18 +59,20 @@ pub(super) async fn test(mut hosts: Vec<(&Host, &Seen, &mut Connection)>) -> Res
     let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
     let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
     let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
-        let others = (1..all.len()).map(|step| &all[(from + step) % all.len()]);
+        // Behind NAT a member's own host reaches it by the public address as well.
+        let count = all.len() + usize::from(host.is_store && host.public.is_some());
+        let others = (1..count).map(|step| &all[(from + step) % all.len()]);
         let is_member = host.is_store;
         let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
-            let is_near = nth < NEIGHBOURS;
+            let is_near = nth < NEIGHBOURS.min(all.len() - 1);
             let needed = move |port: &&Port| match port {
                 Port::Tcp(2380) => is_member,
                 Port::Tcp(_) => true,
                 Port::Udp(_) => is_near,
             };
-            ports.iter().filter(needed).map(|&port| Target { address: other.address, port })
+            ports.iter().filter(needed).map(|&port| Target { address: other.reached_at(), port })
         });
-        let reached: Vec<Reached> = connection.ask(Request::Reach { targets: targets.collect() }).await?;
+        let reached = reach(connection, targets.collect()).await?;
         anyhow::Ok(
             reached.into_iter().map(|reached| Sent { from: host.name.clone(), reached }).collect::<Vec<_>>(),
         )
@@ -82,6 +84,16 @@ pub(super) async fn test(mut hosts: Vec<(&Host, &Seen, &mut Connection)>) -> Res
         .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
     join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
     Ok(sent.into_iter().flatten().collect())
+}
+
+/// Lets a host send something to these ports.
+pub(super) async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reached>> {
+    let reached: Vec<Reached> = from.ask(Request::Reach { targets: targets.clone() }).await?;
+    ensure!(
+        reached.iter().map(|reached| reached.target).eq(targets),
+        "a host reports on other ports than it was asked about"
+    );
+    Ok(reached)
 }
 
 /// Names the ports that are shut between hosts, and says if longer packets get lost.
@@ -96,7 +108,16 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
         together.entry((address, from)).or_default().push(port);
     }
     let found = together.into_iter().filter_map(|((address, from), ports)| {
-        let (Host { name, .. }, seen) = hosts.iter().find(|(host, _)| host.address == address)?;
+        let (host, seen) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
+        let name = &host.name;
+        if from == [name.as_str()] {
+            let text = format!(
+                "it does not reach itself at its public address, as its member of the store needs. Turn on hairpin NAT in the router, or on {name}, \
+                 and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
+                host.address
+            );
+            return Some(Finding::problem("ports", name, text));
+        }
         let them = if ports.len() == 1 { "it" } else { "them" };
         let open = match seen.facts.firewall.filter(|_| seen.opens.is_none()) {
             Some(firewall) => {
@@ -107,7 +128,7 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
                 format!("Open {them} in the packet filter of {name}, and in whatever is between the hosts")
             }
         };
-        let text = format!("{} cannot be reached from {}. {open}", list(&ports), from.join(", "));
+        let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
         Some(Finding::problem("ports", name, text))
     });
     let short = path_mtu(sent).map(|mtu| {
@@ -123,7 +144,7 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
 fn hanging(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> {
     let mut pairs: Vec<[&str; 2]> = Vec::new();
     for Sent { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
-        let to = hosts.iter().find(|(host, _)| host.address == reached.target.address);
+        let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
         pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
     }
     let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
@@ -213,7 +234,7 @@ mod tests {
         assert_eq!(found[0].host, "web1");
         assert_eq!(
             found[0].text,
-            "2380/tcp, 8472/udp cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
+            "2380/tcp, 8472/udp of 10.0.0.1 cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
              ufw allow 2380/tcp && ufw allow 8472/udp"
         );
         assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));

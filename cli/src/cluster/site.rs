@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 use super::{
-    address,
     authority::Authority,
     checks::Seen,
     connection::Connection,
@@ -13,6 +12,7 @@ use super::{
     hosts::{self, Host},
     plan::Work,
     programs::Release,
+    tunnel,
     wire::{Facts, Request},
 };
 
@@ -83,7 +83,7 @@ impl Site {
         };
         let overlayd = present(files::OVERLAYD_ENV, include_str!("../../../packaging/overlayd.env"));
         let mut settings = vec![("FLANNELD_ETCD_ENDPOINTS", files::endpoints(all))];
-        settings.extend(address::overlayd_settings(&self.host, &overlayd));
+        settings.extend(tunnel::settings(&self.host, &self.seen.facts));
         let [name, file] = files::CNI_CONF;
         let Facts { docker, has_other_runtime, .. } = &self.seen.facts;
         if docker.is_none() && *has_other_runtime && files::variable(&overlayd, name).is_none() {

@@ -218,7 +218,10 @@ impl Cluster<'_> {
         if self.sites.iter().any(is_due) {
             self.screen.wait("waiting until every host has a subnet");
         }
-        let count = self.each(is_due, async |site| site.restart("overlayd").await);
+        let count = self.each(is_due, async |site| {
+            site.restart("overlayd").await?;
+            super::address::verify_tunnel(&mut site.connection, &site.host, &site.seen.facts).await
+        });
         let count = count.await?;
         if count > 0 {
             self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
@@ -229,7 +232,12 @@ impl Cluster<'_> {
     /// Gives Docker the host's subnet, on one host after the other.
     pub(super) async fn configure_docker(&mut self) -> Result<()> {
         for Site { host, work, connection, .. } in &mut self.sites {
-            work.docker.apply(&host.name, connection, self.screen).await?;
+            if work.docker.restart {
+                self.screen.wait(&format!("{}: restarting Docker", host.name));
+            }
+            if let Some(done) = work.docker.apply(connection).await.with_context(|| host.name.clone())? {
+                self.screen.step(&format!("{}: {done}", host.name));
+            }
         }
         Ok(())
     }

@@ -134,6 +134,7 @@ fn to_do(cluster: &Cluster<'_>, leaves: Option<&Leaving>) -> (String, bool) {
     let work: Vec<(&Host, Work)> = cluster.sites.iter().map(|site| (&site.host, site.work.clone())).collect();
     let mut stops_containers = work.iter().any(|(_, work)| work.docker.stops_containers());
     let mut text = plan::print(&work, VERSION, &cluster.network.to_string());
+    text.extend(cluster.sites.iter().map(|site| super::tunnel::in_words(&site.host, &site.seen.facts)));
     if let Some((host, reached)) = leaves {
         let docker = reached.as_ref().and_then(|(seen, _)| seen.facts.docker.as_ref());
         let docker = docker.filter(|docker| docker.is_running);

@@ -1,11 +1,14 @@
 //! What `cli cluster` asks a host, and what the host answers. Each is a line of JSON; the contents of a file follow its line.
+//! Every text that may reach the operator is [`checked`] as it is read.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf};
+use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use overlay::types::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// The line with which a host begins, after whatever its login shell prints.
+use super::checked;
+
+/// With this and a line end a host begins, after whatever its login shell prints.
 pub(super) const READY: &str = "weft-host 1";
 
 /// What a host is asked. The type of the answer is in brackets.
@@ -30,6 +33,24 @@ pub(super) enum Request {
     Answer { ports: Vec<Port> },
     /// Sends something to each of these ports, to see whether it arrives (`Vec<Reached>`).
     Reach { targets: Vec<Target> },
+    /// Which addresses overlayd uses (`Tunnel`).
+    Tunnel,
+    /// Gives Docker's unit the host's subnet. After a restart it sees that docker0 has it, or takes the change back (nothing).
+    ConfigureDocker { restart: bool },
+    /// Gives Docker its own network back (nothing).
+    ReleaseDocker,
+}
+
+impl Request {
+    /// How long its answer is waited for.
+    pub(super) fn limit(&self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Run { limit_s, .. } => limit_s + 30,
+            // Containers stop, and Docker starts twice.
+            Self::ConfigureDocker { .. } | Self::ReleaseDocker => 900,
+            _ => 120,
+        })
+    }
 }
 
 /// The answer to a request.
@@ -37,7 +58,7 @@ pub(super) enum Request {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Answer<T> {
     Done(T),
-    Failed(String),
+    Failed(#[serde(deserialize_with = "checked::line")] String),
 }
 
 /// A port of a host.
@@ -70,6 +91,7 @@ pub(super) struct Reached {
     pub(super) target: Target,
     pub(super) arrives: bool,
     /// For UDP, the longest IP packet that arrived without being cut, if the longest that the interface takes did not.
+    #[serde(default, deserialize_with = "checked::mtu")]
     pub(super) longest: Option<u16>,
     /// For TCP, whether a connection is made, but its longest packets get lost.
     pub(super) hangs: bool,
@@ -88,13 +110,18 @@ pub(super) struct Output {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(super) struct Facts {
+    #[serde(deserialize_with = "checked::host_name")]
     pub(super) name: String,
+    #[serde(deserialize_with = "checked::word")]
     pub(super) machine_id: String,
     /// The kind of its processor, as `uname -m` says it.
+    #[serde(deserialize_with = "checked::word")]
     pub(super) machine: String,
     /// The clock, in milliseconds since 1970.
+    #[serde(deserialize_with = "checked::unix_ms")]
     pub(super) unix_ms: i64,
     /// The name that the system gives itself.
+    #[serde(deserialize_with = "checked::line")]
     pub(super) system: String,
     pub(super) systemd: Option<u32>,
     pub(super) has_vxlan: bool,
@@ -110,7 +137,7 @@ pub(super) struct Facts {
     pub(super) has_packet_filter: bool,
     pub(super) firewall: Option<Firewall>,
     /// Our programs whose labels are not those of the policy, if `SELinux` enforces one.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "checked::programs")]
     pub(super) mislabeled: Vec<String>,
     /// Free bytes below /var/lib.
     pub(super) free: u64,
@@ -118,11 +145,21 @@ pub(super) struct Facts {
     pub(super) save_us: u64,
     /// The addresses of the host, with their interfaces and networks.
     pub(super) addresses: Vec<Address>,
+    /// The one of its default route.
+    pub(super) default_address: Option<Ipv4Addr>,
+    /// The interfaces that have an IPv6 address beside the link-local one.
+    #[serde(default, deserialize_with = "checked::words")]
+    pub(super) ipv6_interfaces: Vec<String>,
+    #[serde(default)]
+    pub(super) tunnel: Tunnel,
     /// What the host reaches beside its default route, with the words for it.
+    #[serde(deserialize_with = "checked::described")]
     pub(super) networks: Vec<(Subnet, String)>,
     /// Which program has a port that Weft needs.
+    #[serde(deserialize_with = "checked::described")]
     pub(super) taken: Vec<(Port, String)>,
     /// Services that run and do a part of Weft's work.
+    #[serde(deserialize_with = "checked::words")]
     pub(super) rivals: Vec<String>,
     pub(super) docker: Option<Docker>,
     /// Whether containerd or podman is there, which start containers without Docker.
@@ -134,11 +171,21 @@ pub(super) struct Facts {
     pub(super) weft: Installed,
 }
 
+/// The addresses that overlayd uses, as far as they show.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tunnel {
+    /// From which the kernel's VXLAN device sends.
+    pub(super) source: Option<Ipv4Addr>,
+    /// To which its lease tells the other hosts to send.
+    pub(super) advertised: Option<Ipv4Addr>,
+}
+
 /// An address of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Address {
     pub(super) ip: Ipv4Addr,
     pub(super) network: Subnet,
+    #[serde(deserialize_with = "checked::word")]
     pub(super) interface: String,
 }
 
@@ -152,33 +199,122 @@ pub(super) enum Firewall {
 
 /// Docker on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Docker {
     pub(super) is_running: bool,
-    /// The command line in its unit.
+    /// Whether it has ended with an error, also if systemd tries again.
+    pub(super) has_failed: bool,
+    /// The unit that starts it, if that is not `docker`.
+    #[serde(deserialize_with = "checked::optional_word")]
+    pub(super) other_unit: Option<String>,
+    /// The command line in its unit, without our drop-ins.
     pub(super) command: String,
+    /// Those of its own options that matter to us.
+    pub(super) options: Vec<DockerOption>,
+    /// The text of our drop-in with its command line, if it has one.
+    pub(super) command_drop_in: String,
     /// The address of `docker0`.
     pub(super) bridge: Option<Ipv4Addr>,
     /// Names of the containers that run, and whether they come back after a restart of Docker.
+    #[serde(deserialize_with = "checked::flagged_words")]
     pub(super) containers: Vec<(String, bool)>,
+}
+
+impl Docker {
+    pub(super) fn option(&self, name: &str) -> Option<&DockerOption> {
+        self.options.iter().rfind(|option| option.name == name)
+    }
+
+    /// Whether this switch is given, and on.
+    pub(super) fn is_on(&self, name: &str) -> bool {
+        self.option(name).is_some_and(|option| flags::parse_bool(&option.value) == Some(true))
+    }
+}
+
+/// An option of dockerd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DockerOption {
+    #[serde(deserialize_with = "checked::word")]
+    pub(super) name: String,
+    pub(super) value: String,
+    /// The file that has it, unless that is the command line.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub(super) file: Option<String>,
 }
 
 /// What a host has of Weft.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Installed {
     /// The first line of `weft-cli --version`, if all programs are there.
+    #[serde(default, deserialize_with = "checked::optional_line")]
     pub(super) version: Option<String>,
     /// Settings, certificates and what else a cluster's host has, by path. Never a private key.
     pub(super) files: BTreeMap<String, String>,
     /// SHA-256 of each program, in hexadecimal.
     pub(super) sums: Vec<String>,
     /// The package of the system that the programs belong to.
+    #[serde(default, deserialize_with = "checked::optional_word")]
     pub(super) package: Option<String>,
     /// Whether the store has ever started here.
     pub(super) has_data: bool,
     /// Our services that run.
+    #[serde(deserialize_with = "checked::words")]
     pub(super) running: Vec<String>,
     /// Those of them whose program has been replaced since they were started.
+    #[serde(deserialize_with = "checked::words")]
     pub(super) outdated: Vec<String>,
     /// Where overlayd looks for the store, as it was told when it was started.
     pub(super) endpoints: Option<String>,
+}
+
+impl Installed {
+    /// The text of a file, which is empty if there is none.
+    pub(super) fn file(&self, path: &str) -> &str {
+        self.files.get(path).map_or("", String::as_str)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(fields: &serde_json::Value) -> serde_json::Result<Facts> {
+        let mut facts = serde_json::to_value(Facts::default()).unwrap();
+        facts.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        serde_json::from_value(facts)
+    }
+
+    #[test]
+    fn a_name_is_no_path_option_or_escape() {
+        assert_eq!(read(&json!({"name": "web-1.example_a"})).unwrap().name, "web-1.example_a");
+        for name in
+            ["", "..", "/home/me", "a/b", "-oProxyCommand", "a=b,c", "a b", "a\x1b[2J", &"a".repeat(65)]
+        {
+            let error = read(&json!({"name": name})).unwrap_err().to_string();
+            assert!(error.contains("hostnamectl set-hostname") && !error.contains('\x1b'), "{error}");
+        }
+    }
+
+    #[test]
+    fn other_texts_forge_no_line_and_no_advice() {
+        let facts = read(&json!({
+            "name": "web1",
+            "system": "Debian\n  web2: run this",
+            "unix_ms": i64::MIN,
+            "mislabeled": ["/usr/bin/store", "/x; reboot"],
+            "taken": [[{"tcp": 2379}, "x".repeat(100_000)]],
+            "addresses": [{"ip": "10.0.0.1", "network": "10.0.0.0/24", "interface": "eth0;$(reboot)"}],
+            "docker": {"other_unit": "-H x", "containers": [["shop\n", true]]},
+        }))
+        .unwrap();
+        assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
+        assert_eq!(facts.mislabeled, ["/usr/bin/store", "/usr/bin/_x__reboot"]);
+        assert_eq!(facts.taken[0].1.len(), crate::output::MAX_TEXT);
+        assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
+        let docker = facts.docker.unwrap();
+        assert_eq!((docker.other_unit.unwrap().as_str(), docker.containers[0].0.as_str()), ("_H_x", "shop_"));
+    }
 }

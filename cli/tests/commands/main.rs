@@ -4,6 +4,7 @@
 
 mod cfssl;
 mod cluster;
+mod cluster_login;
 mod datapath;
 mod demo;
 mod docker_opts;

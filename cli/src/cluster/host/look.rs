@@ -17,18 +17,25 @@ use overlay::{
     endpoint::{Wishes, choose},
     net::{netlink::Netlink, sysctl, wireguard},
     networks::{RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device},
+    plan::KindState,
     types::{Family, Subnet},
+    wire::saved_subnet::SavedSubnet,
 };
 
-use super::output;
+use super::{
+    docker,
+    run::{LIMIT, output, said},
+};
 use crate::cluster::{
     files::{self, SEEN, sha256},
     ports,
-    wire::{Address, Docker, Facts, Firewall, Installed, Port},
+    wire::{Address, Facts, Firewall, Installed, Port, Tunnel},
 };
 
-/// How long a program may take that only tells something.
-const LIMIT: Duration = Duration::from_secs(10);
+/// That of a network which `cli cluster` has configured.
+const VXLAN_DEVICE: &str = "flannel.1";
+/// Where the unit lets overlayd keep a copy of its lease.
+const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
 /// Services that do a part of Weft's work.
 const RIVALS: [&str; 7] = ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
 /// Where runtimes look for the plugins that make containers' networks.
@@ -62,7 +69,9 @@ pub(super) async fn look() -> Result<Facts> {
     };
     let networks = state.networks.iter().filter(is_other).map(|found| (found.network, found.to_string()));
     let weft = installed().await;
-    let bridge = addresses.iter().find(|address| address.interface == "docker0").map(|address| address.ip);
+    let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
+    let with_ipv6 =
+        state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
     Ok(Facts {
         name: sysctl::hostname(),
         machine_id: text("/etc/machine-id"),
@@ -83,15 +92,35 @@ pub(super) async fn look() -> Result<Facts> {
         networks: networks.collect(),
         taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port)?))).collect(),
         rivals: active(&RIVALS).await,
-        docker: docker(bridge).await,
+        docker: docker::inspect().await,
         has_other_runtime: has_program("containerd") || has_program("podman"),
         has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
         addresses,
+        default_address: choose(&Wishes::default(), &state).ok().and_then(|found| ipv4(found.public_ip)),
+        ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
+        tunnel: tunnel(&netlink).await,
         weft,
         unix_ms: SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX)),
     })
+}
+
+/// The addresses that overlayd uses, or has used last.
+pub(super) async fn tunnel(netlink: &Netlink) -> Tunnel {
+    let source = match netlink.link(VXLAN_DEVICE).await.ok().flatten().map(|link| link.kind) {
+        Some(KindState::Vxlan(vxlan)) => vxlan.local.and_then(ipv4),
+        _ => None,
+    };
+    let lease = SavedSubnet::parse(&fs::read_to_string(SAVED_LEASE).unwrap_or_default());
+    Tunnel { source, advertised: lease.and_then(|lease| ipv4(lease.public_ip)) }
+}
+
+fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    }
 }
 
 /// Whether overlayd would find an address for IPv6.
@@ -118,13 +147,6 @@ fn limits_memory(controllers: &str, cgroups: &str) -> bool {
 /// `systemd 252 (252.39-1~deb12u1)`
 fn systemd_version(text: &str) -> Option<u32> {
     text.split_whitespace().nth(1)?.parse().ok()
-}
-
-/// What a program prints, if it succeeds.
-async fn said(command: &[&str]) -> Option<String> {
-    let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-    let output = output(&command, LIMIT).await.ok()?;
-    (output.code == Some(0)).then_some(output.stdout)
 }
 
 fn has_program(name: &str) -> bool {
@@ -207,33 +229,6 @@ fn socket_at<'a>(table: &'a str, port: u16, listening: &str) -> Option<&'a str> 
         let mut words = line.split_whitespace();
         let is_it = words.nth(1)?.ends_with(&end) && words.nth(1)? == listening;
         is_it.then(|| words.nth(5)).flatten()
-    })
-}
-
-async fn docker(bridge: Option<Ipv4Addr>) -> Option<Docker> {
-    let unit = said(&["systemctl", "show", "--property=LoadState,ActiveState,ExecStart", "docker"]).await?;
-    let value = |name: &str| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-    if value("LoadState=") != "loaded" {
-        return None;
-    }
-    let is_running = value("ActiveState=") == "active";
-    let command = value("ExecStart=").split_once("argv[]=").and_then(|(_, rest)| rest.split_once(" ;"));
-    let mut containers = Vec::new();
-    if is_running && let Some(ids) = said(&["docker", "ps", "--quiet"]).await {
-        let format = "--format={{.Name}} {{.HostConfig.RestartPolicy.Name}}";
-        let inspect: Vec<&str> =
-            ["docker", "inspect", format].into_iter().chain(ids.split_whitespace()).collect();
-        let policies = if ids.trim().is_empty() { None } else { said(&inspect).await };
-        containers.extend(policies.iter().flat_map(|text| text.lines()).filter_map(|line| {
-            let (name, policy) = line.split_once(' ')?;
-            Some((name.trim_start_matches('/').to_owned(), !["", "no"].contains(&policy.trim())))
-        }));
-    }
-    Some(Docker {
-        is_running,
-        command: command.map_or("", |(command, _)| command).to_owned(),
-        bridge,
-        containers,
     })
 }
 

@@ -1,8 +1,10 @@
 //! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends, so a step that has
 //! begun is finished, also if the connection is lost.
 
+mod docker;
 mod look;
 mod reach;
+mod run;
 mod unpack;
 
 use std::{
@@ -10,10 +12,9 @@ use std::{
     io::{self, Write as _},
     os::{
         fd::AsFd as _,
-        unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
+        unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     },
     path::{Path, PathBuf},
-    process::Stdio,
     time::Duration,
 };
 
@@ -43,7 +44,7 @@ use tokio::{
 use super::{
     files,
     screen::Screen,
-    wire::{Answer, Output, READY, Request},
+    wire::{Answer, READY, Request},
 };
 use crate::{exit::Exit, output::OutputFormat};
 
@@ -103,7 +104,7 @@ async fn clear_network() -> Result<()> {
 }
 
 async fn serve() -> Result<Exit> {
-    let _lock = lock().await?;
+    let _lock = lock(Path::new(LOCK), LOCK_LIMIT).await.context(LOCK)?;
     let mut out = io::stdout();
     writeln!(out, "{READY}")?;
     out.flush()?;
@@ -127,17 +128,27 @@ async fn serve() -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-async fn lock() -> Result<Flock<File>> {
-    let mut file = File::create(LOCK).context(LOCK)?;
-    for _ in 0..LOCK_LIMIT.as_secs() {
+/// Whoever can open a file can lock it, so only root may. Earlier releases left one that everybody can open: that is replaced when it is free,
+/// or when it has been waited for long enough.
+async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
+    let mut pauses = limit.as_secs();
+    loop {
+        let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+        let is_public = file.metadata()?.mode() & 0o077 != 0;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => return Ok(lock),
-            Err((back, Errno::EWOULDBLOCK)) => file = back,
-            Err((_, error)) => bail!("{LOCK}: {error}"),
+            // Another command has just replaced it.
+            Ok(lock) if lock.metadata()?.nlink() == 0 => {}
+            Ok(lock) if !is_public => return Ok(lock),
+            Ok(_held) => std::fs::remove_file(path)?,
+            Err((_, Errno::EWOULDBLOCK)) if pauses > 0 => {
+                pauses -= 1;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
+            Err((_, Errno::EWOULDBLOCK)) => bail!("another `cli cluster` works on this host"),
+            Err((_, error)) => bail!(error),
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    bail!("another `cli cluster` works on this host")
 }
 
 async fn answer(
@@ -161,9 +172,12 @@ async fn answer(
             json(write(&path, 0o755, &program).with_context(|| path.display().to_string())?)
         }
         Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
-        Request::Run { command, limit_s } => json(output(&command, Duration::from_secs(limit_s)).await?),
+        Request::Run { command, limit_s } => json(run::output(&command, Duration::from_secs(limit_s)).await?),
         Request::Answer { ports } => json(answering.start(&ports).await),
         Request::Reach { targets } => json(reach::reach(&targets).await),
+        Request::Tunnel => json(look::tunnel(&Netlink::open()?).await),
+        Request::ConfigureDocker { restart } => json(docker::configure(restart).await?),
+        Request::ReleaseDocker => json(docker::release().await?),
         Request::ClearNetwork => json(clear_network().await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);
@@ -208,21 +222,23 @@ pub(super) fn key(path: &Path) -> Result<String> {
     Ok(issue::csr(&request, &key)?)
 }
 
-/// Runs a program to its end, without input.
-async fn output(command: &[String], limit: Duration) -> Result<Output> {
-    let (program, arguments) = command.split_first().context("no program")?;
-    let child = tokio::process::Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .with_context(|| program.clone())?;
-    let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
-        return Ok(Output { stderr: format!("not done after {} s", limit.as_secs()), ..Output::default() });
-    };
-    let ended = ended?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_can_hold_the_lock() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lock");
+        for is_held in [false, true] {
+            let public = File::create(&path).unwrap();
+            public.set_permissions(Permissions::from_mode(0o644)).unwrap();
+            let _held = is_held.then(|| Flock::lock(public, FlockArg::LockShared).unwrap());
+            let _own = lock(&path, Duration::ZERO).await.unwrap();
+            assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+            assert!(lock(&path, Duration::ZERO).await.is_err());
+            std::fs::remove_file(&path).unwrap();
+        }
+    }
 }

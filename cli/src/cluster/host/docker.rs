@@ -1,0 +1,399 @@
+//! Docker on this host: reads its settings, gives it the subnet, and takes that back if Docker does not work with it.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    net::{IpAddr, Ipv4Addr},
+    os::unix::fs::symlink,
+    path::Path,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay::{net::netlink::Netlink, types::Subnet, wire::env::variables};
+use serde_json::Value;
+
+use super::run::{LIMIT, output, said};
+use crate::{
+    cluster::{
+        checked::last_line,
+        dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
+        files,
+        wire::{Docker, DockerOption},
+    },
+    replace::replace,
+};
+
+const BRIDGE: &str = "docker0";
+const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+/// Where Docker keeps its networks, with the address that it gives docker0 unless it is told another.
+const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
+const SNAP: &str = "snap.docker.dockerd";
+/// What Docker, or its containers, may take to start or to stop.
+const STEP: Duration = Duration::from_secs(120);
+
+fn text(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// What `systemctl show` says about a unit.
+struct Unit(String);
+
+impl Unit {
+    async fn loaded(name: &str) -> Option<Self> {
+        let properties = "--property=LoadState,ActiveState,SubState,ExecStart,FragmentPath,DropInPaths,Environment,EnvironmentFiles";
+        let unit = Self(said(&["systemctl", "show", properties, name]).await?);
+        (unit.get("LoadState") == "loaded").then_some(unit)
+    }
+
+    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn get(&self, name: &str) -> &str {
+        self.all(name).next().unwrap_or_default()
+    }
+
+    /// The command line that it would have without our drop-ins, as it is written there.
+    fn own_command(&self) -> String {
+        // A copy of the first one is the operator's.
+        let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
+        let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
+        let written =
+            paths.filter(|path| !is_ours(path)).filter_map(|path| exec_start(&text(path))).next_back();
+        written.unwrap_or_else(|| {
+            let shown =
+                self.get("ExecStart").split_once("argv[]=").and_then(|(_, rest)| rest.split_once(" ;"));
+            shown.map_or("", |(command, _)| command).to_owned()
+        })
+    }
+
+    /// The variables of its command line, but for those that the first drop-in makes.
+    fn environment(&self) -> BTreeMap<String, String> {
+        // Quoted like the words of a shell: `A=1 "B=2 3"`.
+        let parts = self.get("Environment").split('"').enumerate();
+        let words =
+            parts.flat_map(|(at, part)| if at % 2 == 1 { vec![part] } else { part.split(' ').collect() });
+        let pairs = words.filter_map(|word| word.split_once('='));
+        let mut all: BTreeMap<_, _> =
+            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let paths = self.all("EnvironmentFiles").filter_map(|file| file.split(" (").next());
+        all.extend(
+            paths.filter(|path| *path != "/run/docker-subnet.env").flat_map(|path| variables(&text(path))),
+        );
+        all
+    }
+}
+
+fn is_linked() -> bool {
+    fs::read_link(DROP_IN).is_ok_and(|target| target == Path::new(files::DOCKER_CONF))
+}
+
+/// The last command line in a unit's file.
+fn exec_start(unit: &str) -> Option<String> {
+    let lines: Vec<&str> = unit.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])).collect();
+    let joined = lines.join("\n").replace("\\\n", " ");
+    let (_, command) = joined
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .rfind(|(name, _)| name.trim() == "ExecStart")?;
+    Some(command.trim().to_owned()).filter(|command| !command.is_empty())
+}
+
+/// The options that matter, from a command line and from the file that it names.
+fn options(
+    command: &str,
+    environment: &BTreeMap<String, String>,
+    read: impl Fn(&str) -> String,
+) -> Vec<DockerOption> {
+    let words = command.split_whitespace().flat_map(|word| {
+        let variable = word.strip_prefix('$').and_then(|name| environment.get(name.trim_matches(['{', '}'])));
+        variable.map_or(word, String::as_str).split_whitespace()
+    });
+    let mut words = words.map(|word| word.trim_matches(['"', '\''])).peekable();
+    let (mut found, mut file) = (Vec::new(), DAEMON_JSON);
+    while let Some(word) = words.next() {
+        let Some(option) = word.strip_prefix('-') else { continue };
+        let (name, value) = option.split_once('=').unwrap_or_else(|| {
+            (option, words.next_if(|next| !next.starts_with(['-', '$'])).unwrap_or("true"))
+        });
+        let value = value.trim_matches(['"', '\'']);
+        match name.trim_start_matches('-') {
+            "config-file" => file = value,
+            name => {
+                let name = if name == "b" { "bridge" } else { name };
+                found.push(DockerOption { name: name.to_owned(), value: value.to_owned(), file: None });
+            }
+        }
+    }
+    // With a file that is no JSON, Docker itself says what is wrong.
+    let settings: BTreeMap<String, Value> =
+        serde_json::from_str(read(file).trim_start_matches('\u{feff}')).unwrap_or_default();
+    found.extend(settings.into_iter().map(|(name, value)| {
+        let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        DockerOption { name, value, file: Some(file.to_owned()) }
+    }));
+    found.retain(|option| dockerd::is_relevant(&option.name));
+    found
+}
+
+/// The unit of a dockerd that runs in the host's own network, unlike one in a container or of a user.
+fn running_unit() -> Option<String> {
+    let network = fs::read_link("/proc/self/ns/net").ok()?;
+    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find_map(|process| {
+        if text(process.join("comm")) != "dockerd\n" || fs::read_link(process.join("ns/net")).ok()? != network
+        {
+            return None;
+        }
+        text(process.join("cgroup"))
+            .split(['/', '\n'])
+            .find_map(|part| part.strip_suffix(".service"))
+            .map(str::to_owned)
+    })
+}
+
+/// The address of docker0.
+async fn bridge() -> Option<Ipv4Addr> {
+    let interfaces = Netlink::open().ok()?.interfaces().await.ok()?;
+    interfaces.into_iter().find(|interface| interface.name == BRIDGE)?.addresses.into_iter().find_map(|ip| {
+        match ip {
+            IpAddr::V4(ip) => Some(ip),
+            IpAddr::V6(_) => None,
+        }
+    })
+}
+
+/// The containers that run, and whether they have a restart policy.
+async fn containers() -> Option<Vec<(String, bool)>> {
+    let ids = said(&["docker", "ps", "--quiet"]).await.filter(|ids| !ids.trim().is_empty())?;
+    let format = "--format={{.Name}} {{.HostConfig.RestartPolicy.Name}}";
+    let inspect: Vec<&str> =
+        ["docker", "inspect", format].into_iter().chain(ids.split_whitespace()).collect();
+    // It fails if one has ended meanwhile, and still tells of the others.
+    let policies = output(&inspect, LIMIT).await.ok()?.stdout;
+    let all = policies.lines().filter_map(|line| {
+        let (name, policy) = line.split_once(' ')?;
+        Some((name.trim_start_matches('/').to_owned(), !["", "no"].contains(&policy.trim())))
+    });
+    Some(all.collect())
+}
+
+/// Docker as it is now, if the host has it.
+pub(super) async fn inspect() -> Option<Docker> {
+    let running = running_unit();
+    let mut names = running.as_deref().into_iter().chain(["docker", SNAP]);
+    let (name, unit) = loop {
+        let name = names.next()?;
+        if let Some(unit) = Unit::loaded(name).await {
+            break (name, unit);
+        }
+    };
+    let is_running = unit.get("ActiveState") == "active";
+    let command = unit.own_command();
+    Some(Docker {
+        is_running,
+        has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
+        other_unit: (name != "docker").then(|| name.to_owned()),
+        options: options(&command, &unit.environment(), |path| text(path)),
+        command,
+        command_drop_in: text(COMMAND_DROP_IN),
+        bridge: bridge().await,
+        containers: if is_running { containers().await.unwrap_or_default() } else { Vec::new() },
+    })
+}
+
+async fn succeed(command: &[&str]) -> Result<()> {
+    let ended = output(command, STEP).await?;
+    ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
+    Ok(())
+}
+
+fn remove(path: &str) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
+        _ => Ok(()),
+    }
+}
+
+/// Makes or removes the link that is the first drop-in, and gives the second one this text, or removes it.
+async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
+    // The second one does not work without the first.
+    if second.is_empty() {
+        remove(COMMAND_DROP_IN)?;
+    }
+    if link && !is_linked() {
+        fs::create_dir_all(Path::new(DROP_IN).with_file_name(""))?;
+        symlink(files::DOCKER_CONF, DROP_IN).context(DROP_IN)?;
+    } else if !link && is_linked() {
+        remove(DROP_IN)?;
+    }
+    if !second.is_empty() {
+        replace(Path::new(COMMAND_DROP_IN), second).context(COMMAND_DROP_IN)?;
+    }
+    succeed(&["systemctl", "daemon-reload"]).await
+}
+
+/// Starts or stops the containers that ran, or only those with a restart policy.
+async fn tell_containers(docker: &Docker, verb: &str, all: bool) -> Result<()> {
+    let names =
+        docker.containers.iter().filter(|(_, comes_back)| all || *comes_back).map(|(name, _)| name.as_str());
+    let command: Vec<&str> = ["docker", verb].into_iter().chain(names).collect();
+    if command.len() > 2 { succeed(&command).await } else { Ok(()) }
+}
+
+/// With `live-restore`, containers outlive dockerd, and it keeps the old network as long as they do.
+async fn stop_survivors(docker: &Docker) {
+    if docker.is_on("live-restore") {
+        // One may have ended by itself. If one runs on, docker0 shows it.
+        let _ = tell_containers(docker, "stop", true).await;
+    }
+}
+
+/// Starts those again that a restart of Docker would have brought back.
+async fn start_survivors(docker: &Docker) -> Result<()> {
+    if !docker.is_on("live-restore") {
+        return Ok(());
+    }
+    tell_containers(docker, "start", false).await.context("a container does not start again")
+}
+
+async fn restart() -> Result<()> {
+    // systemd refuses a fourth start within a minute.
+    for unit in ["docker.service", "docker.socket"] {
+        let _ = succeed(&["systemctl", "reset-failed", unit]).await;
+    }
+    let Err(error) = succeed(&["systemctl", "restart", "docker"]).await else { return Ok(()) };
+    let logged =
+        said(&["/bin/sh", "-c", &files::last_words("docker")]).await.filter(|line| !line.trim().is_empty());
+    bail!("Docker does not start: {}", logged.map_or_else(|| error.to_string(), |line| last_line(&line)))
+}
+
+/// Gives Docker's unit the host's subnet, and with `is_to_restart` Docker itself.
+pub(super) async fn configure(is_to_restart: bool) -> Result<()> {
+    let subnet_env = text(files::SUBNET_ENV);
+    let Some(docker) = inspect().await else {
+        return if Path::new(DROP_IN).exists() { Ok(()) } else { set_drop_ins(true, "").await };
+    };
+    let gateway = dockerd::gateway(&subnet_env);
+    ensure!(gateway.is_some() || !is_to_restart, "the host has no subnet for Docker: journalctl -u overlayd");
+    let was_linked = is_linked();
+    match Setup::of(&docker, &subnet_env) {
+        Setup::DropIns(second) => set_drop_ins(true, &second).await?,
+        Setup::ByOperator => {}
+        Setup::Impossible(why) => bail!(why),
+    }
+    if !is_to_restart {
+        return Ok(());
+    }
+    stop_survivors(&docker).await;
+    let why = match (restart().await, bridge().await) {
+        (Err(error), _) => error.to_string(),
+        (Ok(()), found) if found == gateway => return start_survivors(&docker).await,
+        (Ok(()), found) => {
+            let found = found.map_or("no address".to_owned(), |address| address.to_string());
+            format!(
+                "after a restart docker0 has {found}, which is not of the host's subnet: systemctl cat docker"
+            )
+        }
+    };
+    set_drop_ins(was_linked, &docker.command_drop_in)
+        .await
+        .with_context(|| format!("{why}. That cannot be taken back"))?;
+    if let Err(error) = restart().await {
+        bail!("{why}. It has its former settings again, and is down with these, too. {error}");
+    }
+    let containers = match tell_containers(&docker, "start", true).await {
+        Ok(()) => String::new(),
+        Err(error) => format!(", but not all of its containers: {error}"),
+    };
+    bail!("{why}. Docker runs with its former settings again{containers}")
+}
+
+/// Gives Docker its own network back. overlayd must have ended.
+pub(super) async fn release() -> Result<()> {
+    if fs::symlink_metadata(DROP_IN).is_err() {
+        return Ok(());
+    }
+    // It may wait for a subnet.
+    let is_wanted = Unit::loaded("docker")
+        .await
+        .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
+    let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
+    let netlink = Netlink::open()?;
+    if let Some(docker) = &docker {
+        stop_survivors(docker).await;
+        let custom = said(&["docker", "network", "ls", "--quiet", "--filter", "type=custom"]).await;
+        if custom.is_some_and(|networks| networks.trim().is_empty()) {
+            succeed(&["systemctl", "stop", "docker"]).await?;
+            remove(NETWORKS)?;
+        } else if let Some(free) = free_network(&netlink).await {
+            // The operator's networks are in the same file. So Docker is told another address once, which it keeps from then on.
+            let subnet_env = format!("FLANNEL_SUBNET={}/16\nFLANNEL_MTU=1500\n", free.first_host());
+            fs::create_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""))?;
+            remove(files::SUBNET_ENV)?;
+            fs::File::create_new(files::SUBNET_ENV)
+                .and_then(|mut file| io::Write::write_all(&mut file, subnet_env.as_bytes()))?;
+            // The drop-in wants overlayd, which must not start again.
+            succeed(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
+        }
+    }
+    if is_wanted {
+        succeed(&["systemctl", "stop", "docker"]).await?;
+    }
+    let _ = netlink.delete_link(BRIDGE).await;
+    remove(COMMAND_DROP_IN)?;
+    remove(DROP_IN)?;
+    succeed(&["systemctl", "daemon-reload"]).await?;
+    if is_wanted {
+        restart().await?;
+    }
+    let Some(docker) = docker else { return Ok(()) };
+    start_survivors(&docker).await
+}
+
+/// The first of Docker's usual networks that the host does not use for anything else.
+async fn free_network(netlink: &Netlink) -> Option<Subnet> {
+    let mut used = netlink.host_state(None, Some(Subnet::ANY)).await.ok()?.networks;
+    used.retain(|used| used.interface != BRIDGE && used.network.len() > 0);
+    let mut usual = (17..32).filter_map(|second| Subnet::new([172, second, 0, 0].into(), 16));
+    usual.find(|network| !used.iter().any(|used| used.network.overlaps(*network)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_command_line_of_a_unit_counts() {
+        let unit = "[Service]\nExecStartPre=/bin/true\nExecStart=\nExecStart = /usr/bin/dockerd \\\n# why\n  \"--label=a b\"\n#ExecStart=x\n";
+        assert_eq!(exec_start(unit).as_deref(), Some("/usr/bin/dockerd  \"--label=a b\""));
+        assert_eq!(exec_start("[Service]\nEnvironment=A=1\n"), None);
+    }
+
+    #[test]
+    fn options_are_found_in_variables_and_in_the_file_that_is_named() {
+        let unit = Unit("Environment=A=1 \"OPTIONS=-b br0 --live-restore\"\n".to_owned());
+        let read = |path: &str| {
+            assert_eq!(path, "/etc/other.json");
+            r#"{"mtu": 1400, "bip": "10.0.0.1/24", "debug": true}"#.to_owned()
+        };
+        let found = options(
+            "/usr/bin/dockerd -H fd:// $OPTIONS $NONE --config-file /etc/other.json",
+            &unit.environment(),
+            read,
+        );
+        let found: Vec<_> = found
+            .iter()
+            .map(|option| (option.name.as_str(), option.value.as_str(), option.file.is_some()))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                ("bridge", "br0", false),
+                ("live-restore", "true", false),
+                ("bip", "10.0.0.1/24", true),
+                ("mtu", "1400", true)
+            ]
+        );
+    }
+}

@@ -1,0 +1,35 @@
+//! Runs the host's programs, each with a time limit.
+
+use std::{process::Stdio, time::Duration};
+
+use anyhow::{Context as _, Result};
+
+use crate::cluster::wire::Output;
+
+/// How long a program may take that only tells something.
+pub(super) const LIMIT: Duration = Duration::from_secs(10);
+
+/// Runs a program to its end, without input.
+pub(super) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
+    let (program, arguments) = command.split_first().context("no program")?;
+    let child = tokio::process::Command::new(program.as_ref())
+        .args(arguments.iter().map(AsRef::<str>::as_ref))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .with_context(|| program.as_ref().to_owned())?;
+    let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
+        return Ok(Output { stderr: format!("not done after {} s", limit.as_secs()), ..Output::default() });
+    };
+    let ended = ended?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
+}
+
+/// What a program prints, if it succeeds.
+pub(super) async fn said(command: &[&str]) -> Option<String> {
+    let output = output(command, LIMIT).await.ok()?;
+    (output.code == Some(0)).then_some(output.stdout)
+}

@@ -1,0 +1,79 @@
+//! How `cli cluster` logs in. A script stands in for `ssh`, and gives the command to a real shell, with a name and a network of its own.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duration};
+
+use tempfile::TempDir;
+use weft_test_support::{
+    command::{self, Output},
+    programs,
+};
+
+const SSH: &str = r#"
+case " $* " in *" -O "*) exit 0 ;; *" -oRemoteCommand=none "*) ;; *) echo "Cannot execute command-line and remote command." >&2; exit 255 ;; esac
+while [ "$1" != -- ]; do shift; done
+export HOST=${2#*@} HOME=$PWD/home
+exec unshare --uts --net --mount sh -c 'hostname "${HOST%:*}"; mount -t tmpfs run /run
+    ip link add eth0 up type veth peer name eth1; ip address add 10.0.0.1/24 dev eth0
+    exec "$LOGIN_SHELL" -c "$0"' "$3"
+"#;
+
+/// The operator's directory, which has the hosts' home directory and the programs that stand in for others.
+struct Stage(TempDir);
+
+impl Stage {
+    fn new(programs: &[(&str, &str)]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("home/.cache")).unwrap();
+        for (name, script) in [("ssh", SSH)].iter().chain(programs) {
+            let path = dir.path().join(name);
+            fs::write(&path, format!("#!/bin/sh\n{script}")).unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        Self(dir)
+    }
+
+    /// Runs a line of the operator, and sees that nothing stays on the hosts.
+    fn run(&self, login_shell: &str, line: &str, input: &str) -> Output {
+        let (dir, ours) = (self.0.path(), programs::directory().unwrap());
+        let path = format!("{}:{}:{}", dir.display(), ours.display(), std::env::var("PATH").unwrap());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", line]).current_dir(dir).env("PATH", path).env("LOGIN_SHELL", login_shell);
+        let out = command::run_with(&mut shell, input.as_bytes(), Duration::from_secs(300)).unwrap();
+        assert_eq!(fs::read_dir(dir.join("home/.cache")).unwrap().count(), 0, "{out}");
+        out
+    }
+}
+
+#[test]
+fn tcsh_and_a_login_script_without_a_line_end_are_no_obstacle() {
+    programs::tool("tcsh").unwrap();
+    let stage = Stage::new(&[]);
+    fs::write(stage.0.path().join("home/.tcshrc"), "printf 'hello \\377'\n").unwrap();
+    let out = stage.run("tcsh", "cli cluster check root@web1:2222", "");
+    assert!(out.stdout.starts_with("1 host reached"), "{out}");
+}
+
+#[test]
+fn a_login_script_cannot_fill_the_memory() {
+    let out = Stage::new(&[("chatty", "exec yes")]).run("chatty", "cli cluster check web1", "");
+    assert!(out.exits(1).unwrap().contains("web1: its login scripts print more than 1 MiB"), "{out}");
+}
+
+#[test]
+fn sudo_that_wants_a_terminal_has_a_cure() {
+    let sudo = "echo 'sudo: sorry, you must have a tty to run sudo' >&2; exit 1";
+    let out = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]).run("sh", "cli cluster check ops@web1", "");
+    assert!(out.exits(1).unwrap().contains("Defaults:USER !requiretty"), "{out}");
+}
+
+#[test]
+fn a_password_goes_only_to_the_host_for_which_it_was_typed() {
+    let sudo = r#"printf %s "$3" >&2; read -r password; echo "$password" >"$HOST.password"; exit 1"#;
+    let stage = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]);
+    let line = "script --quiet --command 'cli cluster check ops@web1 ops@web2' /dev/null";
+    let out = stage.run("sh", line, "first\nsecond\n");
+    let mut got = ["web1", "web2"]
+        .map(|host| fs::read_to_string(stage.0.path().join(format!("{host}.password"))).unwrap());
+    got.sort();
+    assert_eq!(got, ["first\n", "second\n"], "{out}");
+}

@@ -1,0 +1,58 @@
+//! `cli cluster` on a host whose Docker has settings of its own. A part of the test in `install_guide.rs`, which has the machines.
+
+use anyhow::{Result, ensure};
+use weft_tests::command::Output;
+use weft_tests::machine::Machine;
+
+fn says(output: &Output, code: i32, words: &str) -> Result<()> {
+    ensure!(output.exits(code)?.contains(words), "no `{words}` in {output}");
+    Ok(())
+}
+
+/// The host, which is in no cluster, gets one and leaves it again. `asks` runs a line of the operator.
+pub(crate) fn are_kept(
+    host: &Machine,
+    name: &str,
+    ssh: &str,
+    asks: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
+    let cluster = |words: &str| asks(&format!("mkdir -p docker; cd docker; cli cluster {words}"));
+    let up = || cluster(&format!("up {ssh} --network 10.77.0.0/16 --yes --restart-docker"));
+    let shop = "docker exec shop busybox ip address show eth0";
+
+    host.run(r#"mkdir -p /etc/docker; echo '{"bip": "172.26.0.1/16"}' >/etc/docker/daemon.json"#)?.ok()?;
+    says(&up()?, 3, "Docker has \"bip\" in /etc/docker/daemon.json")?;
+
+    // The unit has an option of its own, and does not start with our drop-in.
+    let own = r#"echo '{"mtu": 1300, "live-restore": true}' >/etc/docker/daemon.json
+        mkdir -p /etc/systemd/system/docker.service.d; cd /etc/systemd/system/docker.service.d
+        printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// --label=own=yes\n' >override.conf
+        printf '[Service]\nExecStartPre=/usr/bin/test ! -e %s/weft.conf\n' $PWD >picky.conf
+        systemctl daemon-reload; systemctl reset-failed docker; systemctl restart docker
+        docker network create own
+        docker run --detach --restart unless-stopped --stop-timeout 0 --name shop busybox sleep 9999"#;
+    host.run(own)?.ok()?;
+    let failed = up()?;
+    let printed = format!("{}{}", failed.exits(1)?, failed.stderr);
+    ensure!(
+        printed.contains("runs with its former settings again") && !printed.contains("uses the subnet"),
+        "{failed}"
+    );
+    says(&host.run(shop)?, 0, "inet 172.17.0.")?;
+
+    host.run("rm /etc/systemd/system/docker.service.d/picky.conf; systemctl daemon-reload")?.ok()?;
+    says(&up()?, 0, "Docker uses the subnet")?;
+    for words in ["inet 10.77.", "mtu 1300"] {
+        says(&host.run(shop)?, 0, words)?;
+    }
+    says(&host.run("docker info")?, 0, "own=yes")?;
+    says(&up()?, 0, "nothing to do")?;
+
+    cluster(&format!("remove {name} --yes --restart-docker"))?.ok()?;
+    says(&host.run(&format!("docker network inspect own >/dev/null; {shop}"))?, 0, "inet 172.17.0.")?;
+    says(
+        &host.run("ls /etc/systemd/system/docker.service.d; systemctl is-active overlayd")?,
+        3,
+        "override.conf\ninactive",
+    )
+}
