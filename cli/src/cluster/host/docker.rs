@@ -262,10 +262,16 @@ async fn restart() -> Result<()> {
     for unit in ["docker.service", "docker.socket"] {
         let _ = succeed(&["systemctl", "reset-failed", unit]).await;
     }
-    let Err(error) = succeed(&["systemctl", "restart", "docker"]).await else { return Ok(()) };
-    let logged =
-        said(&["/bin/sh", "-c", &files::last_words("docker")]).await.filter(|line| !line.trim().is_empty());
-    bail!("Docker does not start: {}", logged.map_or_else(|| error.to_string(), |line| last_line(&line)))
+    if succeed(&["systemctl", "restart", "docker"]).await.is_ok() {
+        return Ok(());
+    }
+    // If dockerd has not even been started, its last line is that of an orderly end.
+    match said(&["/bin/sh", "-c", &files::last_words("docker")]).await {
+        Some(line) if !line.trim().is_empty() && !line.contains("level=info") => {
+            bail!("Docker does not start: {}", last_line(&line))
+        }
+        _ => bail!("Docker does not start (journalctl -u docker)"),
+    }
 }
 
 /// Gives Docker's unit the host's subnet, and with `is_to_restart` Docker itself.
