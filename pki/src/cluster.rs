@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 
 use crate::disk::{Access, File};
 use crate::host::Host;
+use crate::identity::HostIdentity;
 use crate::issue::{self, Authority, IssueError, Warning};
 use crate::key::{KeyError, KeySpec, PrivateKey};
 use crate::profile::{BACKDATE, CaConstraint, Profile};
@@ -191,6 +192,13 @@ pub fn leaf(name: &str, spec: &ClusterSpec) -> (CertRequest, Profile) {
     let usages = Usages { key: key_usages(spec.key), extended };
     let profile = Profile { expiry: spec.expiry, usages, ..Profile::default() };
     (CertRequest { subject, hosts, key: spec.key, ca: None }, profile)
+}
+
+/// As [`leaf`], for a certificate that says which host it belongs to.
+pub fn leaf_of_host(name: &str, spec: &ClusterSpec, host: &HostIdentity) -> (CertRequest, Profile) {
+    let (mut request, profile) = leaf(name, spec);
+    request.hosts.push(Host::Uri(host.uri()));
+    (request, profile)
 }
 
 /// Only RSA keys can encipher other keys (RFC 5480 section 3 and RFC 8410 section 5).

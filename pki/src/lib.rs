@@ -10,10 +10,11 @@
 //!
 //! [`revoke`] lists certificates that are not to be accepted any more. [`cluster`] does all of this for every certificate of a cluster, and [`kubernetes`] for one of Kubernetes. [`signing_request`] reads requests that come as PEM,
 //! and [`renew`] makes a new certificate for a CA. [`inspect`] shows what is in existing files, [`certinfo`] as cfssl does.
+//! [`identity`] says which host a certificate belongs to.
 //!
 //! Only [`disk`] accesses files, and nothing reads the clock: the caller passes the contents of a file, its
-//! name for error texts, and the time. [`key::PrivateKey::generate`] and [`serial::Serial::random`] take random
-//! numbers from the operating system.
+//! name for error texts, and the time. [`key::PrivateKey::generate`], [`serial::Serial::random`] and
+//! [`identity::HostId::random`] take random numbers from the operating system.
 
 #![warn(missing_docs)]
 
@@ -23,6 +24,7 @@ pub mod cluster;
 mod der;
 pub mod disk;
 pub mod host;
+pub mod identity;
 mod input;
 pub mod inspect;
 pub mod issue;

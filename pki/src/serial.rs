@@ -12,6 +12,13 @@ pub struct Serial([u8; 20]);
 #[error("the operating system gives no random numbers: {0}")]
 pub struct NoRandomness(#[from] rand::rngs::SysError);
 
+/// Random bytes from the operating system.
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], NoRandomness> {
+    let mut bytes = [0; N];
+    SysRng.try_fill_bytes(&mut bytes)?;
+    Ok(bytes)
+}
+
 impl Serial {
     /// Makes a serial number of these bytes, most significant first.
     ///
@@ -30,9 +37,7 @@ impl Serial {
     /// # Errors
     /// When the operating system gives no random numbers.
     pub fn random() -> Result<Self, NoRandomness> {
-        let mut bytes = [0; 20];
-        SysRng.try_fill_bytes(&mut bytes)?;
-        Ok(Self::from_bytes(bytes))
+        random_bytes().map(Self::from_bytes)
     }
 
     /// The number in decimal digits, as cfssl prints it.

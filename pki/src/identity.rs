@@ -1,0 +1,334 @@
+//! Whose a certificate is, and how it is named when it is revoked.
+//!
+//! A host of `cli cluster` has a random [`HostId`], which outlives its name, its addresses and its certificates. Each of its
+//! certificates has it in a subject alternative name:
+//!
+//! | URI | certificate of |
+//! |---|---|
+//! | `weft://host/ID` | a host with a member of the store |
+//! | `weft://node/ID?address=192.0.2.7&address=...` | a node, which the store allows only what overlayd needs |
+//!
+//! A node's addresses are not names of their own, because a certificate with those is valid for a member at that address.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use x509_parser::extensions::GeneralName;
+
+use crate::serial::NoRandomness;
+use crate::x509;
+
+const SCHEME: &str = "weft://";
+
+/// Why an identity cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The bytes are no certificate.
+    #[error("it is not a readable certificate")]
+    Certificate,
+    /// A URI of Weft's that this release does not know. It may limit the certificate, so it cannot be ignored.
+    #[error("it has the identity {0:?}, which this release does not know")]
+    Uri(String),
+    /// The certificate names several hosts.
+    #[error("it has the identities of several hosts")]
+    Several,
+    /// A text that is no id, hash or revocation.
+    #[error("{text:?} is not {expected}")]
+    Text {
+        /// The text.
+        text: String,
+        /// What it should be.
+        expected: &'static str,
+    },
+}
+
+/// Identifies a host for as long as it is in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HostId([u8; 16]);
+
+impl HostId {
+    /// An id that no other host has.
+    ///
+    /// # Errors
+    /// The operating system gives no random numbers.
+    pub fn random() -> Result<HostId, NoRandomness> {
+        crate::serial::random_bytes().map(HostId)
+    }
+
+    /// The id with these bytes.
+    pub const fn from_bytes(bytes: [u8; 16]) -> HostId {
+        HostId(bytes)
+    }
+
+    /// Its bytes.
+    pub const fn as_bytes(&self) -> &[u8; 16] {
+        &self.0
+    }
+}
+
+/// The SHA-256 of a public key (of its `SubjectPublicKeyInfo`), which is the same in all certificates for that key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyHash([u8; 32]);
+
+/// The certificates that a store is to refuse: those that exist, and those that are issued later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Revocation {
+    /// All of a host.
+    Host(HostId),
+    /// All for a key.
+    Key(KeyHash),
+}
+
+/// What the certificates of a host say about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostIdentity {
+    /// Which host it is.
+    pub id: HostId,
+    /// Whether it has no member of the store, and may only do what overlayd needs.
+    pub is_node: bool,
+    /// The addresses that a node may advertise in its lease. Certificates of other hosts have none.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl HostIdentity {
+    /// The subject alternative name that says it.
+    pub fn uri(&self) -> String {
+        if !self.is_node {
+            return format!("{SCHEME}host/{}", self.id);
+        }
+        let addresses = self.addresses.iter().map(|address| format!("address={address}"));
+        let query = addresses.collect::<Vec<_>>().join("&");
+        format!("{SCHEME}node/{}{}{query}", self.id, if query.is_empty() { "" } else { "?" })
+    }
+
+    /// Reads what stands behind the scheme.
+    fn parse(text: &str) -> Option<HostIdentity> {
+        if let Some(id) = text.strip_prefix("host/") {
+            return Some(HostIdentity { id: id.parse().ok()?, is_node: false, addresses: Vec::new() });
+        }
+        let text = text.strip_prefix("node/")?;
+        let (id, query) = text.split_once('?').unwrap_or((text, ""));
+        let addresses = query.split_terminator('&').map(|pair| pair.strip_prefix("address=")?.parse().ok());
+        let addresses = addresses.collect::<Option<_>>()?;
+        Some(HostIdentity { id: id.parse().ok()?, is_node: true, addresses })
+    }
+}
+
+/// Whose a certificate is. Whether it is valid is not checked here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateIdentity {
+    /// Its key.
+    pub key: KeyHash,
+    /// Its host, if it names one.
+    pub host: Option<HostIdentity>,
+}
+
+impl CertificateIdentity {
+    /// Reads the first certificate of a PEM file.
+    ///
+    /// # Errors
+    /// [`IdentityError`].
+    pub fn from_pem(pem: &[u8]) -> Result<Self, IdentityError> {
+        Self::from_der(&CertificateDer::from_pem_slice(pem).map_err(|_| IdentityError::Certificate)?)
+    }
+
+    /// Reads a certificate.
+    ///
+    /// # Errors
+    /// [`IdentityError`].
+    pub fn from_der(der: &[u8]) -> Result<Self, IdentityError> {
+        let certificate = x509::certificate(der).map_err(|_| IdentityError::Certificate)?;
+        let mut key = [0; 32];
+        key.copy_from_slice(digest(&SHA256, certificate.public_key().raw).as_ref());
+        let names = certificate.subject_alternative_name().map_err(|_| IdentityError::Certificate)?;
+        let mut host = None;
+        for name in names.iter().flat_map(|names| &names.value.general_names) {
+            let GeneralName::URI(uri) = name else { continue };
+            let Some(rest) = uri.strip_prefix(SCHEME) else { continue };
+            let named = HostIdentity::parse(rest).ok_or_else(|| IdentityError::Uri((*uri).to_owned()))?;
+            if host.replace(named).is_some() {
+                return Err(IdentityError::Several);
+            }
+        }
+        Ok(CertificateIdentity { key: KeyHash(key), host })
+    }
+
+    /// The revocations that apply to it: that of its key, and that of its host.
+    pub fn revocations(&self) -> impl Iterator<Item = Revocation> + use<> {
+        let host = self.host.as_ref().map(|host| Revocation::Host(host.id));
+        std::iter::once(Revocation::Key(self.key)).chain(host)
+    }
+}
+
+fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+}
+
+/// Lower case only, so that each value has one spelling.
+fn read_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    if text.len() != 2 * N || !text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    let mut bytes = [0; N];
+    for (at, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok()?;
+    }
+    Some(bytes)
+}
+
+fn is_not(text: &str, expected: &'static str) -> IdentityError {
+    IdentityError::Text { text: text.to_owned(), expected }
+}
+
+impl fmt::Display for HostId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_hex(&self.0, f)
+    }
+}
+
+impl FromStr for HostId {
+    type Err = IdentityError;
+
+    fn from_str(text: &str) -> Result<Self, IdentityError> {
+        read_hex(text).map(HostId).ok_or_else(|| is_not(text, "a host's id (32 digits of 0-9 and a-f)"))
+    }
+}
+
+impl fmt::Display for KeyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_hex(&self.0, f)
+    }
+}
+
+impl FromStr for KeyHash {
+    type Err = IdentityError;
+
+    fn from_str(text: &str) -> Result<Self, IdentityError> {
+        read_hex(text).map(KeyHash).ok_or_else(|| is_not(text, "a key's hash (64 digits of 0-9 and a-f)"))
+    }
+}
+
+impl fmt::Display for Revocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Revocation::Host(id) => write!(f, "host-{id}"),
+            Revocation::Key(hash) => write!(f, "key-{hash}"),
+        }
+    }
+}
+
+impl FromStr for Revocation {
+    type Err = IdentityError;
+
+    fn from_str(text: &str) -> Result<Self, IdentityError> {
+        match text.split_once('-') {
+            Some(("host", id)) => id.parse().map(Revocation::Host),
+            Some(("key", hash)) => hash.parse().map(Revocation::Key),
+            _ => Err(is_not(text, "host-ID or key-HASH")),
+        }
+    }
+}
+
+macro_rules! serde_as_text {
+    ($($name:ty),*) => {$(
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    )*};
+}
+
+serde_as_text!(HostId, KeyHash, Revocation);
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod tests {
+    use proptest::prelude::*;
+    use time::OffsetDateTime;
+
+    use super::*;
+    use crate::cluster::{self, ClusterSpec, EXPIRY};
+    use crate::host::Host;
+    use crate::key::{Curve, KeySpec, PrivateKey};
+    use crate::serial::Serial;
+
+    const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
+    const ID: HostId = HostId([0xab; 16]);
+
+    /// Reads a new certificate for `key`, which has the identity of `host` and these URIs besides.
+    fn issued(
+        key: &PrivateKey,
+        host: Option<&HostIdentity>,
+        uris: &[&str],
+    ) -> Result<CertificateIdentity, IdentityError> {
+        let now = OffsetDateTime::from_unix_timestamp(1_800_000_000).unwrap();
+        let spec = ClusterSpec { hosts: Vec::new(), key: KEY, expiry: EXPIRY };
+        let (_, ca) = cluster::make_ca(&spec, now).unwrap();
+        let (mut request, profile) = match host {
+            Some(host) => cluster::leaf_of_host("overlay", &spec, host),
+            None => cluster::leaf("overlay", &spec),
+        };
+        request.hosts.extend(uris.iter().map(|uri| Host::parse(uri).unwrap()));
+        let issued = ca.issue(&request, &profile, key, Serial::random().unwrap(), now).unwrap();
+        CertificateIdentity::from_pem(issued.cert_pem.as_bytes())
+    }
+
+    #[test]
+    fn a_certificate_is_revoked_by_its_host_and_by_its_key() {
+        let [key, other] = [(); 2].map(|()| PrivateKey::generate(KEY).unwrap());
+        let addresses = ["10.0.0.7", "fd00::7"].map(|address| address.parse().unwrap()).into();
+        let node = HostIdentity { id: ID, is_node: true, addresses };
+        assert_eq!(node.uri(), format!("weft://node/{}?address=10.0.0.7&address=fd00::7", "ab".repeat(16)));
+        let member = HostIdentity { id: ID, is_node: false, addresses: Vec::new() };
+        let bare = HostIdentity { is_node: true, ..member.clone() };
+
+        let unnamed = issued(&key, None, &["spiffe://cluster/web1"]).unwrap();
+        assert_eq!(unnamed.revocations().collect::<Vec<_>>(), [Revocation::Key(unnamed.key)]);
+        assert_ne!(issued(&other, None, &[]).unwrap().key, unnamed.key);
+        for host in [node, member, bare] {
+            let named = issued(&key, Some(&host), &[]).unwrap();
+            let revocations: Vec<_> = named.revocations().collect();
+            assert_eq!(revocations, [Revocation::Key(unnamed.key), Revocation::Host(ID)]);
+            assert_eq!(named.host, Some(host));
+        }
+    }
+
+    #[test]
+    fn an_identity_that_is_not_understood_is_an_error() {
+        let key = PrivateKey::generate(KEY).unwrap();
+        for uri in
+            [format!("weft://guest/{ID}"), format!("weft://node/{ID}?prefix=/x"), "weft://node/1".into()]
+        {
+            assert_eq!(issued(&key, None, &[&uri]), Err(IdentityError::Uri(uri)));
+        }
+        let both = [format!("weft://host/{ID}"), format!("weft://node/{ID}")];
+        assert_eq!(issued(&key, None, &[&both[0], &both[1]]), Err(IdentityError::Several));
+        assert_eq!(CertificateIdentity::from_pem(b"none"), Err(IdentityError::Certificate));
+    }
+
+    proptest! {
+        #[test]
+        fn a_revocation_has_one_spelling(id in any::<[u8; 16]>(), hash in any::<[u8; 32]>(), noise in "(host-|key-)?[0-9a-fA-F+é]{30,33}") {
+            for revocation in [Revocation::Host(HostId(id)), Revocation::Key(KeyHash(hash))] {
+                let json = serde_json::to_string(&revocation).unwrap();
+                prop_assert_eq!(&json, &format!("\"{revocation}\""));
+                prop_assert_eq!(serde_json::from_str::<Revocation>(&json).unwrap(), revocation);
+            }
+            if let Ok(revocation) = noise.parse::<Revocation>() {
+                prop_assert_eq!(revocation.to_string(), noise);
+            }
+        }
+    }
+}
