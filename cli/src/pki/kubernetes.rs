@@ -1,17 +1,19 @@
 //! `cli pki init --kubernetes`: makes the certificates and kubeconfig files of a Kubernetes cluster.
 
 use std::fmt::Write as _;
+use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use flags::url::{self, HostPort};
 use overlay::types::Subnet;
 use pki::cluster::{ClusterSpec, file_names};
 use pki::disk::{self, DiskError};
+use pki::host::Host;
 use pki::key::KeySpec;
-use pki::kubernetes::{self, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node};
+use pki::kubernetes::{self, API_NAMES, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node};
 use time::OffsetDateTime;
 
 use super::init::InitArgs;
@@ -29,9 +31,49 @@ pub(super) struct KubernetesArgs {
     /// With --kubernetes: the addresses of services, as in the API server's --service-cluster-ip-range
     #[arg(long, value_name = "NETWORK", default_value = "10.96.0.0/12", requires = "kubernetes", value_parser = first_service)]
     service_cidr: IpAddr,
-    /// With --kubernetes: where clients find the API server [default: port 6443 of the first of --hosts]
-    #[arg(long, value_name = "URL", requires = "kubernetes")]
-    api_server: Option<String>,
+    /// With --kubernetes: where clients find the API server [default: port 6443 of the first of --hosts; without --hosts, that of admin.kubeconfig]
+    #[arg(long, value_name = "URL", requires = "kubernetes", value_parser = ApiServer::parse)]
+    api_server: Option<ApiServer>,
+}
+
+/// Where clients find the API server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ApiServer {
+    /// It has nothing that YAML gives a meaning to.
+    url: String,
+    /// The name that clients verify.
+    host: Host,
+}
+
+impl ApiServer {
+    fn parse(text: &str) -> Result<ApiServer, String> {
+        const FORM: &str = "write https://HOST or https://HOST:PORT, as in https://lb.example:6443";
+        let Some(("https", address, path)) = url::parts(text) else { return Err(FORM.to_owned()) };
+        let is_plain =
+            |text: &str, signs: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c));
+        if !is_plain(address, "-._:[]") || address.ends_with(':') || !is_plain(path, "-._~/") {
+            return Err(FORM.to_owned());
+        }
+        let address = HostPort::parse(address).map_err(|error| format!("{error}: {FORM}"))?;
+        let host = Host::parse(address.host()).map_err(|error| error.to_string())?;
+        Ok(ApiServer { url: text.to_owned(), host })
+    }
+
+    /// The one that is given; or that of an earlier run, if the hosts are those of that run too; or the first host.
+    fn choose(args: &InitArgs, first: &Host) -> anyhow::Result<ApiServer> {
+        if let Some(given) = &args.kubernetes.api_server {
+            return Ok(given.clone());
+        }
+        let path = args.out.join("admin.kubeconfig");
+        let earlier =
+            if args.hosts.is_none() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
+        let (url, source) = match earlier.lines().find_map(|line| line.trim().strip_prefix("server: ")) {
+            Some(url) => (url.to_owned(), path.display().to_string()),
+            None => (format!("https://{}", HostPort::new(&first.to_string(), 6443)), "--hosts".to_owned()),
+        };
+        ApiServer::parse(&url)
+            .map_err(|why| anyhow!("{source}: {url:?} is no URL of an API server. Give --api-server: {why}"))
+    }
 }
 
 fn parse_node(text: &str) -> Result<Node, String> {
@@ -63,28 +105,35 @@ fn first_service(networks: &str) -> Result<IpAddr, String> {
         .ok_or_else(|| format!("{first:?} is not a network, such as 10.96.0.0/12 or fd00:10:96::/112"))
 }
 
-pub(super) fn run(args: &InitArgs, servers: ClusterSpec, now: OffsetDateTime) -> anyhow::Result<ExitCode> {
+pub(super) fn run(
+    args: &InitArgs,
+    mut servers: ClusterSpec,
+    now: OffsetDateTime,
+) -> anyhow::Result<ExitCode> {
     ensure!(
         servers.key != KeySpec::Ed25519,
         "--key-algo: Kubernetes signs the tokens of service accounts with rsa or ecdsa only"
     );
     let given = &args.kubernetes;
-    let spec = KubernetesSpec {
-        service: given.service_cidr,
-        api_url: given
-            .api_server
-            .clone()
-            .unwrap_or_else(|| format!("https://{}", HostPort::new(&servers.hosts[0].to_string(), 6443))),
-        nodes: given.nodes.clone(),
-        servers,
-    };
+    let ApiServer { url: api_url, host } = ApiServer::choose(args, &servers.hosts[0])?;
+    let has_control_plane = args.hosts.is_some() || !args.reuse_ca || given.nodes.is_empty();
+    let name = host.to_string();
+    if !servers.hosts.contains(&host) && !API_NAMES.contains(&name.as_str()) && name != "127.0.0.1" {
+        if !has_control_plane {
+            super::complain(format_args!(
+                "warning: apiserver.pem does not name {host}, so nodes may refuse it: run this with --force and without --nodes as well"
+            ));
+        }
+        servers.hosts.push(host);
+    }
+    let spec = KubernetesSpec { service: given.service_cidr, api_url, nodes: given.nodes.clone(), servers };
     let dir = &args.out;
     let (mut made, cas) = if args.reuse_ca {
         (Made::default(), read_authorities(args, now)?)
     } else {
         kubernetes::make_authorities(&spec.servers, dir, now)?
     };
-    if args.hosts.is_some() || !args.reuse_ca || spec.nodes.is_empty() {
+    if has_control_plane {
         made.extend(kubernetes::make_control_plane(&spec, &cas, dir, now)?);
     }
     made.extend(kubernetes::make_nodes(&spec, &cas, dir, now)?);
@@ -131,6 +180,34 @@ mod tests {
         }
         for wrong in ["", "10.96.0.0", "10.96.0.0/32", "10.96.0.0/33", "fd00::/128", "x/8"] {
             first_service(wrong).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn the_api_server_is_a_url_with_a_host_that_a_certificate_can_name() {
+        for (url, host) in [
+            ("https://lb.example:6443", "lb.example"),
+            ("https://lb.example/clusters/a", "lb.example"),
+            ("https://[fd00::1]:6443/", "fd00::1"),
+        ] {
+            assert_eq!(
+                ApiServer::parse(url),
+                Ok(ApiServer { url: url.to_owned(), host: Host::parse(host).unwrap() })
+            );
+        }
+        let injected = "https://10.0.0.1:6443\n    insecure-skip-tls-verify: true";
+        for wrong in [
+            injected,
+            "lb:6443",
+            "http://lb",
+            "https://",
+            "https://lb:",
+            "https://lb:x",
+            "https://me@lb",
+            "https://*.lb",
+            "https://lb/ #",
+        ] {
+            ApiServer::parse(wrong).unwrap_err();
         }
     }
 
