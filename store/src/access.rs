@@ -2,6 +2,11 @@
 //!
 //! The client port looks here before a handler runs. What is not in the table does not exist for clients, and what the
 //! sender may not do is refused. `docs/security.md` shows the same table, and a test compares the two.
+//!
+//! The certificate of a node, a host without a member, opens only the rows that are marked for nodes, with or without users. [`node`] has
+//! its rights on keys.
+
+pub mod node;
 
 /// Who may make a request once users are required. Until then, whoever reaches the port may make all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +102,8 @@ pub struct RouteAccess {
     pub write: Who,
     /// Whether `--listen-metrics-urls` has it as well.
     pub is_for_metrics: bool,
+    /// Whether a node may use GET and HEAD. It may use no other method of any path.
+    pub is_for_nodes: bool,
 }
 
 /// A call of gRPC, and who may make it.
@@ -110,10 +117,12 @@ pub struct Rpc {
     pub is_stream: bool,
     /// Who may make it.
     pub who: Who,
+    /// Whether a node may make it.
+    pub is_for_nodes: bool,
 }
 
 const fn route(path: &'static str, methods: &'static str, read: Who, write: Who) -> RouteAccess {
-    RouteAccess { path, is_tree: false, methods, read, write, is_for_metrics: false }
+    RouteAccess { path, is_tree: false, methods, read, write, is_for_metrics: false, is_for_nodes: false }
 }
 
 impl RouteAccess {
@@ -123,6 +132,10 @@ impl RouteAccess {
 
     const fn also_for_metrics(self) -> RouteAccess {
         RouteAccess { is_for_metrics: true, ..self }
+    }
+
+    const fn also_for_nodes(self) -> RouteAccess {
+        RouteAccess { is_for_nodes: true, ..self }
     }
 
     /// Who may use this path with a method.
@@ -138,57 +151,70 @@ impl RouteAccess {
 
 /// All paths but those of [`RPCS`].
 pub static ROUTES: &[RouteAccess] = &[
-    route("/v2/keys", "HEAD,GET,PUT,POST,DELETE", Who::KeyUser, Who::KeyUser).with_all_below(),
-    route("/health", "GET", Who::Anybody, Who::Anybody).also_for_metrics(),
-    route("/livez", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics(),
-    route("/readyz", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics(),
-    route("/metrics", "GET", Who::Anybody, Who::Anybody).also_for_metrics(),
-    route("/version", "GET", Who::Anybody, Who::Anybody),
+    route("/v2/keys", "HEAD,GET,PUT,POST,DELETE", Who::KeyUser, Who::KeyUser)
+        .with_all_below()
+        .also_for_nodes(),
+    route("/health", "GET", Who::Anybody, Who::Anybody).also_for_metrics().also_for_nodes(),
+    route("/livez", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics().also_for_nodes(),
+    route("/readyz", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics().also_for_nodes(),
+    route("/metrics", "GET", Who::Anybody, Who::Anybody).also_for_metrics().also_for_nodes(),
+    route("/version", "GET", Who::Anybody, Who::Anybody).also_for_nodes(),
     route("/debug/vars", "GET", Who::Anybody, Who::Anybody),
     route("/config/local/log", "PUT", Who::Operator, Who::Operator),
-    route("/v2/machines", "GET,HEAD", Who::Anybody, Who::Anybody),
-    route("/v2/members", "GET,POST,DELETE,PUT", Who::Anybody, Who::Operator).with_all_below(),
-    route("/v2/stats/self", "GET", Who::Anybody, Who::Anybody),
+    route("/v2/machines", "GET,HEAD", Who::Anybody, Who::Anybody).also_for_nodes(),
+    route("/v2/members", "GET,POST,DELETE,PUT", Who::Anybody, Who::Operator)
+        .with_all_below()
+        .also_for_nodes(),
+    route("/v2/stats/self", "GET", Who::Anybody, Who::Anybody).also_for_nodes(),
     route("/v2/stats/store", "GET", Who::Anybody, Who::Anybody),
     route("/v2/stats/leader", "GET", Who::Anybody, Who::Anybody),
     route("/v2/auth/enable", "GET,PUT,DELETE", Who::Anybody, Who::UserManager),
     route("/v2/auth/users", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
     route("/v2/auth/roles", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
+    route("/weft/revoked", "GET,PUT", Who::Anybody, Who::Operator).with_all_below().also_for_nodes(),
 ];
 
 const fn unary(path: &'static str, json: &'static [&'static str], who: Who) -> Rpc {
-    Rpc { path, json, is_stream: false, who }
+    Rpc { path, json, is_stream: false, who, is_for_nodes: false }
 }
 
 const fn stream(path: &'static str, json: &'static [&'static str], who: Who) -> Rpc {
-    Rpc { path, json, is_stream: true, who }
+    Rpc { path, json, is_stream: true, who, is_for_nodes: false }
+}
+
+impl Rpc {
+    const fn also_for_nodes(self) -> Rpc {
+        Rpc { is_for_nodes: true, ..self }
+    }
 }
 
 /// All calls; the most frequent ones come first.
 pub static RPCS: &[Rpc] = &[
-    unary("/etcdserverpb.KV/Range", &["/kv/range"], Who::KeyUser),
+    unary("/etcdserverpb.KV/Range", &["/kv/range"], Who::KeyUser).also_for_nodes(),
     unary("/etcdserverpb.KV/Put", &["/kv/put"], Who::KeyUser),
-    unary("/etcdserverpb.KV/Txn", &["/kv/txn"], Who::KeyUser),
+    unary("/etcdserverpb.KV/Txn", &["/kv/txn"], Who::KeyUser).also_for_nodes(),
     unary("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], Who::KeyUser),
     unary("/etcdserverpb.KV/Compact", &["/kv/compaction"], Who::Root),
     // As in etcd, it has no form in JSON.
     stream("/etcdserverpb.KV/RangeStream", &[], Who::KeyUser),
-    stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher),
-    unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User),
+    stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher).also_for_nodes(),
+    unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User).also_for_nodes(),
     stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Who::KeyUser),
-    unary("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], Who::KeyUser),
+    unary("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], Who::KeyUser)
+        .also_for_nodes(),
     unary(
         "/etcdserverpb.Lease/LeaseTimeToLive",
         &["/lease/timetolive", "/kv/lease/timetolive"],
         Who::KeyUser,
-    ),
+    )
+    .also_for_nodes(),
     unary("/etcdserverpb.Lease/LeaseLeases", &["/lease/leases", "/kv/lease/leases"], Who::KeyUser),
-    unary("/etcdserverpb.Cluster/MemberList", &["/cluster/member/list"], Who::User),
+    unary("/etcdserverpb.Cluster/MemberList", &["/cluster/member/list"], Who::User).also_for_nodes(),
     unary("/etcdserverpb.Cluster/MemberAdd", &["/cluster/member/add"], Who::Operator),
     unary("/etcdserverpb.Cluster/MemberRemove", &["/cluster/member/remove"], Who::Operator),
     unary("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], Who::Operator),
     unary("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], Who::Operator),
-    unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], Who::User),
+    unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], Who::User).also_for_nodes(),
     // Every user may list alarms, and an operator may raise and end them: they concern the clients of both APIs.
     unary("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], Who::User),
     unary("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], Who::Root),
@@ -197,7 +223,7 @@ pub static RPCS: &[Rpc] = &[
     unary("/etcdserverpb.Maintenance/MoveLeader", &["/maintenance/transfer-leadership"], Who::Operator),
     unary("/etcdserverpb.Maintenance/Downgrade", &["/maintenance/downgrade"], Who::Root),
     stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], Who::RootOfBoth),
-    unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Who::Anybody),
+    unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Who::Anybody).also_for_nodes(),
     unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], Who::Root),
     unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], Who::UserManager),
     unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], Who::UserManager),

@@ -62,6 +62,18 @@ fn the_manual_has_the_same_table() {
 }
 
 #[test]
+fn the_manual_names_all_that_a_node_may_ask_for() {
+    let paths = ROUTES.iter().filter(|route| route.is_for_nodes).map(|route| format!("`{}`", route.path));
+    let calls = RPCS.iter().filter(|call| call.is_for_nodes).filter_map(|call| call.path.rsplit('/').next());
+    let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
+    let row = format!("| ask for | reading {paths}; the calls {calls} |");
+    assert!(
+        include_str!("../../docs/security.md").contains(&row),
+        "docs/security.md must have this row:\n{row}"
+    );
+}
+
+#[test]
 fn every_call_of_the_api_is_in_the_table_and_no_other_one() {
     let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS).unwrap_or_else(|error| panic!("{error}"));
     // One version of a service that differs from the other in its name only.

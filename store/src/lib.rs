@@ -28,6 +28,7 @@ pub mod mvcc;
 pub mod node;
 pub mod private;
 pub mod replica;
+pub mod revocations;
 pub mod server;
 #[cfg(test)]
 mod small_disk;

@@ -13,6 +13,7 @@ mod mesh;
 mod mesh_faults;
 mod mirror;
 mod networks;
+mod node_certificates;
 mod operating_the_shortcut;
 mod own_networks;
 mod real_etcd;

@@ -3,6 +3,7 @@
 //! ```text
 //! nobody, a deleted user, ann ---- http ----+
 //! a certificate without a user --- https ---+--- member --- http, https --- metrics
+//! a node ---------------------- https ------+
 //! nobody -- https without certificates -----+
 //! nobody --- http --- store --proxy=on -----+
 //! ```
@@ -258,6 +259,8 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     let _proxy = start_proxy(dir.path(), &peers, proxied)?;
 
     let plain = format!("http://{plain}");
+    let asked = table(dir.path())?;
+    check_node(&secure_url, &[], &asked, dir.path())?;
     let read = early_client(dir.path(), &secure_url)?;
     read()?;
     let tokens = users(&plain)?;
@@ -281,10 +284,10 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         client("nobody, through a proxy", &through_proxy, &[]),
         client("root at the port for metrics", &format!("http://127.0.0.1:{metrics}"), &[&root, &root_basic]),
     ];
-    let asked = table(dir.path())?;
     for client in &clients {
         check(client, &asked, dir.path())?;
     }
+    check_node(&secure_url, &[&root, &root_basic], &asked, dir.path())?;
 
     // The ports with https when they ask for no certificates.
     let member = &mut cluster.members[0];
@@ -334,6 +337,27 @@ fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<(
         // It may say where it looks.
         let answer = answer.replace("/v2/keys/hidden", "");
         ensure!(may || !HIDDEN.iter().any(|hidden| answer.contains(hidden)), "it tells something: {what}");
+    }
+    Ok(())
+}
+
+/// Makes all requests with a node's certificate. Whatever else it shows, it gets only what overlayd and `cli health` need.
+fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Path) -> Result<()> {
+    const READS: &str =
+        "/health /livez /readyz /metrics /version /v2/machines /v2/members /v2/stats/self /weft/revoked";
+    const CALLS: &str = "/LeaseGrant /lease/grant /MemberList /member/list /Status /maintenance/status /Authenticate /authenticate";
+    pki::issue(dir, "node", &format!("URI:weft://node/{}", pki::host_id(1)))?;
+    let [cert, key] = ["node.pem", "node-key.pem"].map(|name| dir.join(name).display().to_string());
+    let headers = headers.iter().map(ToString::to_string).collect();
+    let node = AccessClient { name: "a node", url: url.to_owned(), headers, files: Some((cert, key)) };
+    for (AccessRequest { path, method, .. }, answer) in asked.iter().zip(ask(&node, asked, dir)?) {
+        let may = match *method {
+            "GET" | "HEAD" => READS.split(' ').any(|read| read == path),
+            _ => CALLS.split(' ').any(|call| path.ends_with(call)),
+        };
+        let is_refused =
+            answer.contains("a node's certificate may only") || *method == "HEAD" && answer.contains(" 403 ");
+        ensure!(is_refused != may, "a node: {method} {path}: {answer}");
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ mod metrics_names;
 mod migrate;
 mod range_stream;
 mod replace;
+mod revocations;
 mod snapshots;
 mod tls_clients;
 mod tls_peers;

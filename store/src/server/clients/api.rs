@@ -31,6 +31,7 @@ pub struct V3Limits {
 
 /// What the routes answer from.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "settings that do not depend on each other")]
 pub struct ApiContext {
     pub handle: MemberHandle,
     /// The other members.
@@ -53,4 +54,6 @@ pub struct ApiContext {
     pub serves_v2: bool,
     /// Whether only `/metrics` and `/health` are answered, as at `--listen-metrics-urls`.
     pub is_for_metrics: bool,
+    /// Whether clients and members on other hosts have to show a certificate.
+    pub demands_certificates: bool,
 }

@@ -1,7 +1,7 @@
 //! One client connection: TLS or plain, HTTP/1 or HTTP/2.
 //!
 //! It ends when the client closes it, when a timeout of [`super::activity`] expires, when a new connection needs its
-//! slot, or when the member stops.
+//! slot, when its certificate no longer counts, or when the member stops.
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -25,7 +25,7 @@ use super::api::ApiContext;
 use super::body::{ActiveRequest, RequestBody, TrackedBody};
 use super::first_line::FirstLine;
 use super::http2::Http2Stream;
-use super::identity::CertificateName;
+use super::identity::ClientCertificate;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
 use super::route;
 use super::slots::{ConnectionState, Slot};
@@ -36,7 +36,7 @@ use crate::server::limits::{
     WINDOW_BYTES,
 };
 use crate::server::socket::Socket;
-use crate::server::tls::{self, TlsStream};
+use crate::server::tls::{self, Guarded, ServerTls, TlsStream};
 
 /// Time for requests to end when the member stops. Watches never end by themselves and are cut off then.
 const STOPPING: Duration = Duration::from_secs(1);
@@ -84,8 +84,8 @@ pub(super) struct ClientConnection {
     pub(super) api: Arc<ApiContext>,
     /// The client.
     pub(super) from: SocketAddr,
-    /// The name in its certificate, if it has shown one.
-    pub(super) name: Option<CertificateName>,
+    /// Its certificate, if it has shown one.
+    pub(super) certificate: Option<Arc<ClientCertificate>>,
     pub(super) slot: Slot,
     /// Whether the member stops.
     pub(super) stop: watch::Receiver<bool>,
@@ -93,12 +93,12 @@ pub(super) struct ClientConnection {
 
 impl ClientConnection {
     /// Serves it to its end, and logs what the client did wrong.
-    pub(super) async fn serve(mut self, socket: Socket, tls: Option<Arc<rustls::ServerConfig>>) {
+    pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
         tune_client(&socket);
         // Each in memory of its own, or every connection would take as much as the larger one.
         let ended = match tls {
             None => Box::pin(self.plain(socket)).await,
-            Some(config) => Box::pin(self.secure(socket, config)).await,
+            Some(side) => Box::pin(self.secure(socket, side)).await,
         };
         let from = self.from;
         match ended {
@@ -117,23 +117,24 @@ impl ClientConnection {
         if is_http2 { Box::pin(self.http2(io)).await } else { self.http1(io).await }
     }
 
-    async fn secure(
-        &mut self,
-        socket: Socket,
-        config: Arc<rustls::ServerConfig>,
-    ) -> Result<(), ConnectionEnd> {
+    async fn secure(&mut self, socket: Socket, side: ServerTls) -> Result<(), ConnectionEnd> {
+        let config = Arc::clone(&side.config);
         // In memory of its own, which is free when it is done.
         let Some(stream) = Box::pin(self.shake_hands(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let shown = stream.session().peer_certificates().and_then(<[_]>::first);
         let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
         let own = shown.filter(|_| !tls::is_proxied(protocol));
-        self.name = own.and_then(tls::common_name).map(|name| CertificateName(name.into()));
-        if [tls::HTTP2, tls::PROXIED_HTTP2].contains(&protocol) {
-            Box::pin(self.http2(stream)).await
-        } else {
-            self.http1(stream).await
-        }
+        let guard = side.guard(stream.session(), None)?;
+        self.certificate = guard.as_ref().map(|guard| {
+            Arc::new(ClientCertificate {
+                name: own.and_then(tls::common_name),
+                identity: guard.identity().clone(),
+            })
+        });
+        let is_http2 = [tls::HTTP2, tls::PROXIED_HTTP2].contains(&protocol);
+        let stream = Guarded::new(stream, guard);
+        if is_http2 { Box::pin(self.http2(stream)).await } else { self.http1(stream).await }
     }
 
     /// Makes a TLS connection; `None` if the client fails to. It is boxed because every function that it is passed through has a
@@ -245,13 +246,13 @@ impl ClientConnection {
     fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> AnswerFuture + use<> {
         let is_http2 = parking.is_none();
         let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
-        let name = self.name.clone();
+        let certificate = self.certificate.clone();
         move |request| {
             // Here, and then passed on by reference: what is passed by value through async functions takes space in
             // each of them, and all of that is allocated for every request.
             let (mut parts, body) = request.into_parts();
-            if let Some(name) = &name {
-                parts.extensions.insert(name.clone());
+            if let Some(certificate) = &certificate {
+                parts.extensions.insert(Arc::clone(certificate));
             }
             let api = Arc::clone(&api);
             let asked = ActiveRequest::new(Arc::clone(&state), is_http2);

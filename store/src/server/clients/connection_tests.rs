@@ -27,7 +27,7 @@ impl Http2 {
         let (tcp, from) = listener.accept().await.unwrap();
         let (slot, _) = api.admission.slots.take(Activity::new(now(), false)).unwrap();
         let (end, stop) = watch::channel(false);
-        let connection = ClientConnection { api: Arc::clone(api), from, name: None, slot, stop };
+        let connection = ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop };
         tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
         let settings = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
         client.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings].concat()).await.unwrap();

@@ -18,9 +18,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::http::request::Parts;
 use parking_lot::Mutex;
+use pki::identity::{CertificateIdentity, HostIdentity};
 use tokio::sync::Semaphore;
 
 use super::host_shares::HostShares;
+use crate::access::node::Node;
 use crate::config::Jwt;
 use crate::server::clock::{now, now_ns};
 use crate::server::host::host;
@@ -35,9 +37,24 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The hash of no password: checking one for a user who does not exist takes as long as for one who does.
 const NOBODY: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
 
-/// The name in a client's certificate.
-#[derive(Clone)]
-pub(super) struct CertificateName(pub(super) Arc<str>);
+/// What a client's certificate says.
+pub(super) struct ClientCertificate {
+    /// The name of a user. A proxy has none: it asks for others.
+    pub(super) name: Option<String>,
+    pub(super) identity: CertificateIdentity,
+}
+
+impl ClientCertificate {
+    /// The one that a request comes with.
+    pub(super) fn of(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
+        parts.extensions.get()
+    }
+
+    /// The host, if it is a node.
+    pub(super) fn node(&self) -> Option<&HostIdentity> {
+        self.identity.host.as_ref().filter(|host| host.is_node)
+    }
+}
 
 /// What is known of clients.
 pub struct Identities {
@@ -65,7 +82,7 @@ pub(super) struct Credentials {
     token: Option<HeaderValue>,
     /// A token by the JSON gateway; or a name with its password.
     authorization: Option<HeaderValue>,
-    certificate: Option<CertificateName>,
+    certificate: Option<Arc<ClientCertificate>>,
 }
 
 impl Credentials {
@@ -75,8 +92,22 @@ impl Credentials {
             from: from.ip(),
             token: parts.headers.get("token").cloned(),
             authorization: parts.headers.get(AUTHORIZATION).cloned(),
-            certificate: parts.extensions.get().cloned(),
+            certificate: ClientCertificate::of(parts).cloned(),
         }
+    }
+
+    /// Whose its certificate is.
+    pub(super) fn identity(&self) -> Option<&CertificateIdentity> {
+        self.certificate.as_ref().map(|certificate| &certificate.identity)
+    }
+
+    /// The client as a node, if it has the certificate of one. No token and no password lifts its limits.
+    pub(super) fn node(&self) -> Option<Node<'_>> {
+        Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from })
+    }
+
+    fn certificate_name(&self) -> Option<&str> {
+        self.certificate.as_ref()?.name.as_deref()
     }
 
     /// Whether it shows a name with a password.
@@ -229,7 +260,7 @@ impl Identities {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
             return self.user_of(shared, token.strip_prefix("Bearer ").unwrap_or(token));
         }
-        Ok(shown.certificate.as_ref().map_or_else(String::new, |name| name.0.to_string()))
+        Ok(shown.certificate_name().unwrap_or_default().to_owned())
     }
 
     /// Which user of the v3 API a client is by its name and password, which clients of the v2 API send; `None` if it is none.
@@ -248,8 +279,7 @@ impl Identities {
     pub(super) async fn v2_client(&self, shared: &SharedState, shown: &Credentials) -> V2Client {
         let find = |name: &str| v2::V2Users(&shared.machine.read().tree).user(name).ok();
         if shown.authorization.is_none() {
-            let name = shown.certificate.as_ref();
-            return name.and_then(|name| find(&name.0)).map_or(V2Client::Guest, V2Client::User);
+            return shown.certificate_name().and_then(find).map_or(V2Client::Guest, V2Client::User);
         }
         let Some((name, password)) = shown.password() else { return V2Client::Impostor };
         let user = find(&name);

@@ -19,6 +19,7 @@ use crate::server::clock::now;
 use crate::server::host::canonical;
 use crate::server::limits::{HANDSHAKE_TIMEOUT, MAX_TURNED_AWAY};
 use crate::server::socket::{Listener, Socket};
+use crate::server::tls::ServerTls;
 use crate::wire::v2::ApiError;
 
 /// Time for an evicted connection to close.
@@ -48,24 +49,18 @@ pub enum ClientPort {
     /// Without TLS.
     Plain(Arc<ApiContext>),
     /// With TLS.
-    Secure(Arc<rustls::ServerConfig>, Arc<ApiContext>),
+    Secure(ServerTls, Arc<ApiContext>),
     /// Each as it begins: with TLS by the last two, or without it.
-    Either(Arc<ApiContext>, Arc<rustls::ServerConfig>, Arc<ApiContext>),
+    Either(Arc<ApiContext>, ServerTls, Arc<ApiContext>),
 }
 
 impl ClientPort {
     /// The port that these URLs share. `api` makes what each of them is answered from.
-    pub fn new(
-        urls: &[Url],
-        tls: Option<&Arc<rustls::ServerConfig>>,
-        api: impl Fn(&Url) -> Arc<ApiContext>,
-    ) -> ClientPort {
+    pub fn new(urls: &[Url], tls: Option<&ServerTls>, api: impl Fn(&Url) -> Arc<ApiContext>) -> ClientPort {
         let find = |scheme| urls.iter().find(|url| url.scheme() == scheme);
         match (find(Scheme::Http), find(Scheme::Https).zip(tls)) {
-            (Some(plain), Some((secure, tls))) => {
-                ClientPort::Either(api(plain), Arc::clone(tls), api(secure))
-            }
-            (None, Some((secure, tls))) => ClientPort::Secure(Arc::clone(tls), api(secure)),
+            (Some(plain), Some((secure, tls))) => ClientPort::Either(api(plain), tls.clone(), api(secure)),
+            (None, Some((secure, tls))) => ClientPort::Secure(tls.clone(), api(secure)),
             (plain, None) => ClientPort::Plain(api(plain.unwrap_or(&urls[0]))),
         }
     }
@@ -89,7 +84,7 @@ impl ClientPort {
         socket: &Socket,
         slot: &Slot,
         stop: &mut watch::Receiver<bool>,
-    ) -> Option<(Arc<ApiContext>, Option<Arc<rustls::ServerConfig>>)> {
+    ) -> Option<(Arc<ApiContext>, Option<ServerTls>)> {
         let (plain, tls, secure) = match self {
             ClientPort::Plain(api) => return Some((api, None)),
             ClientPort::Secure(tls, api) => return Some((api, Some(tls))),
@@ -141,7 +136,7 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
         if let Some(slot) = take_slot(&admission, from, port.begins_with_tls()).await {
             tokio::spawn(async move {
                 if let Some((api, tls)) = port.choose(&socket, &slot, &mut stop).await {
-                    ClientConnection { api, from, name: None, slot, stop }.serve(socket, tls).await;
+                    ClientConnection { api, from, certificate: None, slot, stop }.serve(socket, tls).await;
                 }
             });
         } else {

@@ -13,6 +13,7 @@
 //! | `v2` | serves etcd's v2 API; `v2::keys` reads and writes through the member's [handle](super::handle) |
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
+//! | `revocations` | serves `/weft/revoked` |
 //! | `parked` | sends the events of watches that wait long |
 //! | `response`, `body` | build responses, and track which are not sent yet |
 //!
@@ -40,6 +41,7 @@ mod metrics;
 mod parked;
 mod permit;
 mod response;
+mod revocations;
 mod route;
 mod slots;
 pub(super) mod stream;

@@ -11,9 +11,10 @@ use hyper::Method;
 use hyper::http::request::Parts;
 
 use super::api::ApiContext;
-use super::identity::{Credentials, V2Client};
+use super::identity::{ClientCertificate, Credentials, V2Client};
 use super::v3::status::{GrpcCode, GrpcStatus};
-use crate::access::{Api, Proof, Who};
+use crate::access::node::{self, NodeRefusal};
+use crate::access::{Api, Proof, RouteAccess, Who};
 use crate::tree::{Tree, path};
 use crate::users::v2::{self, Use};
 use crate::users::{UserRefusal, Users};
@@ -178,6 +179,32 @@ async fn is_v3_root(api: &ApiContext, shown: &Credentials) -> bool {
                 .v3_user_by_password(api.handle.shared(), shown)
                 .await
                 .is_some_and(|name| is_root(&name)))
+}
+
+/// Checks a request by HTTP, if it comes from a node. `key` is what stands behind the path.
+///
+/// # Errors
+/// [`NodeRefusal`].
+pub(super) fn route_for_node(
+    route: &RouteAccess,
+    reads: bool,
+    key: &str,
+    parts: &Parts,
+) -> Result<(), NodeRefusal> {
+    if ClientCertificate::of(parts).is_none_or(|certificate| certificate.node().is_none()) {
+        return Ok(());
+    }
+    if !reads || !route.is_for_nodes {
+        return Err(NodeRefusal::Request);
+    }
+    if route.read == Who::KeyUser { node::check_v2_read(key) } else { Ok(()) }
+}
+
+/// Logs that a node was refused, and returns what it is told.
+pub(super) fn node_refusal(api: &ApiContext, from: SocketAddr, refusal: NodeRefusal) -> GrpcStatus {
+    let why = refusal.to_string();
+    api.admission.log_client_error(from, "a node has been refused", &why);
+    GrpcStatus::new(GrpcCode::PermissionDenied, format!("{}: {why}", UserRefusal::Denied))
 }
 
 /// How much of a path a client may use.

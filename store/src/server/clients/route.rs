@@ -13,7 +13,7 @@ use super::body::{RequestBody, ResponseBody, discard};
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
-use super::{debug, health, permit};
+use super::{debug, health, permit, revocations};
 use crate::access::{RouteAccess, Who, find_route};
 use crate::client::escape_path;
 use crate::tree::path;
@@ -97,7 +97,12 @@ async fn answer(
         return not_allowed(found.methods);
     }
     let below = &path[found.path.len()..];
-    let who = found.who(matches!(parts.method, Method::GET | Method::HEAD));
+    let reads = matches!(parts.method, Method::GET | Method::HEAD);
+    if let Err(refusal) = permit::route_for_node(found, reads, below, parts) {
+        discard(body).await;
+        return message(StatusCode::FORBIDDEN, &permit::node_refusal(api, from, refusal).message);
+    }
+    let who = found.who(reads);
     let Some(reach) = permit::route(api, from, (who, below), parts).await else {
         // A client that still sends would not see the answer.
         discard(body).await;
@@ -110,6 +115,7 @@ async fn answer(
         "/metrics" => metrics(api),
         "/debug/vars" => debug::vars(api),
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
+        "/weft/revoked" => Box::pin(revocations::answer(api, from, (who, below), parts)).await,
         "/v2/machines" => members::machines(api),
         "/v2/members" => Box::pin(members::answer(api, from, (who, below), parts, body)).await,
         "/v2/stats/self" => stats::own(api),

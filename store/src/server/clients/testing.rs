@@ -45,6 +45,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         v3,
         serves_v2: true,
         is_for_metrics: false,
+        demands_certificates: false,
     };
     (api, queue)
 }

@@ -7,7 +7,7 @@ pub(in crate::server) mod dirs;
 mod keyspace;
 pub(in crate::server) mod mark;
 pub mod offline;
-mod replay;
+pub(in crate::server) mod replay;
 pub mod restore;
 mod source;
 mod survivor;

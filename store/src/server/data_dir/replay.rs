@@ -1,10 +1,12 @@
 //! Reads the entries of the raft log at a start, without the other members.
 
 use anyhow::Context;
+use pki::identity::Revocation;
 use raft::eraftpb::{Entry, EntryType};
 
 use crate::log::LogStore;
 use crate::machine::{Machine, Position};
+use crate::revocations;
 
 /// Bytes of entries that are read at once.
 const ENTRIES_BYTES: u64 = 4 << 20;
@@ -39,4 +41,20 @@ pub(in crate::server) fn everything(log: &impl LogStore, machine: &mut Machine) 
         }
         Ok(())
     })
+}
+
+/// The revocations in the state of `machine`, and in the log after it. The state on disk may be seconds old, and a member that
+/// finds no majority may not learn what is committed.
+pub(in crate::server) fn all_revocations(
+    log: &impl LogStore,
+    machine: &Machine,
+) -> anyhow::Result<Vec<Revocation>> {
+    let mut all = revocations::in_tree(&machine.tree);
+    for_each(log, machine.applied.index, log.last_index(), |entry| {
+        if entry.entry_type == EntryType::EntryNormal {
+            all.extend(revocations::in_entry(&entry.data));
+        }
+        Ok(())
+    })?;
+    Ok(all)
 }

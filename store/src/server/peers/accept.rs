@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::super::clock::{now, steady_ns};
 use super::super::shared::SharedState;
-use super::super::tls;
+use super::super::tls::{self, Guarded, ServerTls};
 use super::dial::{LinkError, PeerStream, tune};
 use super::door::DoorPlace;
 use super::frames::{read_frame, send_frame};
@@ -141,7 +141,7 @@ impl Acceptor {
 }
 
 /// Accepts peers on one listener for ever; inside TLS if `tls` is there.
-pub async fn accept(listener: TcpListener, tls: Option<Arc<rustls::ServerConfig>>, acceptor: Arc<Acceptor>) {
+pub async fn accept(listener: TcpListener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
     let mut complaints = LogThrottle::new();
     loop {
         let (tcp, from) = match listener.accept().await {
@@ -174,7 +174,7 @@ pub async fn accept(listener: TcpListener, tls: Option<Arc<rustls::ServerConfig>
 async fn serve(
     tcp: TcpStream,
     from: SocketAddr,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ServerTls>,
     acceptor: &Acceptor,
     waiting: DoorPlace,
     id: &mut Option<u64>,
@@ -267,21 +267,22 @@ struct Greeted {
 async fn greet(
     tcp: TcpStream,
     from: SocketAddr,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ServerTls>,
     acceptor: &Acceptor,
     id: &mut Option<u64>,
 ) -> Result<Option<Greeted>, LinkError> {
     let (mut unfit, mut certificate) = (None, None);
     let mut stream: Box<dyn PeerStream> = match tls {
         None => Box::new(tcp),
-        Some(config) => {
-            let stream = handshake(config, tcp).await?;
+        Some(side) => {
+            let stream = handshake(Arc::clone(&side.config), tcp).await?;
             let (_, session) = stream.get_ref();
             certificate = session.peer_certificates().and_then(|shown| shown.first().cloned());
             let address = from.ip().to_canonical();
             unfit =
                 certificate.as_ref().and_then(|certificate| tls::is_valid_for(certificate, address).err());
-            Box::new(stream)
+            let guard = side.guard(session, None)?;
+            Box::new(Guarded::new(stream, guard))
         }
     };
     let mut bytes = [0; HELLO_BYTES];
@@ -318,7 +319,8 @@ async fn greet(
     }
     if hello.purpose == LinkPurpose::Join {
         answer(&mut stream, HelloReply::Welcome).await?;
-        let members = Introduction::of(&acceptor.shared.machine.read().membership).encode();
+        let revoked = acceptor.shared.revoked.to_vec();
+        let members = Introduction::of(&acceptor.shared.machine.read().membership, revoked).encode();
         send_frame(&mut stream, PeerFrameKind::Members, &[&members]).await?;
         let _ = stream.shutdown().await;
         return Ok(None);

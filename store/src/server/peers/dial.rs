@@ -7,9 +7,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
-use super::super::tls;
+use super::super::tls::{self, ClientTls};
 use super::spool::SpoolError;
 use super::{DIAL_TIMEOUT, SILENCE};
 use crate::config::{Scheme, Url};
@@ -28,12 +27,12 @@ pub struct Dialler {
     /// This member.
     pub me: u64,
     /// TLS, if any peer URL is https.
-    pub tls: Option<Arc<rustls::ClientConfig>>,
+    pub tls: Option<ClientTls>,
 }
 
 impl Dialler {
     /// For a process that is no member yet.
-    pub fn new(tls: Option<Arc<rustls::ClientConfig>>) -> Dialler {
+    pub fn new(tls: Option<ClientTls>) -> Dialler {
         Dialler { cluster: 0, me: 0, tls }
     }
 }
@@ -118,7 +117,7 @@ async fn dial_one(
         (Scheme::Https, Some(config)) => {
             let name = tls::server_name(url.host())
                 .ok_or(LinkError::Refused("its host name cannot be in a certificate"))?;
-            Box::new(TlsConnector::from(Arc::clone(config)).connect(name, tcp).await?)
+            Box::new(config.connect(name, tcp).await?)
         }
     };
     let hello = Hello { cluster: dialler.cluster, from: dialler.me, to, purpose };

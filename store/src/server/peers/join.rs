@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use pki::identity::Revocation;
 use serde::{Deserialize, Serialize};
 
 use super::super::clock::now;
@@ -18,16 +19,23 @@ use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 /// How long members may say that they do not know this one: their lists may lag behind.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a member tells a new one.
+/// What a member tells a new one, or a proxy.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Introduction {
+pub(in crate::server) struct Introduction {
     cluster: u64,
-    members: Vec<Member>,
+    pub(in crate::server) members: Vec<Member>,
+    /// For a proxy. Members of earlier releases neither send nor read it.
+    #[serde(default)]
+    pub(in crate::server) revoked: Vec<Revocation>,
 }
 
 impl Introduction {
-    pub(super) fn of(membership: &Membership) -> Introduction {
-        Introduction { cluster: membership.cluster_id, members: membership.members().cloned().collect() }
+    pub(super) fn of(membership: &Membership, revoked: Vec<Revocation>) -> Introduction {
+        Introduction {
+            cluster: membership.cluster_id,
+            members: membership.members().cloned().collect(),
+            revoked,
+        }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -131,10 +139,10 @@ pub(in crate::server) async fn members(
     urls: &[Url],
     dialler: &Dialler,
     complaints: &mut LogThrottle<String>,
-) -> Option<Vec<Member>> {
+) -> Option<Introduction> {
     for url in urls {
         match ask(url, dialler).await {
-            Ok(told) => return Some(told.members),
+            Ok(told) => return Some(told),
             Err(error) => {
                 if complaints.admit(now(), &url.text().to_owned(), &error.to_string()).is_some() {
                     tracing::warn!(%url, %error, "this member does not send the list of members; trying again");

@@ -2,6 +2,8 @@
 //!
 //! It asks the members that `--initial-cluster` names who belongs to the cluster, again and again, and keeps their peer URLs in
 //! `proxy/cluster` below the data directory, so that it finds them when the first ones are gone.
+//!
+//! Members see only the proxy's certificate. So a proxy that verifies its clients refuses revoked certificates itself, and those of nodes.
 
 pub mod gateway;
 mod passing;
@@ -24,7 +26,7 @@ use super::limits::HANDSHAKE_TIMEOUT;
 use super::news::news;
 use super::peers::{self, Dialler};
 use super::socket::{Listener, Socket};
-use super::tls;
+use super::tls::{self, Guard, Guarded, RevocationList, ServerTls};
 use crate::config::{Config, Scheme, Url};
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::server::data_dir::dirs;
@@ -34,6 +36,12 @@ use crate::server::start::bind::bind_shared;
 const NOBODY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
 Content-Length: 49\r\n\r\nhttpproxy: zero endpoints currently available: 0\n";
+/// The answer to a node, which would get the rights of the proxy.
+const NO_NODES: &[u8] =
+    b"HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n\
+a proxy does not take a node's certificate: ask the members themselves\n";
+/// How often a proxy that verifies its clients asks for revocations.
+const REVOCATIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause until the members are asked again that could not say who belongs to the cluster.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -78,11 +86,14 @@ fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
 /// The flag at fault.
 pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let proxy = &config.proxy;
-    let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1])?;
-    let client_tls = tls::client_config(&config.peer_tls)?;
+    let revoked = Arc::<RevocationList>::default();
+    let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1], &revoked)?;
+    let verifies_clients = server_tls.as_ref().is_some_and(ServerTls::verifies);
+    let refresh = if verifies_clients { proxy.refresh.min(REVOCATIONS_INTERVAL) } else { proxy.refresh };
+    let client_tls = tls::client_config(&config.peer_tls, &revoked)?;
     let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
     // As in etcd, the files of the peers serve where clients have none of their own.
-    let own = tls::client_config(&config.client_tls)?;
+    let own = tls::client_config(&config.client_tls, &revoked)?;
     let is_made = config.client_tls.made_for.is_some();
     let onward = if is_made { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
     let verifies = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
@@ -105,14 +116,21 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let named = || config.initial_cluster.values().flatten().cloned().collect();
     let mut urls = kept(config).unwrap_or_else(named);
     let (mut is_ready, mut complaints) = (false, LogThrottle::new());
+    let mut round = 0;
     loop {
-        let Some(members) = peers::members(&urls, &dialler, &mut complaints).await else {
+        // Each in turn: one that is cut off, or revoked itself, does not know the latest revocations.
+        let mut asked = urls.clone();
+        asked.rotate_left(round % urls.len().max(1));
+        round += usize::from(verifies_clients);
+        let Some(told) = peers::members(&asked, &dialler, &mut complaints).await else {
             sleep(RETRY).await;
             continue;
         };
+        revoked.extend(told.revoked);
+        let members = told.members;
         let clients = parse(members.iter().flat_map(|member| &member.client_urls));
         // New members say only after a moment where they serve clients.
-        let pause = if clients.is_empty() { RETRY } else { proxy.refresh };
+        let pause = if clients.is_empty() { RETRY } else { refresh };
         let found = clients.iter().map(|url| ProxyTarget {
             host: url.host().to_owned(),
             port: url.port(),
@@ -137,7 +155,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
 /// Passes on what comes to a listener.
 pub(in crate::server) async fn accept(
     listener: Listener,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ServerTls>,
     targets: Arc<Targets>,
     may: May,
     turns: Arc<Semaphore>,
@@ -163,17 +181,23 @@ pub(in crate::server) async fn accept(
     }
 }
 
-async fn serve(mut socket: Socket, tls: Option<Arc<rustls::ServerConfig>>, targets: &Targets, may: May) {
+async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, may: May) {
     tune_client(&socket);
-    let Some(config) = tls else {
+    let Some(side) = tls else {
         if !targets.pass(&mut socket, may).await {
             send_and_close(&mut socket, NOBODY).await;
         }
         return;
     };
-    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(socket)).await {
-        Ok(Ok(mut stream)) => {
-            if !targets.pass(&mut stream, may).await {
+    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&side.config)).accept(socket)).await {
+        Ok(Ok(stream)) => {
+            let Ok(guard) = side.guard(stream.get_ref().1, None) else { return };
+            let host = guard.as_ref().map(Guard::identity).and_then(|identity| identity.host.as_ref());
+            let is_node = host.is_some_and(|host| host.is_node);
+            let mut stream = Guarded::new(stream, guard);
+            if is_node {
+                send_and_close(&mut stream, NO_NODES).await;
+            } else if !targets.pass(&mut stream, may).await {
                 send_and_close(&mut stream, NOBODY).await;
             }
         }

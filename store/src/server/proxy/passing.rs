@@ -12,7 +12,6 @@ use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use crate::flags::url::HostPort;
 use crate::log_throttle::{Admitted, LogThrottle};
@@ -20,7 +19,7 @@ use crate::server::clients::stream::{send_and_close, tune};
 use crate::server::clock::now;
 use crate::server::limits::{HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
 use crate::server::peers::PeerStream;
-use crate::server::tls::{self, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
+use crate::server::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::server) struct ProxyTarget {
@@ -34,7 +33,7 @@ pub(in crate::server) struct Targets {
     list: Mutex<Vec<(ProxyTarget, Option<Instant>)>>,
     next: AtomicUsize,
     /// For HTTP/1 and for HTTP/2.
-    tls: Option<[Arc<ClientConfig>; 2]>,
+    tls: Option<[ClientTls; 2]>,
     dial_timeout: Duration,
     /// How long one is left alone that could not be reached, while there are others.
     rest: Duration,
@@ -42,15 +41,12 @@ pub(in crate::server) struct Targets {
 }
 
 impl Targets {
-    pub(in crate::server) fn new(
-        tls: Option<Arc<ClientConfig>>,
-        dial_timeout: Duration,
-        rest: Duration,
-    ) -> Targets {
-        let speaking = |config: &ClientConfig, protocols: [&[u8]; 2]| {
-            let mut config = config.clone();
+    pub(in crate::server) fn new(tls: Option<ClientTls>, dial_timeout: Duration, rest: Duration) -> Targets {
+        let speaking = |side: &ClientTls, protocols: [&[u8]; 2]| {
+            let (mut config, mut side) = (ClientConfig::clone(&side.config), side.clone());
             config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
-            Arc::new(config)
+            side.config = Arc::new(config);
+            side
         };
         let tls = tls.map(|config| {
             [speaking(&config, [PROXIED_HTTP1, HTTP1]), speaking(&config, [PROXIED_HTTP2, HTTP2])]
@@ -96,12 +92,12 @@ impl Targets {
         let lacks = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what.to_owned());
         let [http1, http2] =
             self.tls.as_ref().ok_or_else(|| lacks("it is https, and there is no CA file to verify it"))?;
-        let config = Arc::clone(if is_http2 { http2 } else { http1 });
-        let shown = config.client_auth_cert_resolver.resolve(&[], &[]);
+        let side = if is_http2 { http2 } else { http1 };
+        let shown = side.config.client_auth_cert_resolver.resolve(&[], &[]);
         let name = tls::server_name(&target.host)
             .ok_or_else(|| lacks("its host name cannot be in a certificate"))?;
-        let stream = TlsConnector::from(config).connect(name, tcp).await?;
-        let (_, session) = stream.get_ref();
+        let stream = side.connect(name, tcp).await?;
+        let (_, session) = stream.get_ref().get_ref();
         let own = shown.as_ref().and_then(|own| own.cert.first()).and_then(tls::common_name);
         if !session.alpn_protocol().is_some_and(tls::is_proxied) && own.is_some() {
             let why = "it may take all clients of this proxy for the user in the proxy's certificate: it is etcd, or an earlier release; \

@@ -26,6 +26,7 @@ use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
 use super::clock::{now, now_ns, wall_clock};
 use super::metrics::Metrics;
+use super::tls::RevocationList;
 use crate::access::UsersRequired;
 use crate::archive::{self, ArchiveSize, DiskArchive};
 use crate::log::progress::AppendProgress;
@@ -105,6 +106,8 @@ pub struct SharedState {
     next_expiry: AtomicI64,
     /// Who leads, since when.
     pub leadership: watch::Sender<(Leadership, Instant)>,
+    /// The certificates that this member refuses.
+    pub revoked: Arc<RevocationList>,
     /// The disk alarm.
     pub disk: Arc<DiskStatus>,
     /// How far the raft log is on disk.
@@ -155,6 +158,7 @@ impl SharedState {
             snapshot: Mutex::default(),
             arrived: Mutex::default(),
             leadership: watch::Sender::new((Leadership::default(), now())),
+            revoked: Arc::default(),
             disk: Arc::default(),
             log: Arc::default(),
             leader_ahead_ns: AtomicI64::default(),

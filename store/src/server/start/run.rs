@@ -42,7 +42,7 @@ use crate::server::clients::browser::Browsers;
 use crate::server::clients::identity::Identities;
 use crate::server::clients::listen::{self, ClientPort};
 use crate::server::data_dir::mark::Marker;
-use crate::server::data_dir::{self, OpenedDataDir};
+use crate::server::data_dir::{self, OpenedDataDir, replay};
 use crate::server::handle::{MemberHandle, request_timeout};
 use crate::server::names;
 use crate::server::news::news;
@@ -58,7 +58,7 @@ use crate::server::threads::image::{Imager, JOB_QUEUE};
 use crate::server::threads::space::{self, Space};
 use crate::server::threads::turns::Turns;
 use crate::server::threads::watching;
-use crate::server::tls;
+use crate::server::tls::{self, ClientTls, RevocationList, ServerTls};
 use crate::server::upkeep::mirror;
 use crate::server::upkeep::retention;
 use crate::state::MemberIdentity;
@@ -90,9 +90,10 @@ pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result
         outcome = until_member(&mut config) => outcome?,
         signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
     }
-    let client_tls = tls::server_config(&config.client_tls, false, tls::CLIENT_PROTOCOLS)?;
-    let peer_server_tls = tls::server_config(&config.peer_tls, true, &[])?;
-    let peer_client_tls = tls::client_config(&config.peer_tls)?;
+    let revoked = Arc::<RevocationList>::default();
+    let client_tls = tls::server_config(&config.client_tls, false, tls::CLIENT_PROTOCOLS, &revoked)?;
+    let peer_server_tls = tls::server_config(&config.peer_tls, true, &[], &revoked)?;
+    let peer_client_tls = tls::client_config(&config.peer_tls, &revoked)?;
     let token_keys = Identities::keys(config.jwt.as_ref())?;
     let peer_listeners = bind(config.listen_peer.clone(), "listen-peer-urls").await?;
     // A socket belongs to the runtime on which it is opened.
@@ -106,6 +107,7 @@ pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result
     };
     let OpenedDataDir { identity, machine, mut log, state, archive, home, fresh, is_new, space, _lock } =
         data_dir::open(&config, joined)?;
+    revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
     let (me, start) = (identity.member_id, machine.applied);
     tracing::info!(
@@ -123,6 +125,7 @@ pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result
     let dialler = Dialler { cluster: identity.cluster_id, me, tls: peer_client_tls };
     let mut shared = SharedState::new(identity, config.name.clone(), machine);
     shared.watches.remind_every(config.v3.progress);
+    shared.revoked = revoked;
     shared.disk = Arc::clone(space.lock().status());
     shared.archive = Mutex::new(Some(Arc::clone(&archive)));
     let shared = Arc::new(shared);
@@ -259,10 +262,7 @@ async fn end_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<I
 }
 
 /// The cluster that this member is to join, if it has nothing of it yet.
-async fn join(
-    config: &Config,
-    tls: Option<Arc<rustls::ClientConfig>>,
-) -> anyhow::Result<Option<JoinedCluster>> {
+async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<JoinedCluster>> {
     if !data_dir::is_to_join(config) {
         return Ok(None);
     }
@@ -298,7 +298,19 @@ fn new_api(
         }),
         serves_v2: config.v2 == V2Support::Served,
         is_for_metrics: false,
+        demands_certificates: demands_certificates(config),
     }
+}
+
+/// Whether nobody gets in from another host without a certificate of a CA.
+fn demands_certificates(config: &Config) -> bool {
+    let is_local =
+        |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
+    let is_closed =
+        |urls: &[Url], verifies: bool| urls.iter().all(|url| verifies && is_https(url) || is_local(url));
+    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    is_closed(&config.listen_client, clients.cert_auth && clients.trusted_ca.is_some())
+        && is_closed(&config.listen_peer, peers.trusted_ca.is_some())
 }
 
 /// Lets the successor of a member that was refused begin in its directory, which was empty.
@@ -490,7 +502,7 @@ async fn serve_when_published(
     config: &Config,
     api: ApiContext,
     listeners: Vec<(Listener, Vec<Url>)>,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ServerTls>,
     has_data: bool,
     serve: impl Fn(Listener, ClientPort),
 ) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ use super::image::Job;
 use crate::machine::{Comparison, Done};
 use crate::replica::ApplyTask;
 use crate::replica::apply::{Applying, Due, EntryError, image_due};
+use crate::revocations;
 use crate::server::clock::now;
 use crate::server::metrics::work::ApplyTimes;
 use crate::server::shared::SharedState;
@@ -148,6 +149,7 @@ impl Applier {
         receiver.recv().map_err(|_| ApplyThreadError::Image)?;
         {
             let machine = self.shared.machine.read();
+            self.shared.revoked.extend(revocations::in_tree(&machine.tree));
             self.shared.show_members(&machine);
             self.shared.note(&machine);
         }
@@ -216,7 +218,9 @@ fn publish(shared: &SharedState, done: &Done) {
             }
         }
         Done::V2(outcome) => {
-            if let Some(kind) = OperationKind::of(outcome.event.action) {
+            if let Some(revocation) = revocations::at(&outcome.event.node.path) {
+                shared.revoked.extend([revocation]);
+            } else if let Some(kind) = OperationKind::of(outcome.event.action) {
                 shared.stats.count(kind, true);
             }
         }

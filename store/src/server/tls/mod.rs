@@ -1,7 +1,9 @@
 //! TLS between members and towards clients: configurations whose certificates are read again when their files change,
-//! and handshake errors as sentences that name the cause and the cure.
+//! connections that end when their certificate no longer counts, and handshake errors as sentences that name the cause and the cure.
 
+mod open;
 mod own;
+mod revoked;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -20,11 +22,16 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{
-    CertificateError, ClientConfig, ProtocolVersion, ServerConfig, SignatureScheme, SupportedCipherSuite,
-    SupportedProtocolVersion,
+    CertificateError, ClientConfig, CommonState, ProtocolVersion, ServerConfig, SignatureScheme,
+    SupportedCipherSuite, SupportedProtocolVersion,
 };
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
+use self::open::OpenCertificates;
+pub(in crate::server) use self::open::{Guard, Guarded};
 pub use self::own::make_own;
+pub use self::revoked::RevocationList;
 pub(in crate::server) use self::stream::TlsStream;
 use self::trust::{Trust, Whom};
 use crate::client::pem::{self, FileError};
@@ -44,6 +51,65 @@ pub(in crate::server) const CLIENT_PROTOCOLS: &[&[u8]] = &[PROXIED_HTTP2, PROXIE
 /// Whether a connection is one of `--proxy`.
 pub(in crate::server) fn is_proxied(protocol: &[u8]) -> bool {
     [PROXIED_HTTP1, PROXIED_HTTP2].contains(&protocol)
+}
+
+/// The TLS of one side of connections: rustls's configuration, and the certificates that it has accepted.
+#[derive(Debug)]
+pub struct TlsSide<C> {
+    pub(in crate::server) config: Arc<C>,
+    /// `None` if the other side is not verified.
+    open: Option<Arc<OpenCertificates>>,
+}
+
+/// That of a listener.
+pub type ServerTls = TlsSide<ServerConfig>;
+/// That for dialling members.
+pub type ClientTls = TlsSide<ClientConfig>;
+
+impl<C> Clone for TlsSide<C> {
+    fn clone(&self) -> Self {
+        TlsSide { config: Arc::clone(&self.config), open: self.open.clone() }
+    }
+}
+
+impl<C> TlsSide<C> {
+    fn new(config: C, trust: Option<Arc<Trust>>) -> Self {
+        TlsSide { config: Arc::new(config), open: trust.map(OpenCertificates::new) }
+    }
+
+    /// Whether the other side has to show a certificate that a CA has signed.
+    pub(in crate::server) fn verifies(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// What [`Guarded`] needs for a connection whose handshake is done; `dialled` is the server's name, if this side is the client.
+    ///
+    /// # Errors
+    /// The other side's certificate cannot be read.
+    pub(in crate::server) fn guard(
+        &self,
+        session: &CommonState,
+        dialled: Option<ServerName<'static>>,
+    ) -> io::Result<Option<Guard>> {
+        let guard = self.open.as_ref().map(|open| open.guard(session, dialled));
+        guard.transpose().map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+}
+
+impl ClientTls {
+    /// Shakes hands with the server of this name.
+    ///
+    /// # Errors
+    /// Those of the connection and of TLS.
+    pub(in crate::server) async fn connect(
+        &self,
+        name: ServerName<'static>,
+        tcp: TcpStream,
+    ) -> io::Result<Guarded<tokio_rustls::client::TlsStream<TcpStream>>> {
+        let stream = TlsConnector::from(Arc::clone(&self.config)).connect(name.clone(), tcp).await?;
+        let guard = self.guard(stream.get_ref().1, Some(name))?;
+        Ok(Guarded::new(stream, guard))
+    }
 }
 
 /// This member's certificate and its key.
@@ -137,13 +203,14 @@ pub fn server_config(
     tls: &Tls,
     mutual: bool,
     alpn: &[&[u8]],
-) -> Result<Option<Arc<ServerConfig>>, FileError> {
+    revoked: &Arc<RevocationList>,
+) -> Result<Option<ServerTls>, FileError> {
     let (Some(cert), Some(key)) = (&tls.cert, &tls.key) else { return Ok(None) };
     let builder = ServerConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
         .expect("the configuration leaves a suite for a version");
     let demands = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
-    let builder = match &tls.trusted_ca {
+    let trust = match &tls.trusted_ca {
         Some(ca) if demands => {
             let whom = match (mutual, tls.cert_auth) {
                 (false, _) => Whom::Clients,
@@ -151,12 +218,16 @@ pub fn server_config(
                 // etcd does not look at members' certificates at all without the flag.
                 (true, false) => Whom::LaxMembers,
             };
-            builder.with_client_cert_verifier(Arc::new(Trust::open(ca, tls, whom)?))
+            Some(Arc::new(Trust::open(ca, tls, whom, revoked)?))
         }
         Some(ca) => {
             pem::roots(ca)?;
-            builder.with_no_client_auth()
+            None
         }
+        None => None,
+    };
+    let builder = match trust.clone() {
+        Some(trust) => builder.with_client_cert_verifier(trust),
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(OwnCertificate::open(cert, key)?);
@@ -166,7 +237,7 @@ pub fn server_config(
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Some(Arc::new(config)))
+    Ok(Some(TlsSide::new(config, trust)))
 }
 
 /// What dialling another member needs: its CA, and our own certificate if there is one. Members that make their certificates
@@ -174,9 +245,11 @@ pub fn server_config(
 ///
 /// # Errors
 /// [`FileError`] with the file at fault.
-pub fn client_config(tls: &Tls) -> Result<Option<Arc<ClientConfig>>, FileError> {
-    let verifier: Arc<dyn ServerCertVerifier> = match &tls.trusted_ca {
-        Some(ca) => Arc::new(Trust::open(ca, tls, Whom::Members)?),
+pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<ClientTls>, FileError> {
+    let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, Whom::Members, revoked));
+    let trust = trust.transpose()?.map(Arc::new);
+    let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
+        Some(trust) => trust,
         None if tls.made_for.is_some() => Arc::new(AnyCertificate::new()),
         None => return Ok(None),
     };
@@ -193,7 +266,7 @@ pub fn client_config(tls: &Tls) -> Result<Option<Arc<ClientConfig>>, FileError> 
     };
     // As on the other side: every link verifies anew.
     config.resumption = Resumption::disabled();
-    Ok(Some(Arc::new(config)))
+    Ok(Some(TlsSide::new(config, trust)))
 }
 
 /// The name to verify for a host of a URL.
@@ -230,7 +303,8 @@ pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<()
     match parsed.verify_is_valid_for_subject_name(&name) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertNotValidForName(context)) => {
-            if context.presented.iter().any(|name| !name.contains("IpAddress")) {
+            // A host's identity is no name by which it is reached.
+            if context.presented.iter().any(|name| !name.contains("IpAddress") && !name.contains("weft://")) {
                 return Ok(());
             }
             Err(format!(
@@ -345,7 +419,7 @@ fn describe_certificate(error: &CertificateError) -> String {
             expected.to_str(),
             if presented.is_empty() { "none".to_owned() } else { presented.join(", ") }
         ),
-        C::Revoked => "its certificate was revoked: it is in the CRL file".to_owned(),
+        C::Revoked => "its certificate was revoked: it is in the CRL file, or in the store's /weft/revoked".to_owned(),
         C::InvalidPurpose | C::InvalidPurposeContext { .. } => {
             "its certificate lacks the usage that is needed here (extended key usage: a member needs both server auth \
              and client auth); reissue it"

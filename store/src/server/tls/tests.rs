@@ -13,6 +13,15 @@ use rustls::{ClientConnection, HandshakeKind, ServerConnection};
 
 use super::*;
 
+/// Without revocations in the store.
+fn server_config(tls: &Tls, mutual: bool, alpn: &[&[u8]]) -> Result<Option<Arc<ServerConfig>>, FileError> {
+    Ok(super::server_config(tls, mutual, alpn, &Arc::default())?.map(|side| side.config))
+}
+
+fn client_config(tls: &Tls) -> Result<Option<Arc<ClientConfig>>, FileError> {
+    Ok(super::client_config(tls, &Arc::default())?.map(|side| side.config))
+}
+
 /// A directory with `ca.pem`, and a certificate of each usage as `NAME.pem` and `NAME-key.pem`.
 fn files(usages: &[(&str, &[ExtendedKeyUsagePurpose])]) -> tempfile::TempDir {
     authority(usages).0
@@ -446,4 +455,14 @@ fn a_certificate_that_is_its_own_ca_is_known() {
     let client = client_config(&tls(dir.path(), "own", true)).unwrap().unwrap();
     handshake(&client, &server, "127.0.0.1").unwrap();
     handshake(&client, &server, "10.9.9.9").unwrap_err();
+}
+
+#[test]
+fn a_crl_in_bare_base64_is_refused_with_the_cure() {
+    let dir = files(&[("both", BOTH)]);
+    let crl = dir.path().join("crl.pem");
+    fs::write(&crl, "MIIBCg==\n").unwrap();
+    let files = Tls { revoked: Some(crl), ..tls(dir.path(), "both", true) };
+    let why = server_config(&files, false, &[]).unwrap_err().to_string();
+    assert!(why.contains("base64 -d"), "{why}");
 }

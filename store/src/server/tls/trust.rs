@@ -1,11 +1,13 @@
-//! Whom to trust: by the CA file and the list of revoked certificates.
+//! Whom to trust: by the CA file, the CRL file and the revocations in the store.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use pki::identity::CertificateIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -19,6 +21,7 @@ use rustls::{
 };
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
+use super::revoked::RevocationList;
 use super::{common_name, server_name, version_1};
 use crate::client::FromFiles;
 use crate::client::pem::{self, FileError};
@@ -31,6 +34,7 @@ use crate::config::Tls;
 #[derive(Debug)]
 pub(super) struct Trust {
     verifiers: FromFiles<Verifiers>,
+    revoked: Arc<RevocationList>,
     whom: Whom,
     /// A certificate must be valid for one of these, if there are any.
     hosts: Vec<ServerName<'static>>,
@@ -56,6 +60,8 @@ pub(super) enum Whom {
 /// What the files come to.
 #[derive(Debug, Clone)]
 struct Verifiers {
+    /// Counts how often the files were read, from 1 on.
+    version: usize,
     /// As they stand in the CA file.
     listed: Arc<Vec<CertificateDer<'static>>>,
     roots: Arc<RootCertStore>,
@@ -65,7 +71,7 @@ struct Verifiers {
 }
 
 impl Verifiers {
-    fn load(ca: &Path, revoked: Option<&Path>) -> Result<Verifiers, FileError> {
+    fn load(ca: &Path, revoked: Option<&Path>, version: usize) -> Result<Verifiers, FileError> {
         let roots = Arc::new(pem::roots(ca)?);
         let lists = revoked.map(revocation_lists).transpose()?.unwrap_or_default();
         // A list says only who is revoked, and each only for its own CA.
@@ -86,6 +92,7 @@ impl Verifiers {
         let parsed = parsed
             .map_err(|error| FileError::new(revoked.unwrap_or(ca), format!("not a usable CRL: {error}")))?;
         Ok(Verifiers {
+            version,
             listed: Arc::new(pem::certificates(ca)?),
             roots,
             revoked: Arc::new(parsed),
@@ -123,6 +130,14 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
 fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, FileError> {
     let bytes = fs::read(path).map_err(|error| FileError::new(path, format!("cannot be read: {error}")))?;
     if !bytes.windows(5).any(|part| part == b"-----") {
+        // cfssl's gencrl prints base64 without PEM's lines around it, which etcd does not read either.
+        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=\r\n".contains(byte);
+        if bytes.starts_with(b"MI") && bytes.iter().all(is_base64) {
+            return Err(FileError::new(
+                path,
+                "this is base64, as gencrl prints it: decode it with `base64 -d`",
+            ));
+        }
         return Ok(vec![CertificateRevocationListDer::from(bytes)]);
     }
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
@@ -133,23 +148,57 @@ fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'sta
     }
 }
 
+fn refused_because(why: String) -> Error {
+    CertificateError::Other(OtherError(Arc::from(Box::from(why)))).into()
+}
+
+/// Whose a certificate is. If that cannot be read it is refused, because it may be revoked, or a node's.
+pub(super) fn identity(certificate: &CertificateDer<'_>) -> Result<CertificateIdentity, Error> {
+    CertificateIdentity::from_der(certificate)
+        .map_err(|why| refused_because(format!("its certificate is refused: {why}")))
+}
+
 impl Trust {
     /// Reads the CA file and what else `tls` names.
     ///
     /// # Errors
     /// [`FileError`] with the file at fault.
-    pub(super) fn open(ca: &Path, tls: &Tls, whom: Whom) -> Result<Trust, FileError> {
-        let (ca, revoked) = (ca.to_owned(), tls.revoked.clone());
-        let files = [Some(ca.clone()), revoked.clone()].into_iter().flatten().collect();
-        let verifiers = FromFiles::open(files, move || Verifiers::load(&ca, revoked.as_deref()))?;
+    pub(super) fn open(
+        ca: &Path,
+        tls: &Tls,
+        whom: Whom,
+        revoked: &Arc<RevocationList>,
+    ) -> Result<Trust, FileError> {
+        let (ca, crl, version) = (ca.to_owned(), tls.revoked.clone(), AtomicUsize::new(1));
+        let files = [Some(ca.clone()), crl.clone()].into_iter().flatten().collect();
+        let load = move || Verifiers::load(&ca, crl.as_deref(), version.fetch_add(1, Ordering::Relaxed));
+        let (verifiers, revoked) = (FromFiles::open(files, load)?, Arc::clone(revoked));
         // What is no name is valid for nobody.
         let name = |host: &String| server_name(host).or_else(|| server_name("no.name.invalid"));
         let hosts = tls.hosts.iter().filter_map(name).collect();
-        Ok(Trust { verifiers, whom, hosts, names: tls.names.clone(), warnings: Mutex::default() })
+        Ok(Trust { verifiers, revoked, whom, hosts, names: tls.names.clone(), warnings: Mutex::default() })
+    }
+
+    pub(super) fn revoked(&self) -> &Arc<RevocationList> {
+        &self.revoked
+    }
+
+    /// Reads the files if they have changed. Returns a number above 0 that changes with them.
+    pub(super) fn files_version(&self) -> usize {
+        self.verifiers.current().version
     }
 
     /// Whether a certificate belongs to one of those who are let in.
     fn admits(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+        let identity = identity(certificate)?;
+        if self.revoked.applies_to(&identity) {
+            return Err(CertificateError::Revoked.into());
+        }
+        if self.whom != Whom::Clients && identity.host.is_some_and(|host| host.is_node) {
+            return Err(refused_because(
+                "its certificate is that of a node, which cannot act as a member".to_owned(),
+            ));
+        }
         let name = if self.names.is_empty() { None } else { common_name(certificate) };
         if !self.names.is_empty() && name.as_ref().is_none_or(|name| !self.names.contains(name)) {
             let why = format!(
@@ -157,7 +206,7 @@ impl Trust {
                 name.unwrap_or_default(),
                 self.names.join(", ")
             );
-            return Err(CertificateError::Other(OtherError(Arc::from(Box::from(why)))).into());
+            return Err(refused_because(why));
         }
         if self.hosts.is_empty() {
             return Ok(());

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::large::make_apart;
 use super::messages::{EncodedAnswers, encode, to_json};
 use super::status::{GrpcCode, GrpcStatus};
+use crate::access::node::{Node, NodeRefusal};
 use crate::access::{Api, Rpc, Who};
 use crate::machine::OVER_QUOTA;
 use crate::membership::ClusterApi;
@@ -25,7 +26,7 @@ use crate::mvcc::request::{V3Answer, V3Op};
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::identity::Credentials;
 use crate::server::clients::memory::{Reservation, holding_memory};
-use crate::server::clients::permit::Permit;
+use crate::server::clients::permit::{Permit, node_refusal};
 use crate::server::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
 use crate::server::shared::SharedState;
 use crate::users::UserRefusal;
@@ -59,6 +60,9 @@ impl Caller {
         parts: &Parts,
     ) -> Result<Caller, GrpcStatus> {
         let shown = Credentials::new(from, parts);
+        if shown.node().is_some() && !rpc.is_for_nodes {
+            return Err(node_refusal(api, from, NodeRefusal::Request));
+        }
         // Whoever needs no name may show a token that has ended: it asks for another one.
         let is_open = matches!(rpc.who, Who::Anybody | Who::Watcher);
         let user =
@@ -199,6 +203,17 @@ impl Caller {
             self.api.admission.log_refused_user(self.from, &self.user);
         }
         checked
+    }
+
+    /// Makes a check if the client is a node.
+    ///
+    /// # Errors
+    /// Its refusal.
+    pub(super) fn check_node(
+        &self,
+        check: impl FnOnce(Node<'_>) -> Result<(), NodeRefusal>,
+    ) -> Result<(), GrpcStatus> {
+        self.shown.node().map_or(Ok(()), check).map_err(|refusal| node_refusal(&self.api, self.from, refusal))
     }
 
     /// The client, and the row of the table for its call.

@@ -10,6 +10,7 @@ use prost::Message;
 use super::caller::Caller;
 use super::large::make_apart;
 use super::status::{GrpcCode, GrpcStatus};
+use crate::access::node;
 use crate::mvcc::check;
 use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
@@ -23,6 +24,7 @@ const INLINE_READS: usize = 16;
 /// Reads keys. Returns the answer as it is sent.
 pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Bytes, GrpcStatus> {
     check::range(&request)?;
+    caller.check_node(|_| node::check_read(&request.key, &request.range_end))?;
     if !request.serializable {
         caller.linearize().await?;
     }
@@ -83,7 +85,11 @@ pub(super) async fn delete_range(
 }
 
 /// Compares, and then does one thing or the other. One that only reads is not replicated. Returns the answer as it is sent.
-pub(super) async fn txn(caller: &Caller, request: TxnRequest) -> Result<Bytes, GrpcStatus> {
+pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
+    if caller.shown.node().is_some() {
+        // In memory of its own, so that other transactions need not carry its state.
+        Box::pin(restrict_for_node(caller, &mut request)).await?;
+    }
     let Some(reads) = check::reads(&request) else {
         let answer = write_txn(caller, request).await?;
         return caller.encode(&answer).await;
@@ -105,6 +111,13 @@ pub(super) async fn txn(caller: &Caller, request: TxnRequest) -> Result<Bytes, G
         Ok(answer)
     })
     .await
+}
+
+/// Checks a node's transaction here, and not where it is applied: members of earlier releases carry out whatever is in the log.
+async fn restrict_for_node(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
+    check::txn(request, caller.api.v3.max_txn_ops)?;
+    caller.linearize().await?;
+    caller.check_node(|node| node.restrict_txn(request, &caller.shared().machine.read().keyspace))
 }
 
 /// Carries out a transaction that may write.

@@ -14,6 +14,7 @@ use super::kv::odd;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, read};
 use super::status::GrpcStatus;
+use crate::access::node::NodeRefusal;
 use crate::mvcc::request::{GrantLease, V3Answer, V3Op};
 use crate::server::clock::steady_ns;
 use crate::users::permission::KeyAccess;
@@ -29,8 +30,12 @@ pub(super) async fn grant(
     caller: &Caller,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, GrpcStatus> {
+    caller.check_node(|_| if request.id == 0 { Ok(()) } else { Err(NodeRefusal::Lease) })?;
     caller.check_quota().await?;
-    let drawn = || (rand::random::<i64>() & i64::MAX).max(1);
+    let drawn = || match caller.shown.node() {
+        Some(node) => node.lease_id(rand::random()),
+        None => (rand::random::<i64>() & i64::MAX).max(1),
+    };
     let id = if request.id == 0 { drawn() } else { request.id };
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
     let V3Answer::Granted(ttl) = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await? else {
@@ -44,6 +49,7 @@ pub(super) async fn revoke(
     caller: &Caller,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, GrpcStatus> {
+    caller.check_node(|node| node.check_lease(request.id))?;
     caller.propose(V3Op::RevokeLease(request.id)).await?;
     Ok(LeaseRevokeResponse { header: caller.header_now() })
 }
@@ -83,6 +89,7 @@ pub(super) async fn time_to_live(
     caller: &Caller,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, GrpcStatus> {
+    caller.check_node(|node| if request.keys { node.check_lease(request.id) } else { Ok(()) })?;
     caller.linearize().await?;
     let shared = caller.shared();
     // Only the leader has the clock by which leases end. Elsewhere its wall clock is known, which differs from that by as much

@@ -17,6 +17,7 @@ use super::caller::Caller;
 use super::messages::EncodedAnswers;
 use super::requests::{CallRequests, read};
 use super::status::GrpcStatus;
+use crate::access::node;
 use crate::mvcc::watch::{Notice, NoticeContent, WatchEvent};
 use crate::server::shared::watch_inbox::WatchStream;
 use crate::users::permission::KeyAccess;
@@ -108,8 +109,8 @@ impl Watching {
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let users = machine.keyspace.users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
-        checked.map_err(|refusal| {
-            let GrpcStatus { code, message } = refusal.into();
+        let as_node = self.caller.check_node(|_| node::check_read(key, &create.range_end));
+        as_node.and(checked.map_err(GrpcStatus::from)).map_err(|GrpcStatus { code, message }| {
             WatchResponse {
                 header: self.caller.header(machine.keyspace.revision()),
                 watch_id: NO_WATCH,

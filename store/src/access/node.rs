@@ -1,0 +1,297 @@
+//! What a node may do with keys and leases, in the requests that the table opens to nodes. With users, it needs their rights as well.
+//!
+//! It reads below [`NETWORK`] and `/weft`. It writes by the v3 API only, and only these keys below [`NETWORK`]:
+//!
+//! | key | a node may |
+//! |---|---|
+//! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
+//! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
+//! | `mesh/requests/ID` | write it, and delete it with its results |
+//! | `refused/ADDRESS` | write it for an address of its own |
+//!
+//! The ids of a node's v3 leases begin with bits of its host id. So a subnet stays its own when its address changes, and nothing has to
+//! be stored that members of earlier releases would not store. A subnet also belongs to the node whose certificate has its address:
+//! a host that was installed again takes over its old one.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use etcd_proto::mvccpb::KeyValue;
+use pki::identity::HostIdentity;
+use serde_json::{Map, Value};
+
+use crate::mvcc::Keyspace;
+use crate::tree::path;
+
+/// The prefix of the overlay's keys.
+pub const NETWORK: &str = "/coreos.com/network";
+/// The directories that a node reads. The second has the list of hosts.
+const READABLE: [&str; 2] = [NETWORK, "/weft"];
+/// The key that etcd's clients read to see whether a member answers.
+const HEALTH: &[u8] = b"health";
+
+/// Why a node's request is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NodeRefusal {
+    #[error(
+        "a node's certificate may only do what overlayd needs: ask with admin.pem, on a host with a member"
+    )]
+    Request,
+    #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
+    Read,
+    #[error("a node's certificate may only write the subnet and the reports of its own host")]
+    Write,
+    #[error(
+        "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
+    )]
+    Lease,
+    #[error(
+        "a node may only advertise an address that its certificate has, or that it connects from: give it a certificate with this address"
+    )]
+    Address,
+}
+
+/// A client with a node's certificate.
+#[derive(Debug, Clone, Copy)]
+pub struct Node<'a> {
+    /// What the certificate says.
+    pub host: &'a HostIdentity,
+    /// The address that it connects from.
+    pub from: IpAddr,
+}
+
+/// A key that nodes write, or a directory of such keys.
+enum NodeKey<'a> {
+    Subnet,
+    /// With the subnet of the host that it is about.
+    Report(&'a str),
+    Request,
+    Results,
+    Refused(&'a str),
+}
+
+impl<'a> NodeKey<'a> {
+    fn parse(key: &'a [u8]) -> Option<NodeKey<'a>> {
+        let below = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
+        let names: Vec<&str> = below.splitn(5, '/').collect();
+        if names.contains(&"") {
+            return None;
+        }
+        match names[..] {
+            ["subnets", _] => Some(NodeKey::Subnet),
+            // With more behind the `&` it would be read as the report of another subnet than the one that is checked.
+            ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
+                Some(NodeKey::Report(subnet))
+            }
+            ["mesh", "requests", _] => Some(NodeKey::Request),
+            ["mesh", "results", _] => Some(NodeKey::Results),
+            ["refused", address] => Some(NodeKey::Refused(address)),
+            _ => None,
+        }
+    }
+}
+
+/// Checks a read or a watch of v3 keys.
+///
+/// # Errors
+/// [`NodeRefusal::Read`].
+pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), NodeRefusal> {
+    let is_below = |dir: &str| {
+        let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
+        // `0` follows the slash.
+        let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
+        starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
+    };
+    let may = READABLE.into_iter().any(is_below) || key == HEALTH && range_end.is_empty();
+    may.then_some(()).ok_or(NodeRefusal::Read)
+}
+
+/// Checks a read or a watch of a v2 key, with all that is below it.
+///
+/// # Errors
+/// [`NodeRefusal::Read`].
+pub fn check_v2_read(key: &str) -> Result<(), NodeRefusal> {
+    let key = path::clean(key);
+    let is_in =
+        |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    READABLE.into_iter().any(is_in).then_some(()).ok_or(NodeRefusal::Read)
+}
+
+impl Node<'_> {
+    /// The id of a new lease of this node, from a random number.
+    pub fn lease_id(self, random: u32) -> i64 {
+        (self.lease_prefix() << 32) | i64::from(random)
+    }
+
+    /// The upper half of its leases' ids. It is positive, so that no such id is 0, negative or a small number of somebody's choice.
+    fn lease_prefix(self) -> i64 {
+        let [a, b, c, d, ..] = *self.host.id.as_bytes();
+        i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
+    }
+
+    /// Checks that a lease is this node's.
+    ///
+    /// # Errors
+    /// [`NodeRefusal::Lease`].
+    pub fn check_lease(self, id: i64) -> Result<(), NodeRefusal> {
+        (id >> 32 == self.lease_prefix()).then_some(()).ok_or(NodeRefusal::Lease)
+    }
+
+    /// Checks a transaction against a keyspace that has all that was acknowledged before it.
+    ///
+    /// A subnet may get another owner until the transaction is applied. So a transaction that changes one must compare its revision. If
+    /// that comparison does not hold now, it is changed so that it never will.
+    ///
+    /// # Errors
+    /// [`NodeRefusal`].
+    pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let TxnRequest { compare, success, failure } = txn;
+        compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
+        for op in failure.iter() {
+            let Some(TxnOp::RequestRange(range)) = &op.request else { return Err(NodeRefusal::Write) };
+            check_read(&range.key, &range.range_end)?;
+        }
+        success.iter().try_for_each(|op| match &op.request {
+            Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
+            Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, keyspace),
+            Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, keyspace),
+            Some(TxnOp::RequestTxn(_)) | None => Err(NodeRefusal::Write),
+        })
+    }
+
+    fn check_put(
+        self,
+        put: &PutRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let key = NodeKey::parse(&put.key).filter(|_| !put.ignore_value && !put.ignore_lease);
+        match key.ok_or(NodeRefusal::Write)? {
+            NodeKey::Subnet => {
+                self.check_subnet(&put.key, compares, keyspace)?;
+                let address = advertised(&put.value).ok_or(NodeRefusal::Address)?;
+                // A host that has lost its address advertises none.
+                if !address.is_unspecified() {
+                    self.check_address(address)?;
+                }
+                // A reservation has no end.
+                if put.lease == 0 {
+                    return Ok(());
+                }
+            }
+            NodeKey::Report(subnet) => {
+                if holder(subnet, keyspace)?.is_some_and(|holder| !self.owns(&holder)) {
+                    return Err(NodeRefusal::Write);
+                }
+            }
+            NodeKey::Refused(address) => {
+                self.check_address(address.parse().map_err(|_| NodeRefusal::Write)?)?;
+            }
+            NodeKey::Request => {}
+            NodeKey::Results => return Err(NodeRefusal::Write),
+        }
+        self.check_lease(put.lease)
+    }
+
+    fn check_delete(
+        self,
+        delete: &DeleteRangeRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let DeleteRangeRequest { key, range_end, .. } = delete;
+        // One key, or all below one.
+        let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
+        let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
+        match named.and_then(NodeKey::parse) {
+            Some(NodeKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
+            Some(NodeKey::Request | NodeKey::Results) => Ok(()),
+            _ => Err(NodeRefusal::Write),
+        }
+    }
+
+    /// Checks that the key of a subnet will be this node's or absent if the comparisons hold.
+    fn check_subnet(
+        self,
+        key: &Bytes,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let found = compares.iter_mut().find_map(|compare| Some((expected_revision(compare, key)?, compare)));
+        let (expected, compare) = found.ok_or(NodeRefusal::Write)?;
+        if expected == 0 {
+            return Ok(());
+        }
+        match read(keyspace, key.clone(), Bytes::new())?.first() {
+            Some(current) if current.mod_revision == expected => {
+                self.owns(current).then_some(()).ok_or(NodeRefusal::Write)
+            }
+            _ => {
+                compare.target_union = Some(TargetUnion::ModRevision(-1));
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether a subnet is this node's. The address that it connects from proves too little here: others in its LAN can take that.
+    fn owns(self, subnet: &KeyValue) -> bool {
+        let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
+        let is_certified = |address| self.host.addresses.contains(&address);
+        self.check_lease(subnet.lease).is_ok()
+            || address().or_else(|| lost(&subnet.value)).is_some_and(is_certified)
+    }
+
+    fn check_address(self, address: IpAddr) -> Result<(), NodeRefusal> {
+        (address == self.from || self.host.addresses.contains(&address))
+            .then_some(())
+            .ok_or(NodeRefusal::Address)
+    }
+}
+
+/// The revision that a comparison demands of exactly this key; 0 if it demands that there is no such key.
+fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
+    if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
+        return None;
+    }
+    match (compare.target(), compare.target_union.as_ref()?) {
+        (CompareTarget::Version, TargetUnion::Version(0)) => Some(0),
+        (CompareTarget::Mod, TargetUnion::ModRevision(revision)) => Some(*revision),
+        _ => None,
+    }
+}
+
+/// What cannot be read is nobody's to change.
+fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, NodeRefusal> {
+    let request = RangeRequest { key, range_end, ..RangeRequest::default() };
+    keyspace.range(&request).map(|found| found.kvs).map_err(|_| NodeRefusal::Write)
+}
+
+/// The key by which a host has this subnet: its name alone, or with `&` and an IPv6 subnet. The oldest counts, as it does for overlayd.
+fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRefusal> {
+    let key = format!("{NETWORK}/subnets/{subnet}");
+    // `'` follows `&`.
+    let mut keys = read(keyspace, key.clone().into(), format!("{key}'").into())?;
+    keys.retain(|kv| kv.key.get(key.len()).is_none_or(|next| *next == b'&'));
+    Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
+}
+
+/// The address in the value of a subnet. flannel and overlayd ignore the case of a field's name, so only one may have this name.
+fn advertised(value: &[u8]) -> Option<IpAddr> {
+    let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
+    let mut named = fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case("PublicIP"));
+    let (_, address) = named.next().filter(|_| named.next().is_none())?;
+    address.as_str()?.parse().ok()
+}
+
+/// The address that a host had last, which advertises none.
+fn lost(value: &[u8]) -> Option<IpAddr> {
+    let fields: Value = serde_json::from_slice(value).ok()?;
+    fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+#[path = "node_tests.rs"]
+mod tests;

@@ -1,0 +1,108 @@
+//! The rights of a node's certificate are enough for overlayd, `cli health` and `cli ping-mesh`, and reach no other host's subnet.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
+use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
+use weft_tests::pki::{self, host_id};
+use weft_tests::programs;
+use weft_tests::scene::{A, B, SOON};
+use weft_tests::wait::wait_for;
+
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
+const URL: &str = "https://192.168.31.1:2479";
+const REFUSED: &str = "a node has been refused";
+
+/// `cli ARGS` on the second host, with a certificate.
+fn cli(fabric: &Fabric, certs: &Path, name: &str, args: &[&str]) -> Result<Output> {
+    let mut cli = fabric.hosts[B].ns.command(programs::ours("cli")?)?;
+    cli.env("WEFT_ENDPOINTS", URL).env("WEFT_CA_FILE", certs.join("ca.pem"));
+    cli.env("WEFT_CERT_FILE", certs.join(format!("{name}.pem")));
+    command::run(cli.env("WEFT_KEY_FILE", certs.join(format!("{name}-key.pem"))).args(args))
+}
+
+fn flags(certs: &Path, name: &str) -> [String; 4] {
+    let certs = certs.display();
+    [
+        format!("-etcd-endpoints={URL}"),
+        format!("-etcd-cafile={certs}/ca.pem"),
+        format!("-etcd-certfile={certs}/{name}.pem"),
+        format!("-etcd-keyfile={certs}/{name}-key.pem"),
+    ]
+}
+
+#[test]
+fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
+    let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
+    let certs = dir.path();
+    fabric.add_ipv6()?;
+    pki::init(certs, &format!("--hosts {ROUTER} --out . --key-algo ecdsa"))?;
+    for (name, host) in [("a", A), ("b", B)] {
+        pki::issue(certs, name, &format!("URI:weft://node/{}?address={}", host_id(host), HOSTS[host]))?;
+    }
+    let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
+    let member = &mut store.members[0];
+    member.set_flag("listen-client-urls", &format!("http://{ROUTER}:2379,{URL}"))?;
+    member.set_flag("advertise-client-urls", URL)?;
+    member.push_flag("--client-cert-auth=true");
+    for (flag, file) in [("cert", "server.pem"), ("key", "server-key.pem"), ("trusted-ca", "ca.pem")] {
+        member.push_flag(&format!("--{flag}-file={}", certs.join(file).display()));
+    }
+    store.start()?;
+    cli(&fabric, certs, "admin", &["kv", "put", CONFIG_KEY, CONFIG])?.ok()?;
+    let mut overlay = Overlay::with_store(&fabric, store)?;
+
+    // The first host has its subnet from before it was limited.
+    let [unlimited, a, b] = ["overlay", "a", "b"].map(|name| flags(certs, name));
+    let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str))?;
+    let before = first.env.bip.clone();
+    first.stop()?;
+    first.start_with(&a.each_ref().map(String::as_str))?;
+    ensure!(first.env.bip == before, "{} after {before}", first.env.bip);
+    let mut second = overlay.node(B, &b.each_ref().map(String::as_str))?;
+    let boxes = [first.container("box0")?, second.container("box1")?];
+    wait_for("the first echo", SOON, || ping(&boxes[A].ns, boxes[B].address, 56))?;
+    for (command, words) in
+        [("health", "2 leases, no problems\nhosts: 2 of 2 report"), ("ping-mesh", "mesh is complete")]
+    {
+        // On a busy machine the nodes may take longer than the command waits.
+        wait_for("the answers of both nodes", SOON, || {
+            let out = cli(&fabric, certs, "b", &[command])?;
+            ensure!(out.ok()?.contains(words), "{out}");
+            Ok(())
+        })?;
+    }
+
+    // It keeps its subnet at addresses that its certificate does not have.
+    let key = |node: &Node<'_>| format!("/coreos.com/network/subnets/{}-24", node.env.base);
+    for (old, new) in [("192.168.31.63", "192.168.31.73"), ("192.168.31.73", "192.168.31.83")] {
+        fabric.hosts[A].ns.ip(&format!("address del {old}/24 dev eth0"))?;
+        fabric.hosts[A].ns.ip(&format!("address add {new}/24 dev eth0"))?;
+        wait_for("the new address", SOON, || {
+            let out = cli(&fabric, certs, "b", &["kv", "get", "--prefix", &key(&first)])?;
+            ensure!(out.ok()?.contains(new), "{out}");
+            Ok(())
+        })?;
+    }
+    second.stop()?;
+    let log = overlay.store.members[0].process()?.log();
+    ensure!(!log.contains(REFUSED), "{log}");
+
+    let listed = cli(&fabric, certs, "admin", &["kv", "get", "--prefix", &key(&first), "-w", "json"])?;
+    let lease = serde_json::from_str::<serde_json::Value>(listed.ok()?)?["kvs"][0]["lease"].as_i64();
+    let lease = format!("{:x}", lease.unwrap_or_default());
+    for args in [
+        &["kv", "del", "--prefix", &key(&first)][..],
+        &["lease", "revoke", &lease],
+        &["kv", "get", "/registry"],
+    ] {
+        let out = cli(&fabric, certs, "b", args)?;
+        ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");
+    }
+    // The same lease is the first host's to end.
+    cli(&fabric, certs, "a", &["lease", "revoke", &lease])?.ok()?;
+    overlay.store.members[0].process()?.wait_for_log(REFUSED, SOON).map(drop)
+}
