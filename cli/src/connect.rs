@@ -9,6 +9,7 @@ use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
 
 use crate::login::{Api, GivenLogin};
 use crate::output::OutputFormat;
+use crate::own_cluster;
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
@@ -80,7 +81,11 @@ pub(crate) enum ConnectError {
 /// What to do about an error of the client, as a line below its text: that is etcdctl's, and says only what went wrong.
 pub(crate) fn cure(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
-        "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
+        if own_cluster::needs_root() {
+            "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
+        } else {
+            "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
+        }
     } else if error.contains("timed out waiting for the answer") {
         "\n`cli health` shows whether too many members are missing"
     } else if error.ends_with("connect: connection refused") {
@@ -141,6 +146,11 @@ pub(crate) fn settings(
     })
 }
 
+/// The same for this process, on this host.
+pub(crate) fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
+    settings(args, &own_cluster::environment(&args.endpoints))
+}
+
 /// etcdctl's prompt for a password.
 pub(crate) const PASSWORD: &str = "Password: ";
 
@@ -173,7 +183,7 @@ pub(crate) fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Re
 
 /// A client of both APIs for the given endpoints.
 pub(crate) fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
-    let config = settings(args, &|name| std::env::var(name).ok())?;
+    let config = settings_here(args)?;
     v3::Client::new(config).map_err(|error| match &error {
         ClientError::Config { field, .. } => ConnectError::Settings(format!("{}: {error}", flag_of(field))),
         ClientError::Api { .. }

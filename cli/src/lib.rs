@@ -20,6 +20,7 @@ mod keys;
 mod login;
 mod migrate;
 mod output;
+mod own_cluster;
 mod ping_mesh;
 mod pki;
 mod replace;

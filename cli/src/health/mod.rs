@@ -185,7 +185,7 @@ async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Opti
 
 /// The client certificate of this command, and its CA certificates. The files are those that the client has read already.
 fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUse>) {
-    let Ok(files) = connect::settings(args, &|name| std::env::var(name).ok()).map(|config| config.tls) else {
+    let Ok(files) = connect::settings_here(args).map(|config| config.tls) else {
         return Default::default();
     };
     let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {

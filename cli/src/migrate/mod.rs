@@ -114,7 +114,7 @@ pub(crate) async fn run(args: &MigrateArgs) -> Result<Exit> {
     };
     // The variables are those of the new store.
     let old = client(connect::settings(&from, &|_| None)?, LIMIT).context("--from")?;
-    let settings = connect::settings(&args.store, &|name| std::env::var(name).ok())?;
+    let settings = connect::settings_here(&args.store)?;
     // An answer may have all keys in it.
     let new = client(settings.clone(), LIMIT)?;
     let quick = client(settings, SHORT_LIMIT)?;

@@ -178,7 +178,7 @@ async fn execute(
         }
         _ => {}
     }
-    let env = |name: &str| std::env::var(name).ok();
+    let env = crate::own_cluster::environment(&options.endpoints);
     let mut options = options.clone();
     if !matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }))
         && options.lacks_password(&env)

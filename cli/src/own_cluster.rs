@@ -1,0 +1,87 @@
+//! On a host of `cli cluster`, finds that cluster's store for commands that are given none: also for ssh and cron, which read no profile.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use overlay::wire::env::variables;
+use pki::cluster::file_names;
+
+const SETTINGS: &str = "/etc/weft";
+/// The variables that are filled in, each with its other names.
+const NAMES: [&[&str]; 4] = [
+    &["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"],
+    &["WEFT_CA_FILE", "ETCDCTL_CA_FILE", "ETCDCTL_CACERT"],
+    &["WEFT_CERT_FILE", "ETCDCTL_CERT_FILE", "ETCDCTL_CERT"],
+    &["WEFT_KEY_FILE", "ETCDCTL_KEY_FILE", "ETCDCTL_KEY"],
+];
+
+/// The variables of this process for a command with these `--endpoints`. If nothing names a store, those that it lacks are filled in.
+pub(crate) fn environment(endpoints: &[String]) -> impl Fn(&str) -> Option<String> + use<> {
+    let given = |name: &str| std::env::var(name).ok();
+    let found = if endpoints.is_empty() { missing(Path::new(SETTINGS), &given) } else { BTreeMap::new() };
+    move |name: &str| found.get(name).cloned().or_else(|| given(name))
+}
+
+/// Whether this is a host of a cluster whose settings this user may not read.
+pub(crate) fn needs_root() -> bool {
+    endpoints(Path::new(SETTINGS)) == Err(ErrorKind::PermissionDenied)
+}
+
+/// Where overlayd finds the store. Hosts that were installed by hand have no list of hosts.
+fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
+    if !dir.join("hosts").exists() {
+        return Err(ErrorKind::NotFound);
+    }
+    let settings = fs::read(dir.join("overlayd.env")).map_err(|error| error.kind())?;
+    variables(&String::from_utf8_lossy(&settings))
+        .remove("FLANNELD_ETCD_ENDPOINTS")
+        .ok_or(ErrorKind::NotFound)
+}
+
+/// The variables that `given` lacks. There are none if it names a store: this cluster's certificate is not shown to others.
+fn missing(dir: &Path, given: &dyn Fn(&str) -> Option<String>) -> BTreeMap<&'static str, String> {
+    let is_set = |names: &[&str]| names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()));
+    if is_set(NAMES[0]) {
+        return BTreeMap::new();
+    }
+    let Ok(endpoints) = endpoints(dir) else { return BTreeMap::new() };
+    let ssl = dir.join("ssl");
+    // A node has only the certificate of overlayd.
+    let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
+    let [certificate, key] = file_names(own);
+    let file = |name: &str| ssl.join(name).display().to_string();
+    let values = [endpoints, file("ca.pem"), file(&certificate), file(&key)];
+    NAMES
+        .into_iter()
+        .zip(values)
+        .filter(|(names, _)| !is_set(names))
+        .map(|(names, value)| (names[0], value))
+        .collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_host_of_a_cluster_fills_in_what_is_not_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+        let with = |set: &str| {
+            let found = missing(dir.path(), &|name| (name == set).then(|| "given".to_owned()));
+            let prefix = format!("{}/ssl/", dir.path().display());
+            found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
+        };
+        write("overlayd.env", "# The overlay.\nFLANNELD_ETCD_ENDPOINTS=\"https://a:1,https://b:1\"\n");
+        assert!(with("").is_empty(), "installed by hand");
+        write("hosts", "");
+        assert_eq!(with(""), ["ca.pem", "overlay.pem", "https://a:1,https://b:1", "overlay-key.pem"]);
+        fs::create_dir(dir.path().join("ssl")).unwrap();
+        write("ssl/admin.pem", "");
+        assert_eq!(with("ETCDCTL_CACERT"), ["admin.pem", "https://a:1,https://b:1", "admin-key.pem"]);
+        assert!(with("WEFT_ENDPOINTS").is_empty() && with("ETCDCTL_PEERS").is_empty());
+    }
+}
