@@ -5,22 +5,21 @@
 //! overlayd's own list, and nothing else ([`crate::flannel_plugin`]).
 
 use std::env;
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, symlink};
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use nix::unistd::User;
-use serde_json::json;
+use overlay::wire::cni::{PLUGIN, own_list_path, roots_list};
 
 use crate::{exit::Exit, replace::replace};
 
-/// Below it, overlayd's own lists have the paths of those that root writes. The unit mounts these directories where overlayd writes to.
+/// Below it, overlayd's own lists have the paths of those that root writes. The unit gives it to overlayd as `-cni-state-dir`.
 const OWN: &str = "/var/lib/weft/cni";
 /// Where container runtimes look for plugins.
 const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
-const PLUGIN: &str = "weft";
 
 /// Lets container runtimes use the subnet of an overlayd that does not run as root
 #[derive(Debug, Args)]
@@ -49,9 +48,13 @@ pub(crate) fn run(CniListArgs { user, file }: &CniListArgs) -> Result<Exit> {
     let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
         .with_context(|| format!("cannot make {} for {}", dir.display(), user.name))?;
-    write(file, &list(file, &own)).with_context(|| format!("cannot write {}", file.display()))?;
+    write(file, &format!("{:#}\n", roots_list(file, &own)))
+        .with_context(|| format!("cannot write {}", file.display()))?;
     let program = env::current_exe().context("this program's path")?;
     link_plugin(&PLUGINS.map(Path::new), &program)?;
+    let lists = file.parent().context("a directory")?;
+    admit(lists, user.gid.as_raw())
+        .with_context(|| format!("cannot let {} into {}", user.name, lists.display()))?;
     Ok(Exit::Success)
 }
 
@@ -62,19 +65,18 @@ fn own(base: &Path, file: &Path) -> Result<PathBuf> {
         "{}: write the whole path, as /etc/cni/net.d/10-weft.conflist",
         file.display()
     );
-    Ok(base.join(file.strip_prefix("/")?))
+    Ok(own_list_path(base, file))
 }
 
-/// The list for runtimes. `10-weft.conflist` has the network `weft`.
-fn list(file: &Path, own: &Path) -> String {
-    let name = file.file_stem().unwrap_or_default().to_string_lossy();
-    let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
-    let plugins = json!([
-        {"type": PLUGIN, "list": own, "delegate": {"isDefaultGateway": true, "hairpinMode": true}},
-        {"type": "portmap", "capabilities": {"portMappings": true}},
-    ]);
-    let list = json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins});
-    format!("{list:#}\n")
+/// Lets overlayd see whether the list is still there. containerd makes the directory for root alone; overlayd's group may then open files in it
+/// that everybody may read, and not list it.
+fn admit(dir: &Path, group: u32) -> std::io::Result<()> {
+    let mode = fs::metadata(dir)?.mode() & 0o7777;
+    if mode & 0o071 != 0 {
+        return Ok(());
+    }
+    chown(dir, None, Some(group))?;
+    fs::set_permissions(dir, Permissions::from_mode(mode | 0o010))
 }
 
 fn write(file: &Path, text: &str) -> std::io::Result<()> {
@@ -109,8 +111,6 @@ fn link_plugin(dirs: &[&Path], program: &Path) -> Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     #[test]
@@ -121,7 +121,7 @@ mod tests {
             ("/etc/cni/net.d/10.conflist", "weft"),
         ] {
             let own = own(Path::new(OWN), Path::new(file)).unwrap();
-            let list: Value = serde_json::from_str(&list(Path::new(file), &own)).unwrap();
+            let list = roots_list(Path::new(file), &own);
             assert_eq!(
                 (list["name"].as_str(), list["plugins"][0]["type"].as_str()),
                 (Some(name), Some("weft"))
@@ -144,6 +144,13 @@ mod tests {
             (fs::read_to_string(&file).unwrap(), fs::metadata(&file).unwrap().uid()),
             ("new".to_owned(), 0)
         );
+
+        for (before, after) in [(0o755, (0o755, 0)), (0o750, (0o750, 0)), (0o700, (0o710, 65534))] {
+            fs::set_permissions(dir.path(), Permissions::from_mode(before)).unwrap();
+            admit(dir.path(), 65534).unwrap();
+            let found = fs::metadata(dir.path()).unwrap();
+            assert_eq!((found.mode() & 0o777, found.gid()), after);
+        }
 
         let [with, without] = ["with", "without"].map(|name| dir.path().join(name));
         for dir in [&with, &without] {

@@ -10,15 +10,18 @@
 //! | elsewhere (NAT) | the address of the interface |
 //! | a free address in the interface's network, or without an `-iface...` flag in that of any | an error: what is sent there does not arrive |
 //!
+//! A host may have its address at `lo` or a dummy, and uplinks without one (BGP unnumbered). That address is the one that `-public-ip` or `-iface`
+//! names, or the default route's source. The interface is then an uplink all the same.
+//!
 //! While overlayd runs, [`Watch`] compares the host with the endpoint in use. An address that is still there is kept,
-//! whatever else appears but the one that `-public-ip` asks for. When it is gone, the flags choose anew.
+//! whatever else appears but the one that `-public-ip` asks for, or the successor of a deprecated one. When it is gone, the flags choose anew.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::config::InterfaceChoice;
-use crate::iface::{External, Interface, InterfaceError, select};
+use crate::iface::{External, Interface, InterfaceError, external, select};
 use crate::networks::{Reached, ReachedBy};
 use crate::types::Family;
 
@@ -59,6 +62,12 @@ pub struct HostInterfaces {
     pub holders: BTreeSet<u32>,
     /// The interface of the default route.
     pub default: Option<u32>,
+    /// All interfaces through which a default route leads.
+    pub uplinks: BTreeSet<u32>,
+    /// The source address that the default route names.
+    pub source: Option<IpAddr>,
+    /// The IPv6 addresses whose preferred lifetime is over.
+    pub deprecated: BTreeSet<IpAddr>,
     /// The interface that leads to `-iface-can-reach`.
     pub reach: Option<u32>,
     /// The networks that the host reaches.
@@ -88,8 +97,7 @@ fn choose_among(
     wishes: &Wishes,
     host: &HostInterfaces,
 ) -> Result<Endpoint, InterfaceError> {
-    let select =
-        |choice: &InterfaceChoice| select(choice, wishes.family, interfaces, host.default, host.reach);
+    let select = |choice: &InterfaceChoice| select_uplink(choice, interfaces, wishes, host);
     let Some(public_ip) = wishes.public_ip else {
         let external = select(&wishes.interface)?;
         return Ok(Endpoint { public_ip: external.address, external });
@@ -113,6 +121,33 @@ fn choose_among(
         _ => {}
     }
     Ok(Endpoint { external, public_ip })
+}
+
+/// As [`select`], also where the host's address is not at its uplink.
+fn select_uplink(
+    choice: &InterfaceChoice,
+    interfaces: &[Interface],
+    wishes: &Wishes,
+    host: &HostInterfaces,
+) -> Result<External, InterfaceError> {
+    let select =
+        |interfaces: &[Interface]| select(choice, wishes.family, interfaces, host.default, host.reach);
+    let is_holder = |interface: &Interface| host.holders.contains(&interface.index);
+    let chosen = select(interfaces).or_else(|error| {
+        let is_held =
+            |address: &IpAddr| interfaces.iter().any(|i| is_holder(i) && i.addresses.contains(address));
+        let Some(address) = wishes.public_ip.or(host.source).filter(is_held) else { return Err(error) };
+        let mut lent = interfaces.to_vec();
+        for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(wishes.family)) {
+            interface.addresses.push(address);
+        }
+        select(&lent).map_err(|_| error)
+    })?;
+    let leads_nowhere = host.holders.contains(&chosen.index) && !chosen.address.is_loopback();
+    match interfaces.iter().find(|i| Some(i.index) == host.default && !is_holder(i)) {
+        Some(uplink) if leads_nowhere => external(uplink, chosen.address),
+        _ => Ok(chosen),
+    }
 }
 
 /// Checks that what other hosts send to the endpoint can arrive. An address of another network may be translated to ours
@@ -180,14 +215,16 @@ impl Watch {
         let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
         self.lost = if is_held { None } else { self.lost.or(Some(now)) };
         let next = choose(wishes, host).and_then(|next| check(wishes, &next, host).map(|()| next));
-        let Some(trouble) = self.trouble(host) else {
+        let trouble = self.trouble(host).or_else(|| self.lost_route(wishes, host, next.as_ref().ok()?));
+        let Some(trouble) = trouble else {
             self.gone = None;
             let is_asked_for = |next: &Endpoint| {
                 let is_free =
                     wishes.interface.is_empty() && next.external.address != self.in_use.external.address;
                 is_free && wishes.public_ip == Some(next.external.address)
             };
-            let Some(next) = next.ok().filter(is_asked_for) else {
+            let Some(next) = next.ok().filter(|next| is_asked_for(next) || self.is_successor(host, next))
+            else {
                 self.next = None;
                 return EndpointVerdict::Good;
             };
@@ -234,6 +271,24 @@ impl Watch {
                 EndpointVerdict::Waiting(format!("{trouble}; {error}"))
             }
         }
+    }
+
+    /// Whether the address in use is deprecated, as after the provider has changed the prefix, and `next` takes its place.
+    fn is_successor(&self, host: &HostInterfaces, next: &Endpoint) -> bool {
+        let (old, new) = (&self.in_use.external, &next.external);
+        // While the provider is away only a unique local address is left, which other sites do not reach.
+        let is_local = |address: IpAddr| matches!(address, IpAddr::V6(ip) if ip.is_unique_local());
+        host.deprecated.contains(&old.address)
+            && !host.deprecated.contains(&new.address)
+            && new.name == old.name
+            && is_local(new.address) == is_local(old.address)
+    }
+
+    /// Why an uplink without an address is of no more use though it has a carrier: the routes lead through `next`, and not through it.
+    fn lost_route(&self, wishes: &Wishes, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
+        let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
+        (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
+            .then(|| format!("the default route no longer leads through {}", uplink.name))
     }
 
     /// Since when this one would be chosen.

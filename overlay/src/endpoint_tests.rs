@@ -240,3 +240,53 @@ fn flags_that_ask_for_an_address_that_was_replaced_end_the_daemon_after_a_while(
     let said = follow(&wishes(&["10.77.0.12"], ""), &states);
     assert!(said[1..].iter().all(|text| text.starts_with(GONE)), "{said:#?}");
 }
+
+/// A host with its address at `lo`, whose default route leads through these of its two uplinks.
+fn unnumbered(uplinks: &[u32]) -> HostInterfaces {
+    let host = host(&["lo 127.0.0.1/8 10.1.1.1/32", "eth0 fe80::2/64", "eth1"]);
+    HostInterfaces { default: uplinks.first().copied(), uplinks: uplinks.iter().copied().collect(), ..host }
+}
+
+#[test]
+fn an_uplink_without_an_address_borrows_that_of_lo() {
+    let host = unnumbered(&[2, 3]);
+    for (iface, public_ip, uplink) in [
+        (vec![], "10.1.1.1", "eth0"),
+        (vec!["eth1"], "10.1.1.1", "eth1"),
+        (vec!["lo"], "", "eth0"),
+        (vec!["10.1.1.1"], "", "eth0"),
+    ] {
+        assert_eq!(
+            chosen(&wishes(&iface, public_ip), &host),
+            format!("{uplink} 10.1.1.1 10.1.1.1"),
+            "{iface:?}"
+        );
+    }
+    // It may as well be a service's, which many hosts have.
+    assert!(chosen(&Wishes::default(), &host).contains("eth0 has no IPv4 address"));
+    let host = HostInterfaces { source: Some([10, 1, 1, 1].into()), ..host };
+    assert_eq!(chosen(&Wishes::default(), &host), "eth0 10.1.1.1 10.1.1.1");
+}
+
+#[test]
+fn an_uplink_without_an_address_is_left_with_its_route() {
+    let states = [&[2, 3][..], &[3, 2], &[3], &[3]].map(unnumbered);
+    let lost = "the default route no longer leads through eth0";
+    assert_eq!(follow(&wishes(&[], "10.1.1.1"), &states), ["good", "good", lost, "now eth1 10.1.1.1"]);
+    assert_eq!(follow(&wishes(&["eth0"], "10.1.1.1"), &states), ["good"; 4]);
+}
+
+#[test]
+fn a_deprecated_address_is_given_up_for_its_successor() {
+    let old = "2001:db8:1::2";
+    let last = |public_ip: &str, other: &str| {
+        let mut after = host(&[&format!("eth0 {other} {old}/64")]);
+        after.deprecated.insert(old.parse().unwrap());
+        let wishes = Wishes { family: Family::V6, ..wishes(&[], public_ip) };
+        follow(&wishes, &[host(&[&format!("eth0 {old}/64")]), after.clone(), after]).remove(2)
+    };
+    assert_eq!(last("", "2001:db8:2::2/64"), "now eth0 2001:db8:2::2");
+    assert_eq!(last(old, "2001:db8:2::2/64"), "good");
+    assert_eq!(last("", "fe80::2/64"), "good");
+    assert_eq!(last("", "fd00::2/64"), "good");
+}

@@ -20,13 +20,20 @@ use std::net::IpAddr;
 use crate::config::InterfaceChoice;
 use crate::types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
 
-/// A network interface with its addresses in the kernel's order.
+/// A network interface with its addresses in the kernel's order, deprecated ones last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
     pub index: u32,
     pub name: String,
     pub mtu: u32,
     pub addresses: Vec<IpAddr>,
+}
+
+impl Interface {
+    /// Whether it has no address of this family that other hosts could send to.
+    pub fn is_unnumbered(&self, family: Family) -> bool {
+        best_address(self, family).is_err()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,7 +168,11 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, String>
         .ok_or_else(|| format!("{} has no {family} address", interface.name))
 }
 
-fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
+/// `interface`, for packets from `address`.
+///
+/// # Errors
+/// When its MTU is too small.
+pub fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
     // The loopback device has 65536; no packet of ours is longer than 65535.
     let mtu = Mtu::try_from(u64::from(interface.mtu).min(65_535));
     let mtu = mtu.map_err(|e| InterfaceError::Mtu(interface.name.clone(), e))?;

@@ -15,6 +15,7 @@ use weft_tests::{prepared, programs};
 
 /// Where Debian has the CNI plugins.
 const PLUGINS: &str = "/usr/lib/cni";
+const USE_CNI: &str = "echo FLANNELD_CNI_CONF=/etc/cni/net.d/10-weft.conflist >>/etc/weft/overlayd.env; systemctl restart overlayd";
 
 /// A new Debian with the package in `/root/weft.deb`.
 fn root_with_package() -> Result<Root> {
@@ -366,10 +367,14 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     machine.run("systemctl restart store overlayd")?.ok()?;
 
     // The store is away after a reboot, the lease is still valid: containers get their subnet all the same.
-    machine.run("systemctl enable overlayd")?.ok()?;
+    machine.run(&format!("{USE_CNI}; systemctl enable overlayd"))?.ok()?;
+    start_pod(&machine, &subnet, 3)?;
     machine.power_off()?;
     let machine = root.boot(&network)?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet than before the reboot");
+    start_pod(&machine, &subnet, 4)?;
+    let taken = machine.run("ls /var/lib/cni/networks/weft | grep -c ^172")?;
+    ensure!(taken.ok()? == "1\n", "the pod from before the reboot still has its address");
     says(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
     machine
         .run(&format!("dpkg -r weft && ! pgrep overlayd && ! ls /etc/cni/net.d {PLUGINS} | grep weft"))?
@@ -434,11 +439,25 @@ fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &s
 /// Runtimes do as root what their configuration says. So the service, which is not root, tells them the subnet and nothing else.
 fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<()> {
     let dir = "/etc/cni/net.d";
-    let setting = format!("FLANNELD_CNI_CONF={dir}/10-weft.conflist");
-    machine.run(&format!("echo {setting} >>/etc/weft/overlayd.env; systemctl restart overlayd"))?.ok()?;
-    let owners = machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/*"))?;
-    ensure!(owners.ok()? == "755 root root\n644 root root\n", "{owners}");
-    let list: Value = serde_json::from_str(machine.run(&format!("cat {dir}/*"))?.ok()?)?;
+    // As containerd makes it.
+    machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {USE_CNI}; rm {dir}/*"))?.ok()?;
+    wait_for("the missing list to be named", Duration::from_secs(60), || {
+        says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist is missing")
+    })?;
+    let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
+    ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");
+    let delete = start_pod(machine, subnet, 2)?;
+    machine
+        .run(&format!(
+            "{delete}ip netns delete pod; ip link delete cni0; sed -i /CNI_CONF/d /etc/weft/overlayd.env; systemctl restart overlayd"
+        ))?
+        .ok()
+        .map(drop)
+}
+
+/// Connects a namespace, which must get the address with this `number` in the subnet. Returns the command that undoes it.
+fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
+    let list: Value = serde_json::from_str(machine.run("cat /etc/cni/net.d/*")?.ok()?)?;
     let mut config = list["plugins"][0].clone();
     for key in ["name", "cniVersion"] {
         config[key] = list[key].clone();
@@ -454,13 +473,8 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     machine.run(&format!("ip netns add pod; {}", call("ADD")))?.ok()?;
     let address = machine.run("ip netns exec pod ip -4 -oneline address show eth0")?;
     let network = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
-    says(&address, &format!("inet {}.2/24", network.trim_end_matches(".1/24")))?;
-    machine.run(&format!(
-        "{}ip netns delete pod; ip link delete cni0; sed -i /CNI_CONF/d /etc/weft/overlayd.env; systemctl restart overlayd",
-        call("DEL")
-    ))?
-    .ok()
-    .map(drop)
+    says(&address, &format!("inet {}.{number}/24", network.trim_end_matches(".1/24")))?;
+    Ok(call("DEL"))
 }
 
 /// The commands of docs/overlay.md.

@@ -14,13 +14,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay::wire::cni::{own_list_path, roots_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::flows;
 use weft_tests::flows::stamped::{Stamped, arrive};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
@@ -31,18 +33,18 @@ use crate::shortcut_ports::passes_the_queue;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 /// Where Debian has the standard plugins.
-const PLUGINS: &str = "/usr/lib/cni";
+pub(crate) const PLUGINS: &str = "/usr/lib/cni";
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Runs the command `$4` in a container of podman's and in one of containerd's, with the CNI configuration in `$1` and the files in `$2`, and an image
-/// of busybox `$3`. All ends with this shell, which is alone in its process and mount namespaces.
+/// of busybox `$3`. `$5` is `cli`. All ends with this shell, which is alone in its process and mount namespaces.
 const RUN_CONTAINERS: &str = r#"
 set -e
 mount -t tmpfs tmpfs /run
 cp -a /etc /run/etc; mount --bind /run/etc /etc
 mount -t tmpfs tmpfs /opt; mount -t tmpfs tmpfs /var/lib; mount -t tmpfs tmpfs /dev/shm
 mkdir -p "$2/root/bin" /etc/cni /opt/cni
-rm -rf /etc/cni/net.d; ln -s "$1" /etc/cni/net.d; ln -s /usr/lib/cni /opt/cni/bin
+rm -rf /etc/cni/net.d; ln -s "$1" /etc/cni/net.d; mkdir /opt/cni/bin; ln -s /usr/lib/cni/* /opt/cni/bin; ln -sf "$5" /opt/cni/bin/weft
 cp "$3" "$2/root/bin/busybox"; for name in sh ping nc; do ln -s busybox "$2/root/bin/$name"; done
 printf '[network]\nnetwork_backend = "cni"\n' >/run/containers.conf
 CONTAINERS_CONF=/run/containers.conf podman --root "$2/podman" --runtime runc --cgroup-manager cgroupfs --events-backend none \
@@ -107,6 +109,53 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
         ensure!(!host.ip("link show type bridge")?.contains("cni0"), "cni0 is still there");
         Ok(())
     })
+}
+
+/// As with the package's unit, where root writes the list that runtimes read.
+#[test]
+fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (lists, state) = (overlay.file("net.d"), overlay.file("state"));
+    let file = lists.join("10-weft.conflist");
+    let own = own_list_path(&state, &file);
+    let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
+    let mut node = overlay.node(0, &[&flags[0], &flags[1]])?;
+    let health_says = |words: &str, is_said: bool| {
+        wait_for("cli health to know of the list", LIMIT, || {
+            let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+            let out = command::run(cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
+            ensure!(out.stdout.contains(words) == is_said, "{out}");
+            Ok(())
+        })
+    };
+    let written = std::fs::read_to_string(&own)?;
+    let is_back = || {
+        wait_for("overlayd's list", LIMIT, || {
+            ensure!(std::fs::read_to_string(&own)? == written, "it differs");
+            Ok(())
+        })
+    };
+    health_says(&format!("{} is missing", file.display()), true)?;
+    std::fs::create_dir(&lists)?;
+    std::fs::write(&file, &written)?;
+    std::fs::write(&own, "{}")?;
+    health_says(&format!("{} has been changed", file.display()), true)?;
+    is_back()?;
+    std::fs::write(&file, roots_list(&file, &own).to_string())?;
+    health_says(&format!("the CNI list {}", file.display()), false)?;
+
+    node.stop()?;
+    node.host.ns.ip("link del docker0")?;
+    std::fs::remove_file(&own)?;
+    let mut overlayd = node.host.ns.command(programs::ours("overlayd")?)?;
+    let subnet_env = overlay.file(&node.host.address.to_string()).join("subnet.env");
+    overlayd.args(["-iface=eth0", "-etcd-endpoints=http://127.0.0.1:2379"]).args(flags);
+    overlayd.arg("-subnet-file").arg(subnet_env);
+    let _waiting = Process::spawn("overlayd", overlayd, &overlay.file("waiting.log"))?;
+    is_back()?;
+    let script = format!("ping -c 1 -W 5 {}", Ipv4Addr::from(u32::from(node.env.base) + 1));
+    run_containers(node.host, &lists, &overlay.file("containerd"), &script)?.ok().map(drop)
 }
 
 #[test]
@@ -208,6 +257,6 @@ fn run_containers(host: &Host, lists: &Path, dir: &Path, script: &str) -> Result
         RUN_CONTAINERS,
         "sh",
     ]);
-    shell.arg(lists).arg(dir).arg(programs::tool("busybox")?).arg(script);
+    shell.arg(lists).arg(dir).arg(programs::tool("busybox")?).arg(script).arg(programs::ours("cli")?);
     command::run_with(&mut shell, b"", LIMIT)
 }

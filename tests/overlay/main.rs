@@ -1,6 +1,7 @@
 //! The program `overlayd` from outside: hosts and containers in network namespaces, with a real store.
 
 mod cni;
+mod cni_commands;
 mod datapath;
 mod datapath_life;
 mod datapath_mixed;

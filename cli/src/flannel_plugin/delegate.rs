@@ -7,18 +7,20 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 /// The plugin's configuration, as the runtime passes it.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct NetworkConfig {
     pub(super) cni_version: String,
-    name: String,
-    ipam: Option<Map<String, Value>>,
+    pub(super) name: String,
+    pub(super) ipam: Option<Map<String, Value>>,
     pub(super) subnet_file: Option<String>,
     /// overlayd's own CNI list, which says the subnet instead.
     pub(super) list: Option<String>,
     pub(super) data_dir: Option<String>,
     delegate: Option<Map<String, Value>>,
     runtime_config: Option<Value>,
+    /// For `ADD` the result of the plugins before this one, otherwise that of the whole list.
+    pub(super) prev_result: Option<Value>,
 }
 
 /// Why there is no configuration for the other plugin.
@@ -74,6 +76,25 @@ impl NetworkConfig {
         delegate.insert("ipam".to_owned(), host.ipam(self.ipam.unwrap_or_default()));
         Ok(delegate)
     }
+}
+
+/// The subnets from which a configuration for the other plugin gives out addresses.
+pub(super) fn subnets(delegate: &Value) -> Vec<Subnet> {
+    let sets = delegate["ipam"]["ranges"].as_array().into_iter().flatten();
+    let ranges = sets.filter_map(Value::as_array).flatten();
+    ranges.filter_map(|range| range["subnet"].as_str()?.parse().ok()).collect()
+}
+
+/// The bridge that the other plugin makes as the containers' gateway, unless it replaces the address itself. One that is not named as the
+/// plugin's own are may be the operator's.
+pub(super) fn gateway_bridge(delegate: &Value) -> Option<&str> {
+    let is_gateway = delegate["isGateway"] == true || delegate["isDefaultGateway"] == true;
+    let name = delegate["bridge"].as_str().unwrap_or("cni0");
+    (delegate["type"] == "bridge"
+        && is_gateway
+        && delegate["forceAddress"] != true
+        && name.starts_with("cni"))
+    .then_some(name)
 }
 
 /// What overlayd says of this host.

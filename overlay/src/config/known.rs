@@ -85,6 +85,12 @@ pub const FLAGS: &[Flag] = &[
         "file, as /etc/cni/net.d/10-weft.conflist, that tells containerd, podman and other runtimes with CNI the subnet; default is none",
     ),
     flag(
+        "cni-state-dir",
+        Kind::Value,
+        "",
+        "directory, as /var/lib/weft/cni, for the subnet of an overlayd that is not root; `cli cni-list` then writes -cni-conf; default is none",
+    ),
+    flag(
         "subnet-lease-renew-margin",
         Kind::Value,
         "60",

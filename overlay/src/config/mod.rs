@@ -62,6 +62,8 @@ pub struct Config {
     pub saved_subnet_file: Option<PathBuf>,
     /// Where the CNI configuration goes, if container runtimes are to have one.
     pub cni_conf: Option<PathBuf>,
+    /// Where overlayd's own CNI list is, if root writes `cni_conf`.
+    pub cni_state_dir: Option<PathBuf>,
     /// How long before expiry the lease is renewed.
     pub renew_margin: Duration,
     /// Where the health server listens, if it does.
@@ -242,6 +244,7 @@ fn check(parsed: &Parsed) -> Result<Config, UsageError> {
             .value("saved-subnet-file")
             .map(|file| saved_subnet_file(file, Path::new(text(parsed, "subnet-file")))),
         cni_conf: cni_conf(parsed)?,
+        cni_state_dir: parsed.value("cni-state-dir").map(PathBuf::from),
         renew_margin: Duration::from_secs(margin_min * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,

@@ -1,81 +1,165 @@
 //! Gives container runtimes this host's subnet through CNI, where `-cni-conf` asks for it.
+//!
+//! overlayd's list is that file. With `-cni-state-dir` the file is root's, and leads to overlayd's list in that directory.
 
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::file::{remove, write_atomically};
-use crate::net::netlink::{Netlink, NetlinkError};
+use crate::file::{read, remove, write_atomically};
+use crate::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+use crate::net::netlink::Netlink;
+use crate::netconf::NetworkConfig;
 use crate::node_report::DOCKER_BRIDGE;
-use crate::repeated_warning::RepeatedWarning;
-use crate::wire::cni::CniNetwork;
+use crate::repeated_warning::{RepeatedWarning, log_warn};
+use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
 
-/// How often a bridge with an earlier subnet is looked at, until no container is there any more.
+/// How often the lists are compared with what they should be, and a bridge with an earlier subnet is looked at.
 const CHECK: Duration = Duration::from_secs(5);
 
-/// Writes the configuration, if one is asked for. Returns the name of the bridge that the container runtime will have.
+/// Where overlayd writes its list, if it does.
+fn own_list(config: &Config) -> Option<PathBuf> {
+    let file = config.cni_conf.as_ref()?;
+    Some(config.cni_state_dir.as_ref().map_or_else(|| file.clone(), |dir| own_list_path(dir, file)))
+}
+
+/// The list outlives a reboot, and the packet filter of an encrypted network does not. `subnet.env` is written after that filter.
+fn render(config: &Config, network: &CniNetwork, is_encrypted: bool) -> String {
+    let file = &config.subnet_file;
+    if is_encrypted {
+        network.render_waiting_for(&std::path::absolute(file).unwrap_or_else(|_| file.clone()))
+    } else {
+        network.render()
+    }
+}
+
+/// Writes the configuration, if one is asked for, and keeps it. Returns the name of the bridge that the container runtime will have.
 ///
 /// # Errors
 /// When the file cannot be written.
 pub(super) fn offer(
     config: &Config,
     network: CniNetwork,
+    is_encrypted: bool,
     tasks: &mut JoinSet<()>,
 ) -> Result<String, DaemonError> {
-    let Some(path) = &config.cni_conf else { return Ok(DOCKER_BRIDGE.to_owned()) };
-    write_atomically(path, &network.render())
-        .map_err(|error| DaemonError::CniConf { path: path.clone(), error })?;
-    info!(file = %path.display(), "container runtimes get the network {} from {}", network.name(), path.display());
+    let Some((file, own)) = config.cni_conf.clone().zip(own_list(config)) else {
+        return Ok(DOCKER_BRIDGE.to_owned());
+    };
+    let text = render(config, &network, is_encrypted);
+    write_atomically(&own, &text).map_err(|error| DaemonError::CniConf { path: own.clone(), error })?;
+    info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
+    if file != own {
+        tasks.spawn(watch_roots_list(file, own.clone()));
+    }
+    tasks.spawn(keep(own, text));
     tasks.spawn(free_bridge(Netlink::open()?, network));
     Ok(network.bridge())
 }
 
+/// While the store is away, lets containers start in the subnet that `subnet.env` names, as Docker's do.
+pub(super) fn restore(config: &Config) {
+    let Some(own) = own_list(config) else { return };
+    let Some(NetworkConfig { backend, .. }) = super::read_config(&config.kept("config.json")) else { return };
+    let subnet_env = read(&config.subnet_file, true).unwrap_or_default();
+    let Some(network) = CniNetwork::of(&subnet_env, backend.vni()) else { return };
+    if let Err(why) = repair(&own, &render(config, &network, backend.is_encrypted())) {
+        warn!("{why}");
+    }
+}
+
 /// Removes the configuration, so that containers wait until this host has a subnet. Unlike `subnet.env` it is still there after a reboot.
 pub(super) fn withdraw(config: &Config) {
-    if let Some(path) = &config.cni_conf
-        && let Err(error) = remove(path)
+    if let Some(path) = own_list(config)
+        && let Err(error) = remove(&path)
     {
         warn!("flag -cni-conf: {}: {error}", path.display());
     }
 }
 
-/// Removes the runtimes' bridge if it still has the address of an earlier subnet, as soon as no container is there. The plugin refuses to start
-/// containers behind such a bridge, and makes a new one where there is none.
-async fn free_bridge(netlink: Netlink, network: CniNetwork) {
-    let mut waiting = RepeatedWarning::default();
+async fn keep(own: PathBuf, text: String) {
+    let mut failing = RepeatedWarning::default();
     loop {
-        match has_earlier_containers(&netlink, &network).await {
-            Ok(None) => return,
-            Ok(Some(address)) => waiting.warn(&format!(
-                "no new container starts on this host while {} has the earlier address {address}: stop the containers that are there \
-                 or move them to other hosts (kubectl drain); overlayd then removes the bridge",
-                network.bridge()
+        sleep(CHECK).await;
+        match repair(&own, &text) {
+            Ok(()) => drop(failing.resolve()),
+            Err(why) => failing.warn(&why),
+        }
+    }
+}
+
+fn repair(own: &Path, text: &str) -> Result<(), String> {
+    if read(own, false).is_ok_and(|found| found == text) {
+        return Ok(());
+    }
+    let path = own.display();
+    write_atomically(own, text).map_err(|error| {
+        format!("the CNI list {path} is missing or changed, and cannot be written: {error}")
+    })?;
+    log_warn(&format!("the CNI list {path} was missing or changed: wrote it again"));
+    Ok(())
+}
+
+/// Warns while the list that runtimes read is not as `cli cni-list` writes it. Only root can repair that.
+async fn watch_roots_list(file: PathBuf, own: PathBuf) {
+    let (wanted, path) = (roots_list(&file, &own), file.display());
+    let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
+    let mut wrong = RepeatedWarning::default();
+    loop {
+        match fs::read(&file) {
+            Ok(text) if serde_json::from_slice::<Value>(&text).is_ok_and(|list| list == wanted) => {
+                wrong.resolve();
+            }
+            Ok(_) => wrong.warn(&format!(
+                "the CNI list {path} has been changed, so new containers may not get this host's subnet: {cure}"
             )),
-            Err(error) => waiting.warn(&format!("{}: {error}", network.bridge())),
+            Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
+                "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
+            )),
+            // Runtimes are root, and may well read it.
+            Err(error) => {
+                debug!("{path} cannot be checked: {error}");
+                wrong.resolve();
+            }
         }
         sleep(CHECK).await;
     }
 }
 
-/// The earlier address of the bridge, if there are containers. Without any, the bridge goes.
-async fn has_earlier_containers(
-    netlink: &Netlink,
-    network: &CniNetwork,
-) -> Result<Option<String>, NetlinkError> {
-    let (name, subnet) = (network.bridge(), network.subnet);
-    let Some(bridge) = netlink.containers(&name).await? else { return Ok(None) };
-    let own = format!("{}/{}", subnet.first_host(), subnet.len());
-    let Some(earlier) = bridge.addresses.into_iter().find(|address| *address != own) else { return Ok(None) };
-    if bridge.containers_mtu.is_some() {
-        return Ok(Some(earlier));
+/// Removes the runtimes' bridge if it still has the address of an earlier subnet, as soon as no container is there.
+async fn free_bridge(netlink: Netlink, network: CniNetwork) {
+    let (bridge, subnets) =
+        (network.bridge(), Vec::from_iter([network.subnet].into_iter().chain(network.ipv6)));
+    let mut waiting = RepeatedWarning::default();
+    loop {
+        match netlink.free_bridge(&bridge, &subnets).await {
+            Ok(None) => return,
+            Ok(Some(EarlierAddress { address, has_containers: false })) => {
+                return info!(
+                    "removed the bridge {bridge}, which had the earlier address {address} and no containers: the next container makes it anew"
+                );
+            }
+            Ok(Some(earlier)) => {
+                let harm = if earlier.blocks_new_containers() {
+                    "no new container starts on this host"
+                } else {
+                    "some containers have IPv6 addresses that other hosts do not reach"
+                };
+                waiting.warn(&format!(
+                    "{harm} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
+                    earlier.address
+                ));
+            }
+            Err(error) => waiting.warn(&format!("{bridge}: {error}")),
+        }
+        sleep(CHECK).await;
     }
-    netlink.delete_link(&name).await?;
-    info!(
-        "removed the bridge {name}, which had the earlier address {earlier} and no containers: the next container makes it anew"
-    );
-    Ok(None)
 }

@@ -195,6 +195,10 @@ async fn start(
     if let Some(network) = Previous::parse(&left).network {
         surroundings.withdraw(network).await;
     }
+    if Previous::of(Family::V6, &left).subnet.is_some() {
+        // Containers may start, and turn on forwarding, before the store answers.
+        netlink.keep_router_advertisements(None).await;
+    }
     let (ready, is_ready) = watch::channel(false);
     let (carries, carrying) = watch::channel(None);
     if let Some(address) = config.healthz {
@@ -210,6 +214,7 @@ async fn start(
         if let Some(saved) = &saved {
             saved_subnet::restore(config, saved, &surroundings, &netlink).await;
         }
+        cni::restore(config);
         let routes = surroundings.uncover(&config.endpoints).await;
         let patience = if routes.is_empty() { Duration::ZERO } else { WITHOUT_ROUTES };
         if let Ok(found) = timeout(patience, &mut waiting).await {
@@ -359,7 +364,8 @@ async fn start(
         .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
     info!(file = %config.subnet_file.display(), "Wrote subnet file to {}", config.subnet_file.display());
     let ipv6 = ipv6.map(|(_, subnet)| subnet);
-    let bridge = cni::offer(config, CniNetwork { subnet: own, ipv6, mtu, vni: backend.vni() }, tasks)?;
+    let offered = CniNetwork { subnet: own, ipv6, mtu, vni: backend.vni() };
+    let bridge = cni::offer(config, offered, backend.is_encrypted(), tasks)?;
 
     // Dropped with everything else, and its socket with it.
     let _status = status.map(|status| status.serve(Arc::clone(&source)));

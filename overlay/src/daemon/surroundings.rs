@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::DaemonError;
 use crate::backend::claim::of_other_networks;
@@ -15,7 +15,6 @@ use crate::config::Config;
 use crate::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
 use crate::iface::{Interface, public_ip_flag};
 use crate::net::netlink::{Netlink, NetlinkError};
-use crate::net::sysctl;
 use crate::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::registry::{Registry, addresses};
 use crate::repeated_warning::RepeatedWarning;
@@ -89,10 +88,8 @@ impl HostWatch {
                 external.address
             );
         }
-        if family == Family::V6
-            && let Err(error) = sysctl::keep_router_advertisements(&external.name)
-        {
-            debug!("{}: accept_ra cannot be set: {error}", external.name);
+        if family == Family::V6 {
+            netlink.keep_router_advertisements(Some(&external.name)).await;
         }
         let surroundings = Self {
             netlink: netlink.of(family),
@@ -360,7 +357,9 @@ impl HostWatch {
         let (can_reach, underlay) = (self.wishes.interface.can_reach, self.wishes.family);
         let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
         if underlay != self.network.family() {
-            host.default = self.netlink.of(underlay).host_state(None, None).await?.default;
+            let HostInterfaces { default, uplinks, source, .. } =
+                self.netlink.of(underlay).host_state(None, None).await?;
+            host = HostInterfaces { default, uplinks, source, ..host };
         }
         Ok(host)
     }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteNextHopFlags, RouteProtocol, RouteScope, RouteType,
+};
 
 use super::decode::{interface, is_main, lasting_address, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
@@ -57,6 +59,9 @@ impl Netlink {
             let Some(interface) = state.interfaces.iter_mut().find(|i| i.index == index) else { continue };
             let Some((address, len)) = lasting_address(message) else { continue };
             interface.addresses.push(address);
+            if address.is_ipv6() && message.header.flags.contains(AddressHeaderFlags::Deprecated) {
+                state.deprecated.insert(address);
+            }
             if Family::of(address) != self.family {
                 continue;
             }
@@ -72,13 +77,20 @@ impl Netlink {
                 state.networks.push(Reached { network, interface: interface.name.clone(), by });
             }
         }
+        for interface in &mut state.interfaces {
+            interface.addresses.sort_by_key(|address| state.deprecated.contains(address));
+        }
         let names: BTreeMap<u32, &str> =
             state.interfaces.iter().map(|i| (i.index, i.name.as_str())).collect();
         if let Some(network) = network {
             state.networks.extend(routes.iter().filter_map(|message| by_route(message, network, &names)));
         }
-        let default = routes.iter().find(|r| is_unicast(r) && r.header.destination_prefix_length == 0);
-        state.default = default.and_then(output_interface);
+        let defaults = routes.iter().filter(|r| is_unicast(r) && r.header.destination_prefix_length == 0);
+        if let Some(default) = defaults.clone().next() {
+            state.default = live_interfaces(default).first().copied().or_else(|| output_interface(default));
+            state.source = preferred_source(default);
+        }
+        state.uplinks = defaults.flat_map(live_interfaces).collect();
         if let Some(address) = can_reach {
             state.reach = self.interface_towards(address).await?;
         }
@@ -155,6 +167,29 @@ pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
     });
     infos?.iter().find_map(|info| match info {
         LinkInfo::Kind(kind) => Some(kind),
+        _ => None,
+    })
+}
+
+/// The interfaces of a route, without those of several next hops that are down.
+fn live_interfaces(route: &RouteMessage) -> Vec<u32> {
+    let down = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
+    let hops = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::MultiPath(hops) => Some(hops),
+        _ => None,
+    });
+    match hops {
+        Some(hops) => {
+            hops.iter().filter(|hop| !hop.flags.intersects(down)).map(|hop| hop.interface_index).collect()
+        }
+        None => output_interface(route).into_iter().collect(),
+    }
+}
+
+fn preferred_source(route: &RouteMessage) -> Option<IpAddr> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::PrefSource(RouteAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
+        RouteAttribute::PrefSource(RouteAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),
         _ => None,
     })
 }

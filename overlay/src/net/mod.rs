@@ -1,11 +1,13 @@
 //! Reads and changes the kernel's network state. What to change is decided in [`crate::plan`], [`crate::iface`] and
 //! [`crate::masq`]; setting up and repairing the data path is the work of [`crate::backend`].
 
+mod advertisements;
 mod answers;
 mod apply;
 pub mod arp;
 pub mod bridge;
 mod bulk;
+pub mod cni_bridge;
 pub mod conntrack;
 mod decode;
 pub mod firewall;

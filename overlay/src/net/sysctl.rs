@@ -38,14 +38,19 @@ pub fn ignore_router_advertisements(device: &str) -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
 }
 
-/// Lets `uplink` go on to take its routes from router advertisements when the host begins to forward IPv6, as dockerd makes it do: by default the
-/// kernel then ignores them, and the host loses its default route. Returns whether there was a need to.
+/// Whether `device` acts as an IPv6 router's, and by default ignores other routers. `None` when that cannot be read.
+pub fn is_ipv6_router(device: &str) -> Option<bool> {
+    let path = format!("/proc/sys/net/ipv6/conf/{device}/forwarding");
+    fs::read_to_string(path).ok().map(|text| text.trim() != "0")
+}
+
+/// Lets `device` take router advertisements also while the host forwards IPv6, unless it takes none at all. Returns whether there was a need to.
 ///
 /// # Errors
-/// When the parameter cannot be read or written.
-pub fn keep_router_advertisements(uplink: &str) -> io::Result<bool> {
-    let path = format!("/proc/sys/net/ipv6/conf/{uplink}/accept_ra");
-    let is_default = fs::read_to_string(&path)?.trim() == "1";
+/// When the parameter cannot be written.
+pub fn keep_router_advertisements(device: &str) -> io::Result<bool> {
+    let path = format!("/proc/sys/net/ipv6/conf/{device}/accept_ra");
+    let is_default = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "1");
     if is_default {
         fs::write(&path, "2")?;
     }

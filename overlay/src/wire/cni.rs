@@ -4,8 +4,35 @@
 //! `ipMasq` stays off: the bridge plugin spares only packets within the host's own subnet, so other hosts would see the address of this
 //! host's `flannel.1` instead of the container's. overlayd masquerades what leaves the overlay (`-ip-masq`).
 
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use super::env::{Previous, variables};
 use crate::mesh::station::Station;
-use crate::types::{Mtu, Subnet, Vni, number};
+use crate::types::{Family, Mtu, Subnet, Vni, number};
+
+/// The plugin that takes the subnet from the list of an overlayd that is not root.
+pub const PLUGIN: &str = "weft";
+
+/// The key of overlayd's list that names a file without which that plugin connects no container.
+pub const WAIT_FOR: &str = "waitFor";
+
+/// Where such an overlayd has its own list: below `dir`, with the path of root's `file`.
+pub fn own_list_path(dir: &Path, file: &Path) -> PathBuf {
+    dir.join(file.strip_prefix("/").unwrap_or(file))
+}
+
+/// What root writes to `file`, so that runtimes get the subnet from the list `own`. `10-weft.conflist` has the network `weft`.
+pub fn roots_list(file: &Path, own: &Path) -> Value {
+    let name = file.file_stem().unwrap_or_default().to_string_lossy();
+    let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
+    let plugins = json!([
+        {"type": PLUGIN, "list": own.to_string_lossy(), "delegate": {"isDefaultGateway": true, "hairpinMode": true}},
+        {"type": "portmap", "capabilities": {"portMappings": true}},
+    ]);
+    json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins})
+}
 
 /// What a runtime is told about this host's part of an overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +45,14 @@ pub struct CniNetwork {
 }
 
 impl CniNetwork {
+    /// What a `subnet.env` says, if it is complete.
+    pub fn of(subnet_env: &str, vni: Vni) -> Option<Self> {
+        let mut subnets =
+            Family::ALL.into_iter().filter_map(|family| Previous::of(family, subnet_env).subnet);
+        let mtu = variables(subnet_env).get("FLANNEL_MTU")?.parse::<u64>().ok()?.try_into().ok()?;
+        Some(Self { subnet: subnets.next()?, ipv6: subnets.next(), mtu, vni })
+    }
+
     /// The name by which users choose the network, as in `podman run --network weft`.
     pub fn name(&self) -> String {
         if self.vni == Vni::DEFAULT { "weft".to_owned() } else { format!("weft-{}", self.vni) }
@@ -26,6 +61,11 @@ impl CniNetwork {
     /// The bridge that the plugin makes for the containers.
     pub fn bridge(&self) -> String {
         if self.vni == Vni::DEFAULT { "cni0".to_owned() } else { format!("cni-{}", self.vni) }
+    }
+
+    /// The text of the file, for containers that must not start before `file` exists.
+    pub fn render_waiting_for(&self, file: &Path) -> String {
+        self.render().replacen('{', &format!("{{\n  \"{WAIT_FOR}\": {},", json!(file.to_string_lossy())), 1)
     }
 
     /// The text of the file.
@@ -63,8 +103,6 @@ impl CniNetwork {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
 
     fn network(subnet: &str, vni: u64) -> CniNetwork {
@@ -93,6 +131,17 @@ mod tests {
         assert_eq!(list["plugins"][0]["ipam"]["ranges"], json!([ipv4, [{"subnet": "fd00:17:0:58::/64"}]]));
         let alone: Value = serde_json::from_str(&network("fd00:17:0:58::/64", 1).render()).unwrap();
         assert_eq!(alone["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "fd00:17:0:58::/64"}]]));
+    }
+
+    #[test]
+    fn subnet_env_has_all_that_the_list_needs() {
+        let ipv6 = "FLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\nFLANNEL_MTU=1450\n";
+        let of = |text: &str| CniNetwork::of(text, Vni::DEFAULT);
+        let alone = network("fd00:17:0:58::/64", 1);
+        assert_eq!(of(ipv6), Some(alone));
+        let both = CniNetwork { ipv6: Some(alone.subnet), ..network("172.17.43.0/24", 1) };
+        assert_eq!(of(&format!("FLANNEL_SUBNET=172.17.43.1/24\n{ipv6}")), Some(both));
+        assert_eq!(of("DOCKER_OPT_BIP=--bip=172.17.43.1/24\n"), None);
     }
 
     #[test]

@@ -14,3 +14,4 @@ mod namespace;
 mod port_after_restart;
 mod rust_datapath;
 mod support;
+mod uplinks;

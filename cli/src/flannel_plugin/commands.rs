@@ -1,0 +1,215 @@
+//! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+use overlay::net::netlink::Netlink;
+use overlay::wire::cni::WAIT_FOR;
+use serde_json::{Value, json};
+
+use super::delegate::{NetworkConfig, gateway_bridge, subnets};
+use super::failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE};
+use super::plugin::Plugin;
+use super::state::{Attachment, State, is_name};
+use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, with_gateways};
+
+const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+const DATA_DIR: &str = "/var/lib/cni/flannel";
+
+pub(super) struct Network {
+    config: NetworkConfig,
+    state: State,
+}
+
+impl Network {
+    pub(super) fn new(config: NetworkConfig) -> Result<Self, Failure> {
+        if !is_name(&config.name) {
+            let text = format!(
+                "name is {:?}: a network's name has letters and digits, and after the first also _ . -",
+                config.name
+            );
+            return Err(Failure::new(INVALID, text));
+        }
+        let dir = config.data_dir.as_deref().filter(|dir| !dir.is_empty()).unwrap_or(DATA_DIR);
+        Ok(Self { state: State::new(Path::new(dir), &config.name), config })
+    }
+
+    /// Connects a container, and returns the result in the version that was asked for.
+    pub(super) fn add(&self, attachment: &Attachment) -> Result<Value, Failure> {
+        self.check_started()?;
+        let delegate = self.current()?;
+        let plugin = Plugin::find(&delegate)?;
+        let lock = self.state.lock()?;
+        // No container outlives a reboot, but its address does, and not every runtime gives that back.
+        for dead in self.state.of_earlier_boots()? {
+            if let Err(failure) = self.release(&dead) {
+                log(&failure);
+            }
+        }
+        prepare_bridge(&delegate, true)?;
+        let is_new = !self.state.has(attachment);
+        if is_new {
+            self.state.keep(attachment, &delegate)?;
+        }
+        drop(lock);
+        let result = match plugin.call("ADD") {
+            Ok(result) => result,
+            Err(failure) => {
+                // A repeated call fails because the interface is there, which must stay.
+                if is_new && let Err(also) = plugin.call("DEL").and_then(|_| self.state.forget(attachment)) {
+                    log(&also);
+                }
+                return Err(failure);
+            }
+        };
+        if !is_new {
+            self.state.keep(attachment, &delegate)?;
+        }
+        let version = self.config.cni_version.as_str();
+        Ok(match &self.config.prev_result {
+            _ if version < WITH_LISTS => result,
+            Some(previous) => convert(chain(previous, result), version),
+            None => convert(result, version),
+        })
+    }
+
+    pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let delete = |delegate: &Value| {
+            Plugin::find(delegate)?.with_result(self.config.prev_result.clone()).call("DEL").map(drop)
+        };
+        if let Some(delegate) = self.state.delegate(attachment)? {
+            delete(&delegate)?;
+        } else if let Err(failure) = self.current().and_then(|delegate| delete(&delegate)) {
+            // Most likely there is nothing to undo, and an error would keep the runtime from ever removing the container.
+            log(&failure);
+        }
+        self.state.forget(attachment)
+    }
+
+    pub(super) fn check(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let no_check = |who: &str| {
+            Failure::new(INCOMPATIBLE, format!("CHECK needs CNI {WITH_CHECK} or later, and {who} is older"))
+        };
+        if self.config.cni_version.as_str() < WITH_CHECK {
+            return Err(no_check("the configuration's cniVersion"));
+        }
+        let result = self.config.prev_result.clone();
+        let result =
+            result.ok_or_else(|| Failure::new(INVALID, "CHECK needs the result of ADD as prevResult"))?;
+        let current = self.current()?;
+        let mut delegate = self.state.delegate(attachment)?.unwrap_or_else(|| current.clone());
+        if let Some(earlier) = subnets(&delegate).iter().find(|subnet| !subnets(&current).contains(subnet)) {
+            let text =
+                format!("the container is in {earlier}, which is no longer this host's subnet: recreate it");
+            return Err(Failure::new(EARLIER_SUBNET, text));
+        }
+        if let Some(fields) = delegate.as_object_mut() {
+            fields.insert("cniVersion".to_owned(), json!(self.config.cni_version));
+        }
+        let plugin = Plugin::find(&delegate)?;
+        if plugin.version.as_str() < WITH_CHECK {
+            return Err(no_check(&format!("the plugin {}", delegate["type"])));
+        }
+        plugin.with_result(Some(with_gateways(result))).call("CHECK").map(drop)
+    }
+
+    /// Fails where `ADD` is known to fail.
+    pub(super) fn status(&self) -> Result<(), Failure> {
+        let ready = self.check_started().and_then(|()| {
+            let delegate = self.current()?;
+            prepare_bridge(&delegate, false)?;
+            Plugin::find(&delegate)
+        });
+        let plugin = ready.map_err(|failure| Failure::new(UNAVAILABLE, failure.text))?;
+        if plugin.version.as_str() >= WITH_STATUS_AND_GC {
+            plugin.call("STATUS")?;
+        }
+        Ok(())
+    }
+
+    /// Releases as much as it can of what belongs to no valid attachment.
+    pub(super) fn collect_garbage(&self, valid: &[Attachment]) -> Result<(), Failure> {
+        let _lock = self.state.lock()?;
+        let stale = self.state.stale(valid, &json!(self.config.ipam))?;
+        let mut failures: Vec<Failure> = stale.iter().filter_map(|dead| self.release(dead).err()).collect();
+        // Without a subnet there is no configuration to pass on.
+        if let Ok(delegate) = self.current() {
+            let forward = |plugin: Plugin| {
+                if plugin.version.as_str() >= WITH_STATUS_AND_GC {
+                    plugin.with("cni.dev/valid-attachments", json!(valid)).call("GC")?;
+                }
+                Ok(())
+            };
+            failures.extend(Plugin::find(&delegate).and_then(forward).err());
+        }
+        let texts: Vec<&str> = failures.iter().map(|failure| failure.text.as_str()).collect();
+        failures.first().map_or(Ok(()), |first| Err(Failure::new(first.code, texts.join("; "))))
+    }
+
+    /// Undoes the attachment of a container that is gone.
+    fn release(&self, dead: &Attachment) -> Result<(), Failure> {
+        let release = || {
+            let delegate = self.state.delegate(dead)?.map_or_else(|| self.current(), Ok)?;
+            Plugin::find(&delegate)?.release(dead)?;
+            self.state.forget(dead)
+        };
+        release().map_err(|Failure { code, text }| {
+            Failure::new(code, format!("{} of the container {}: {text}", dead.interface, dead.container))
+        })
+    }
+
+    /// Fails while a file is missing that overlayd's list says to wait for.
+    fn check_started(&self) -> Result<(), Failure> {
+        let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
+        let list: Value = serde_json::from_slice(&text).unwrap_or_default();
+        if list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists()) {
+            return Ok(());
+        }
+        let text = "the network is encrypted, and overlayd has not set it up since this host has booted; \
+                    `systemctl status overlayd` says what it waits for";
+        Err(Failure::new(TRY_LATER, text))
+    }
+
+    /// The configuration for the other plugin, with the subnet that this host has now.
+    fn current(&self) -> Result<Value, Failure> {
+        let NetworkConfig { list, subnet_file, .. } = &self.config;
+        let given = list.as_deref().or(subnet_file.as_deref().filter(|path| !path.is_empty()));
+        let path = given.unwrap_or(SUBNET_FILE);
+        let text = fs::read_to_string(path).map_err(|error| {
+            let cure =
+                "overlayd writes it when it has a subnet; `systemctl status overlayd` says what it waits for";
+            Failure::new(TRY_LATER, format!("{path}: {error}: {cure}"))
+        })?;
+        let delegate = self.config.clone().delegate(&text);
+        delegate.map(Value::Object).map_err(|error| Failure::new(INVALID, format!("{path} {error}")))
+    }
+}
+
+/// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.
+fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
+    let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
+    let failed = |error: &dyn std::fmt::Display| Failure::new(IO, format!("{bridge}: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let earlier = runtime.map_err(|error| failed(&error))?.block_on(async {
+        let netlink = Netlink::open()?;
+        if remove {
+            netlink.free_bridge(bridge, &subnets(delegate)).await
+        } else {
+            netlink.earlier_address(bridge, &subnets(delegate)).await
+        }
+    });
+    match earlier.map_err(|error| failed(&error))? {
+        Some(earlier @ EarlierAddress { address, .. }) if earlier.blocks_new_containers() => {
+            let text = format!("{bridge} has the address {address} of an earlier subnet: {STOP_CONTAINERS}");
+            Err(Failure::new(TRY_LATER, text))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Runtimes log what a plugin writes to standard error.
+fn log(failure: &Failure) {
+    let _ = writeln!(io::stderr(), "{}", failure.text);
+}

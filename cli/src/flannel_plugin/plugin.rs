@@ -1,0 +1,128 @@
+//! Runs the plugin that does the work, in a version of the specification that it knows.
+
+use std::env;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::{Map, Value, json};
+
+use super::failure::{Failure, INCOMPATIBLE, INVALID, IO, UNREADABLE};
+use super::state::Attachment;
+use super::version::{WITH_LISTS, common, convert};
+
+/// A delegated plugin with its configuration.
+pub(super) struct Plugin {
+    program: PathBuf,
+    config: Map<String, Value>,
+    /// The version in which it is called.
+    pub(super) version: String,
+}
+
+impl Plugin {
+    /// Finds the plugin that `config` names, and asks it and its IPAM plugin for their versions.
+    pub(super) fn find(config: &Value) -> Result<Self, Failure> {
+        let name = config["type"].as_str().unwrap_or_default();
+        let program = program(name)?;
+        let asked = config["cniVersion"].as_str().unwrap_or_default();
+        let mut plugin = Self {
+            program,
+            config: config.as_object().cloned().unwrap_or_default(),
+            version: asked.to_owned(),
+        };
+        if asked < WITH_LISTS {
+            return Ok(plugin);
+        }
+        let mut supported = vec![versions(&plugin.program, asked)?];
+        let ipam = config["ipam"]["type"].as_str().unwrap_or_default();
+        if !ipam.is_empty() {
+            supported.push(versions(&self::program(ipam)?, asked)?);
+        }
+        let version = common(asked, &supported).ok_or_else(|| {
+            let text = format!(
+                "the plugins {name} and {ipam} have no CNI version from {WITH_LISTS} on in common: install newer standard CNI plugins"
+            );
+            Failure::new(INCOMPATIBLE, text)
+        })?;
+        version.clone_into(&mut plugin.version);
+        Ok(plugin.with("cniVersion", json!(version)))
+    }
+
+    pub(super) fn with(mut self, key: &str, value: Value) -> Self {
+        self.config.insert(key.to_owned(), value);
+        self
+    }
+
+    /// Passes on the result of `ADD`, if there is one and the plugin can take it.
+    pub(super) fn with_result(self, result: Option<Value>) -> Self {
+        match result.filter(|_| self.version.as_str() >= WITH_LISTS) {
+            Some(result) => {
+                let result = convert(result, &self.version);
+                self.with("prevResult", result)
+            }
+            None => self,
+        }
+    }
+
+    /// Runs a command with the environment of this call, and returns the result: null if there is none.
+    pub(super) fn call(&self, command: &str) -> Result<Value, Failure> {
+        let output = run(&self.program, &[("CNI_COMMAND", command)], &json!(self.config))?;
+        if command != "ADD" {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&output).map_err(|error| {
+            Failure::new(UNREADABLE, format!("the result of {}: {error}", self.program.display()))
+        })
+    }
+
+    /// Releases what a container has held whose namespace is gone.
+    pub(super) fn release(&self, Attachment { container, interface }: &Attachment) -> Result<(), Failure> {
+        let variables = [
+            ("CNI_COMMAND", "DEL"),
+            ("CNI_CONTAINERID", container),
+            ("CNI_IFNAME", interface),
+            ("CNI_NETNS", ""),
+            ("CNI_ARGS", ""),
+        ];
+        run(&self.program, &variables, &json!(self.config)).map(drop)
+    }
+}
+
+fn program(name: &str) -> Result<PathBuf, Failure> {
+    let path = env::var_os("CNI_PATH").unwrap_or_default();
+    let mut places = env::split_paths(&path).filter(|dir| dir != Path::new("")).map(|dir| dir.join(name));
+    places.find(|program| !name.is_empty() && !name.contains('/') && program.is_file()).ok_or_else(|| {
+        let path = path.display();
+        let text =
+            format!("failed to find plugin {name:?} in path {path}: install the standard CNI plugins there");
+        Failure::new(INVALID, text)
+    })
+}
+
+fn versions(program: &Path, asked: &str) -> Result<Vec<String>, Failure> {
+    let output = run(program, &[("CNI_COMMAND", "VERSION")], &json!({"cniVersion": asked}))?;
+    let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
+    serde_json::from_value(answer["supportedVersions"].clone())
+        .map_err(|_| Failure::new(UNREADABLE, format!("{} names no supportedVersions", program.display())))
+}
+
+fn run(program: &Path, variables: &[(&str, &str)], input: &Value) -> Result<Vec<u8>, Failure> {
+    let failed = |error: io::Error| Failure::io(program, &error);
+    let mut command = Command::new(program);
+    command.envs(variables.iter().copied()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().map_err(failed)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // One that ends without reading says why.
+        let _ = stdin.write_all(input.to_string().as_bytes());
+    }
+    let output = child.wait_with_output().map_err(failed)?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let why = said["msg"].as_str().map_or_else(|| output.status.to_string(), str::to_owned);
+    let details = said["details"].as_str().filter(|details| !details.is_empty());
+    let details = details.map_or_else(String::new, |details| format!("; {details}"));
+    let name = program.file_name().unwrap_or_default().display();
+    Err(Failure::new(said["code"].as_u64().unwrap_or(IO), format!("plugin {name}: {why}{details}")))
+}

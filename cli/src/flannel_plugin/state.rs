@@ -1,0 +1,201 @@
+//! What is kept of a network's attachments, so that each is undone with the configuration that has made it.
+//!
+//! | file below `dataDir` | holds |
+//! |---|---|
+//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, and the boot in which it was used |
+//! | `CONTAINER` | that configuration alone, from flannel's plugin or an earlier release. It is read and removed, never written |
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{Flock, FlockArg};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::failure::Failure;
+
+const HOST_LOCAL_DIR: &str = "/var/lib/cni/networks";
+/// What runtimes call a container's first interface.
+const FIRST_INTERFACE: &str = "eth0";
+
+/// An interface of a container.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub(super) struct Attachment {
+    #[serde(rename = "containerID")]
+    pub(super) container: String,
+    #[serde(rename = "ifname")]
+    pub(super) interface: String,
+}
+
+impl Attachment {
+    fn checked(container: &str, interface: &str) -> Option<Self> {
+        (is_name(container) && is_interface(interface))
+            .then(|| Self { container: container.to_owned(), interface: interface.to_owned() })
+    }
+}
+
+/// Whether the specification allows it as the name of a network or container.
+pub(super) fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}
+
+/// Whether Linux allows it as the name of an interface.
+pub(super) fn is_interface(text: &str) -> bool {
+    (1..16).contains(&text.len())
+        && ![".", ".."].contains(&text)
+        && !text.contains(|c: char| c.is_whitespace() || "/:".contains(c))
+}
+
+/// The kept attachments of one network.
+pub(super) struct State {
+    data_dir: PathBuf,
+    network: String,
+    dir: PathBuf,
+    boot: Option<String>,
+}
+
+impl State {
+    /// `network` must be a [name](is_name).
+    pub(super) fn new(data_dir: &Path, network: &str) -> Self {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
+        // No container's name begins like this.
+        let dir = data_dir.join("_networks").join(network);
+        Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot }
+    }
+
+    /// Keeps other calls for this network waiting at their own `lock` until the result is dropped.
+    pub(super) fn lock(&self) -> Result<Flock<File>, Failure> {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        made.and_then(|()| File::open(&self.dir))
+            .and_then(|dir| Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into()))
+            .map_err(|error| Failure::io(&self.dir, &error))
+    }
+
+    /// Notes the configuration of an attachment. [`Self::lock`] has made the directory.
+    pub(super) fn keep(&self, attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
+        let path = self.file(attachment);
+        let write = || -> io::Result<()> {
+            let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
+            file.write_all(json!({"bootId": self.boot, "delegate": delegate}).to_string().as_bytes())?;
+            file.as_file().sync_all()?;
+            file.persist(&path)?;
+            Ok(())
+        };
+        write().map_err(|error| Failure::io(&path, &error))
+    }
+
+    /// Whether this very attachment is kept.
+    pub(super) fn has(&self, attachment: &Attachment) -> bool {
+        self.file(attachment).exists()
+    }
+
+    /// The configuration with which the attachment was made, if that is known.
+    pub(super) fn delegate(&self, attachment: &Attachment) -> Result<Option<Value>, Failure> {
+        match read(&self.file(attachment))?.and_then(|kept| kept.get("delegate").cloned()) {
+            Some(delegate) => Ok(Some(delegate)),
+            None => Ok(self.of_container(&attachment.container)?.filter(Value::is_object)),
+        }
+    }
+
+    pub(super) fn forget(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let is_kept = self.has(attachment);
+        remove(&self.file(attachment))?;
+        if !is_kept && self.of_container(&attachment.container)?.is_some() {
+            remove(&self.data_dir.join(&attachment.container))?;
+        }
+        Ok(())
+    }
+
+    /// The attachments that were made before this host last booted.
+    pub(super) fn of_earlier_boots(&self) -> Result<Vec<Attachment>, Failure> {
+        let Some(boot) = &self.boot else { return Ok(Vec::new()) };
+        let is_earlier = |attachment: &Attachment| {
+            let kept = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
+            kept["bootId"].as_str().is_some_and(|then| then != boot)
+        };
+        Ok(self.kept()?.into_iter().filter(is_earlier).collect())
+    }
+
+    /// Everything that holds something in this network and is not `valid`. `ipam` is the network's IPAM configuration.
+    pub(super) fn stale(&self, valid: &[Attachment], ipam: &Value) -> Result<BTreeSet<Attachment>, Failure> {
+        let mut all: BTreeSet<Attachment> = self.kept()?.into_iter().collect();
+        // `host-local` collects no garbage itself, and may hold addresses of which nothing else is left.
+        let mut holders = self.address_holders(ipam)?;
+        for container in names(&self.data_dir)?.into_iter().filter(|name| is_name(name)) {
+            if self.of_container(&container)?.is_some_and(|kept| kept.is_object()) {
+                holders.push((container, None));
+            }
+        }
+        for (container, interface) in holders {
+            let is_known = || valid.iter().chain(&all).any(|one| one.container == container);
+            if interface.is_some() || !is_known() {
+                all.extend(Attachment::checked(&container, interface.as_deref().unwrap_or(FIRST_INTERFACE)));
+            }
+        }
+        all.retain(|attachment| !valid.contains(attachment));
+        Ok(all)
+    }
+
+    /// The containers for which `host-local` has reserved an address, with the interface if it has noted that.
+    fn address_holders(&self, ipam: &Value) -> Result<Vec<(String, Option<String>)>, Failure> {
+        if ipam["type"].as_str().is_some_and(|kind| kind != "host-local") {
+            return Ok(Vec::new());
+        }
+        let base = ipam["dataDir"].as_str().filter(|dir| !dir.is_empty()).unwrap_or(HOST_LOCAL_DIR);
+        let dir = Path::new(base).join(&self.network);
+        let addresses = names(&dir)?.into_iter().filter(|name| name.parse::<IpAddr>().is_ok());
+        let holder = |address: String| {
+            let text = fs::read_to_string(dir.join(address)).ok()?;
+            let mut words = text.split_whitespace().map(str::to_owned);
+            Some((words.next()?, words.next()))
+        };
+        Ok(addresses.filter_map(holder).collect())
+    }
+
+    fn kept(&self) -> Result<Vec<Attachment>, Failure> {
+        let attachment = |name: &String| {
+            let (container, interface) = name.split_once(':')?;
+            Attachment::checked(container, interface)
+        };
+        Ok(names(&self.dir)?.iter().filter_map(attachment).collect())
+    }
+
+    /// What is kept by the container's name alone, unless it is of another network.
+    fn of_container(&self, container: &str) -> Result<Option<Value>, Failure> {
+        let kept = read(&self.data_dir.join(container))?;
+        Ok(kept.filter(|kept| kept.is_null() || kept["name"] == self.network))
+    }
+
+    fn file(&self, Attachment { container, interface }: &Attachment) -> PathBuf {
+        self.dir.join(format!("{container}:{interface}"))
+    }
+}
+
+/// The JSON in a file; null if it was cut off when the host failed.
+fn read(path: &Path) -> Result<Option<Value>, Failure> {
+    match fs::read(path) {
+        Ok(text) => Ok(Some(serde_json::from_slice(&text).unwrap_or_default())),
+        Err(error) if [ErrorKind::NotFound, ErrorKind::IsADirectory].contains(&error.kind()) => Ok(None),
+        Err(error) => Err(Failure::io(path, &error)),
+    }
+}
+
+fn remove(path: &Path) -> Result<(), Failure> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::io(path, &error)),
+        _ => Ok(()),
+    }
+}
+
+fn names(dir: &Path) -> Result<Vec<String>, Failure> {
+    match fs::read_dir(dir) {
+        Ok(entries) => Ok(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(Failure::io(dir, &error)),
+    }
+}

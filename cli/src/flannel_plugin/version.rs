@@ -1,0 +1,117 @@
+//! The versions of the CNI specification, and results in each of them. No I/O.
+
+use serde_json::{Value, json};
+
+/// Oldest first, which is also their order as text.
+pub(super) const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// From this version on, results are lists of interfaces, addresses and routes, and can be converted.
+pub(super) const WITH_LISTS: &str = "0.3.0";
+pub(super) const WITH_CHECK: &str = "0.4.0";
+pub(super) const WITH_STATUS_AND_GC: &str = "1.1.0";
+/// From this version on, an address does not name its family.
+const WITHOUT_FAMILY: &str = "1.0.0";
+
+/// The version in which to call plugins that support these lists of versions: the newest up to `asked`, or else the oldest after it.
+pub(super) fn common(asked: &str, supported: &[Vec<String>]) -> Option<&'static str> {
+    let is_common = |version: &&str| supported.iter().all(|list| list.iter().any(|one| one == version));
+    let mut usable = VERSIONS.into_iter().filter(|version| *version >= WITH_LISTS).filter(is_common);
+    usable.clone().rfind(|version| *version <= asked).or_else(|| usable.next())
+}
+
+/// A result of version 0.3.0 or later in another of these versions.
+pub(super) fn convert(mut result: Value, version: &str) -> Value {
+    let Some(fields) = result.as_object_mut() else { return result };
+    fields.insert("cniVersion".to_owned(), json!(version));
+    for ip in items(&mut result, "ips").filter_map(Value::as_object_mut) {
+        if version >= WITHOUT_FAMILY {
+            ip.remove("version");
+        } else {
+            let family = if ip.get("address").is_some_and(is_ipv6) { "6" } else { "4" };
+            ip.insert("version".to_owned(), json!(family));
+        }
+    }
+    result
+}
+
+/// The result of the plugins before this one in the list, with what `added` has made.
+pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
+    let before = list(previous, "interfaces").len() as u64;
+    for index in items(&mut added, "ips").filter_map(|ip| ip.get_mut("interface")) {
+        if let Some(number) = index.as_u64() {
+            *index = json!(number + before);
+        }
+    }
+    let Some(mut all) = previous.as_object().cloned() else { return added };
+    for key in ["interfaces", "ips", "routes"] {
+        all.insert(key.to_owned(), json!([list(previous, key), list(&added, key)].concat()));
+    }
+    if added["dns"].as_object().is_some_and(|dns| !dns.is_empty()) {
+        all.insert("dns".to_owned(), added["dns"].clone());
+    }
+    Value::Object(all)
+}
+
+/// Names the gateway that a route without one has got. The standard plugins before 1.2 do not find such a route when they check it.
+pub(super) fn with_gateways(mut result: Value) -> Value {
+    let gateways: Vec<Value> =
+        list(&result, "ips").iter().filter_map(|ip| ip.get("gateway").cloned()).collect();
+    for route in items(&mut result, "routes").filter_map(Value::as_object_mut) {
+        let of_ipv6 = route.get("dst").is_some_and(is_ipv6);
+        if let Some(gateway) = gateways.iter().find(|gateway| is_ipv6(gateway) == of_ipv6) {
+            route.entry("gw").or_insert_with(|| gateway.clone());
+        }
+    }
+    result
+}
+
+fn is_ipv6(address: &Value) -> bool {
+    address.as_str().is_some_and(|address| address.contains(':'))
+}
+
+fn list<'a>(result: &'a Value, key: &str) -> &'a [Value] {
+    result[key].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn items<'a>(result: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    result.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plugins_are_called_in_the_nearest_version_that_all_of_them_know() {
+        assert!(VERSIONS.is_sorted());
+        let up_to = |count: usize| VERSIONS[..count].iter().map(|&one| one.to_owned()).collect::<Vec<_>>();
+        assert_eq!(common("1.1.0", &[up_to(7), up_to(7)]), Some("1.1.0"));
+        assert_eq!(common("1.1.0", &[up_to(7), up_to(5)]), Some("0.4.0"));
+        assert_eq!(common("0.3.1", &[up_to(7)]), Some("0.3.1"));
+        assert_eq!(common("0.3.1", &[up_to(7).split_off(5)]), Some("1.0.0"));
+        assert_eq!(common("1.1.0", &[up_to(2)]), None);
+    }
+
+    #[test]
+    fn addresses_name_their_family_before_version_1() {
+        let old = json!({"cniVersion": "0.4.0", "ips": [
+            {"version": "4", "address": "10.5.1.2/24"}, {"version": "6", "address": "fd00::2/64"},
+        ]});
+        let new =
+            json!({"cniVersion": "1.1.0", "ips": [{"address": "10.5.1.2/24"}, {"address": "fd00::2/64"}]});
+        assert_eq!(convert(old.clone(), "1.1.0"), new);
+        assert_eq!(convert(new, "0.4.0"), old);
+        for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
+            chain(&odd, with_gateways(convert(odd.clone(), "0.4.0")));
+        }
+    }
+
+    #[test]
+    fn what_earlier_plugins_have_made_stays_in_the_result() {
+        let result = |name: &str, address: &str| json!({"interfaces": [{"name": name}], "ips": [{"address": address, "interface": 0}], "dns": {}});
+        let expected = json!({
+            "interfaces": [{"name": "lo"}, {"name": "eth0"}], "routes": [], "dns": {},
+            "ips": [{"address": "127.0.0.1/8", "interface": 0}, {"address": "10.5.1.2/24", "interface": 1}],
+        });
+        assert_eq!(chain(&result("lo", "127.0.0.1/8"), result("eth0", "10.5.1.2/24")), expected);
+    }
+}

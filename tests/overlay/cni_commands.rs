@@ -1,0 +1,273 @@
+//! The commands of the CNI specification 1.1 at the plugin `flannel`, with Debian's standard plugins behind it, which may know only older versions.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay::types::Vni;
+use overlay::wire::cni::CniNetwork;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use weft_tests::ns::Namespace;
+use weft_tests::{command, programs};
+
+use crate::cni::PLUGINS;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// What d4b854e has kept in `dataDir/CONTAINER`, as flannel's plugin does.
+const RELEASED: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
+
+#[test]
+fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
+    let host = Host::new()?;
+    let pod = Namespace::new("pod")?;
+    let attachments = [(1, "eth0"), (2, "eth1"), (1, "eth2")];
+    for (network, interface) in attachments {
+        let mut config = host.config(network);
+        // A second route to the same network would be refused.
+        config["delegate"]["isDefaultGateway"] = json!(false);
+        host.lease(network, &format!("10.{network}.7"), &format!("10.{}.0.0/16", &interface[3..]))?;
+        host.ok("ADD", ("pod", &pod, interface), &config)?;
+    }
+    host.fails("ADD", ("pod", &pod, "eth0"), &host.config(1), None)?;
+    ensure!(host.taken(1) == ["10.1.7.2", "10.1.7.3"], "a repeated ADD has left {:?}", host.taken(1));
+    // Only what was kept can tell the plugin now.
+    for network in [1, 2] {
+        fs::remove_file(host.path(&format!("{network}.env")))?;
+    }
+    for ((network, interface), left) in attachments.into_iter().zip([2, 1, 0]) {
+        for _ in 0..2 {
+            host.ok("DEL", ("pod", &pod, interface), &host.config(network))?;
+        }
+        ensure!(host.taken(1).len() + host.taken(2).len() == left, "after DEL of {interface}");
+    }
+    ensure!(host.names("data/_networks/net1").is_empty(), "state is left");
+    Ok(())
+}
+
+#[test]
+fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
+    let host = Host::new()?;
+    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
+    let pod = ("pod", &ns, "eth0");
+    host.fails("STATUS", pod, &config, Some(50))?;
+    host.fails("ADD", pod, &config, Some(11))?;
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.ok("STATUS", pod, &config)?;
+    for (key, value, command, code) in [
+        ("delegate", json!({"type": "absent"}), "STATUS", 50),
+        ("cniVersion", json!("2.0.0"), "ADD", 1),
+        ("cniVersion", json!("0.3.1"), "CHECK", 1),
+        ("name", json!("../net1"), "ADD", 7),
+        ("prevResult", Value::Null, "CHECK", 7),
+        ("cni.dev/valid-attachments", json!([{}]), "GC", 6),
+    ] {
+        let mut wrong = config.clone();
+        wrong[key] = value;
+        host.fails(command, pod, &wrong, Some(code))?;
+    }
+    host.fails("ADD", ("pod", &ns, "../eth0"), &config, Some(4))?;
+
+    for version in ["0.4.0", "1.1.0"] {
+        let mut config = config.clone();
+        config["cniVersion"] = json!(version);
+        let added = host.ok("ADD", pod, &config)?;
+        let names_family = added["ips"][0].get("version").is_some();
+        ensure!(added["cniVersion"] == version && names_family == (version == "0.4.0"), "{added}");
+        config["prevResult"] = added;
+        host.ok("CHECK", pod, &config)?;
+        ns.ip("link del eth0")?;
+        host.fails("CHECK", pod, &config, None)?;
+        host.ok("DEL", pod, &config)?;
+    }
+
+    // It fails after the address has been taken.
+    config["ipam"]["routes"] = json!([{"dst": "192.0.2.0/24", "gw": "198.51.100.1"}]);
+    host.fails("ADD", pod, &config, None)?;
+    ensure!(host.taken(1).is_empty() && !ns.ip("link")?.contains("eth0"), "a failed ADD has left something");
+    Ok(())
+}
+
+#[test]
+fn containers_of_an_encrypted_network_wait_for_overlayd() -> Result<()> {
+    let host = Host::new()?;
+    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
+    let (pod, subnet_env) = (("pod", &ns, "eth0"), host.path("1.env"));
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    let network = CniNetwork::of(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
+    fs::write(host.path("list"), network.render_waiting_for(&subnet_env))?;
+    config["list"] = json!(host.path("list"));
+    host.ok("ADD", pod, &config)?;
+    fs::remove_file(subnet_env)?;
+    host.ok("DEL", pod, &config)?;
+    host.fails("STATUS", pod, &config, Some(50))?;
+    host.fails("ADD", pod, &config, Some(11))
+}
+
+#[test]
+fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<()> {
+    let host = Host::new()?;
+    let ([old, new], config) = ([Namespace::new("old")?, Namespace::new("new")?], host.config(1));
+    let (old, new) = (("old", &old, "eth0"), ("new", &new, "eth0"));
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    let mut checked = config.clone();
+    checked["prevResult"] = host.ok("ADD", old, &config)?;
+    host.lease(1, "10.1.8", "10.1.0.0/16")?;
+    host.fails("CHECK", old, &checked, Some(100))?;
+    host.fails("STATUS", new, &config, Some(50))?;
+    host.fails("ADD", new, &config, Some(11))?;
+    host.ok("DEL", old, &checked)?;
+    host.ok("STATUS", new, &config)?;
+    host.ok("ADD", new, &config)?;
+    ensure!(host.taken(1) == ["10.1.8.2"], "{:?}", host.taken(1));
+    new.1.run("ping", "-c 1 -w 30 10.1.8.1")?.ok().map(drop)
+}
+
+#[test]
+fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() -> Result<()> {
+    let host = Host::new()?;
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.lease(2, "10.2.7", "10.2.0.0/16")?;
+    let mut config = host.config(1);
+    let mut pods = Vec::new();
+    for name in ["live", "old-live", "dead", "old-dead", "old-deleted", "leaked", "rebooted"] {
+        let ns = Namespace::new("pod")?;
+        host.ok("ADD", (name, &ns, "eth0"), &config)?;
+        let kept = host.path(&format!("data/_networks/net1/{name}:eth0"));
+        if name.starts_with("old-") {
+            let text = RELEASED.replace("IPAM", &host.path("ipam").to_string_lossy());
+            fs::write(host.path("data").join(name), text)?;
+        }
+        if name.starts_with("old-") || name == "leaked" {
+            fs::remove_file(kept)?;
+        } else if name == "rebooted" {
+            let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
+            ensure!(record["bootId"].is_string(), "{record}");
+            record["bootId"] = json!("an earlier one");
+            fs::write(kept, record.to_string())?;
+        }
+        pods.push(ns);
+    }
+    let taken = |last: &[u8]| {
+        let expected: Vec<String> = last.iter().map(|last| format!("10.1.7.{last}")).collect();
+        ensure!(host.taken(1) == expected, "{:?} are taken instead of {expected:?}", host.taken(1));
+        Ok(())
+    };
+    // podman starts a container again under the same name.
+    let anew = Namespace::new("pod")?;
+    host.ok("ADD", ("rebooted", &anew, "eth0"), &config)?;
+    taken(&[2, 3, 4, 5, 6, 7, 9])?;
+
+    // The old state is of one network only, and enough for that.
+    host.ok("DEL", ("old-deleted", &pods[4], "eth1"), &host.config(2))?;
+    fs::remove_file(host.path("1.env"))?;
+    host.ok("DEL", ("old-deleted", &pods[4], "eth0"), &config)?;
+    taken(&[2, 3, 4, 5, 7, 9])?;
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+
+    let none = ("", &anew, "");
+    host.fails("GC", none, &config, Some(7))?;
+    let mut other = host.config(2);
+    other["cni.dev/valid-attachments"] = Value::Null;
+    host.ok("GC", none, &other)?;
+    taken(&[2, 3, 4, 5, 7, 9])?;
+    config["cni.dev/valid-attachments"] =
+        json!(["live", "old-live"].map(|name| json!({"containerID": name, "ifname": "eth0"})));
+    host.ok("GC", none, &config)?;
+    taken(&[2, 3])?;
+    let left = [host.names("data"), host.names("data/_networks/net1")].concat();
+    ensure!(left == ["_networks", "old-live", "live:eth0"], "{left:?}");
+    Ok(())
+}
+
+/// A container's name, its namespace, and the name of its interface.
+type Attachment<'a> = (&'a str, &'a Namespace, &'a str);
+
+/// A host with the plugin, and a `subnet.env` for each of its numbered networks.
+struct Host {
+    ns: Namespace,
+    dir: TempDir,
+}
+
+impl Host {
+    fn new() -> Result<Self> {
+        let host = Self { ns: Namespace::new("host")?, dir: tempfile::tempdir()? };
+        symlink(programs::ours("cli")?, host.path("flannel"))?;
+        Ok(host)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// `subnet` is the first three numbers of its addresses.
+    fn lease(&self, network: u8, subnet: &str, overlay: &str) -> Result<()> {
+        let text = format!(
+            "FLANNEL_NETWORK={overlay}\nFLANNEL_SUBNET={subnet}.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"
+        );
+        Ok(fs::write(self.path(&format!("{network}.env")), text)?)
+    }
+
+    fn config(&self, network: u8) -> Value {
+        json!({
+            "cniVersion": "1.1.0", "name": format!("net{network}"), "type": "flannel",
+            "subnetFile": self.path(&format!("{network}.env")), "dataDir": self.path("data"), "ipam": {"dataDir": self.path("ipam")},
+            "delegate": {"bridge": format!("cni{network}"), "isDefaultGateway": true},
+        })
+    }
+
+    fn names(&self, dir: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
+        let mut names: Vec<String> =
+            entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        names.sort();
+        names
+    }
+
+    /// The addresses that `host-local` has given out.
+    fn taken(&self, network: u8) -> Vec<String> {
+        self.names(&format!("ipam/net{network}")).into_iter().filter(|name| name.starts_with("10.")).collect()
+    }
+
+    /// Whether the command has succeeded, and the plugin's answer.
+    fn call(
+        &self,
+        what: &str,
+        (name, ns, interface): Attachment<'_>,
+        config: &Value,
+    ) -> Result<(bool, Value)> {
+        let mut plugin = self.ns.command(self.path("flannel"))?;
+        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", ns.path());
+        plugin.env("CNI_IFNAME", interface).env("CNI_PATH", PLUGINS);
+        let out = command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)?;
+        let answer = if out.stdout.is_empty() { Value::Null } else { serde_json::from_str(&out.stdout)? };
+        Ok((out.code == Some(0), answer))
+    }
+
+    fn ok(&self, what: &str, attachment: Attachment<'_>, config: &Value) -> Result<Value> {
+        let (is_done, answer) = self.call(what, attachment, config)?;
+        ensure!(
+            is_done && answer.is_null() == (what != "ADD"),
+            "{what} of {} with {config}: {answer}",
+            attachment.0
+        );
+        Ok(answer)
+    }
+
+    /// Without a `code` the error is another plugin's.
+    fn fails(&self, what: &str, attachment: Attachment<'_>, config: &Value, code: Option<u64>) -> Result<()> {
+        let (is_done, answer) = self.call(what, attachment, config)?;
+        let is_expected = match code {
+            Some(code) => answer["code"] == code,
+            None => answer["msg"].as_str().is_some_and(|text| text.starts_with("plugin bridge: ")),
+        };
+        ensure!(
+            !is_done && is_expected && answer["cniVersion"] == config["cniVersion"],
+            "{what} with {config}: {answer}"
+        );
+        Ok(())
+    }
+}
