@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::backend::{DeviceError, remove_devices};
 use crate::masq::FirewallConfig;
 use crate::masq::basis::Basis;
-use crate::net::firewall::Firewall;
+use crate::net::firewall::{Firewall, FirewallError, tunnel_only};
 use crate::net::netlink::Netlink;
 use crate::types::{DeviceName, Family, Vni};
 use crate::wire::env::Previous;
@@ -43,4 +43,12 @@ pub async fn remove(
         firewall.remove().await;
     }
     Ok(())
+}
+
+/// Removes the filter of an encrypted network, for a host that leaves it.
+///
+/// # Errors
+/// When there is one, and it stays.
+pub async fn remove_filter(family: Family) -> Result<(), FirewallError> {
+    tunnel_only::remove(family, true).await
 }

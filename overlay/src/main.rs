@@ -13,6 +13,11 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let config = match config::parse(&args, &|name| std::env::var(name).ok()) {
         Ok(Command::Run(config)) => *config,
+        Ok(Command::SetFilter(config)) => {
+            let Err(error) = set_filter(&config) else { return ExitCode::SUCCESS };
+            eprintln!("overlayd: {error}");
+            return ExitCode::FAILURE;
+        }
         Ok(Command::Version) => {
             eprintln!("v{}", env!("CARGO_PKG_VERSION"));
             return ExitCode::SUCCESS;
@@ -34,6 +39,11 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn set_filter(config: &Config) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(daemon::set_saved_filter(config))?)
 }
 
 fn run(config: Config) -> anyhow::Result<()> {

@@ -169,10 +169,14 @@ fn a_network_that_would_harm_the_host_is_refused() {
 fn backends_are_refused_by_name() {
     for (backend, words, fatal) in [
         ("7", "error decoding Backend property of config: a number", false),
-        ("{}", r#"Error fetching backend: unknown backend type: ; set Backend.Type to "vxlan""#, true),
+        (
+            "{}",
+            r#"Error fetching backend: unknown backend type: ; set Backend.Type to "vxlan", or to "wireguard" for encryption"#,
+            true,
+        ),
         (
             r#"{"Type":"wormhole"}"#,
-            r#"Error fetching backend: unknown backend type: wormhole; set Backend.Type to "vxlan""#,
+            r#"Error fetching backend: unknown backend type: wormhole; set Backend.Type to "vxlan", or to "wireguard" for encryption"#,
             true,
         ),
         (

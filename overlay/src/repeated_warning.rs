@@ -104,6 +104,10 @@ impl RepeatedWarning {
         }
     }
 
+    pub(crate) fn is_standing(&self) -> bool {
+        self.trouble.is_some()
+    }
+
     /// Notes that all is well; returns whether it was not before.
     pub(crate) fn resolve(&mut self) -> bool {
         self.trouble.take().is_some()

@@ -43,6 +43,8 @@ network() { # BACKEND KEYS
     echo "$1: $(ip -n a -o link show type $1)"
 }
 
+# What a killed wireguard-go leaves. Nobody listens there.
+mkdir -p /run/wireguard; : >/run/wireguard/flannel-wg.sock
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
 # One takes a new key while the other sends. WireGuard holds 128 packets meanwhile, which is a minute of these.

@@ -74,7 +74,12 @@ fn what_a_package_needs_is_asked_for_first() -> Result<()> {
 fn older_systemds_find_every_program() -> Result<()> {
     let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
     let mut commands = 0;
-    for unit in ["docker.conf", "older-systemd/store.service", "older-systemd/overlayd.service"] {
+    for unit in [
+        "docker.conf",
+        "older-systemd/store.service",
+        "older-systemd/overlayd.service",
+        "older-systemd/overlayd-filter.service",
+    ] {
         let text = std::fs::read_to_string(packaging.join(unit))?;
         for key in ["ExecStartPre", "ExecStart"] {
             // An empty value clears those of the unit itself.
@@ -211,7 +216,7 @@ fn the_tarball_installs_the_same() -> Result<()> {
         systemd-sysusers weft.conf
         systemd-tmpfiles --create weft.conf
         store --version && overlayd -version && cli --version
-        systemd-analyze --man=no verify store.service overlayd.service
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service
         ls -ld /etc/weft/ssl";
     says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
     ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
@@ -223,7 +228,8 @@ fn the_tarball_installs_the_same() -> Result<()> {
 fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
-    let verify = root.run("systemd-analyze --man=no verify store.service overlayd.service 2>&1")?;
+    let verify = root
+        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service 2>&1")?;
     ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50)] {
         let rate = |limit: u32| {
@@ -358,17 +364,19 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // The units for a systemd that knows less.
     let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
-        systemd-analyze --man=no verify store.service overlayd.service 2>&1 && systemctl restart store overlayd";
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     says(&cli("health")?, "cluster is healthy")?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
-    machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd.service; systemctl daemon-reload")?.ok()?;
+    machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
 
     // The store is away after a reboot, the lease is still valid: containers get their subnet all the same.
     machine.run(&format!("{USE_CNI}; systemctl enable overlayd"))?.ok()?;
     start_pod(&machine, &subnet, 3)?;
+    // And the network was encrypted, as an earlier release has saved that.
+    machine.run("sed -i s/vxlan/wireguard/ /var/lib/weft/overlay/overlayd.config.json")?.ok()?;
     machine.power_off()?;
     let machine = root.boot(&network)?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet than before the reboot");
@@ -376,10 +384,22 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     let taken = machine.run("ls /var/lib/cni/networks/weft | grep -c ^172")?;
     ensure!(taken.ok()? == "1\n", "the pod from before the reboot still has its address");
     says(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
+    the_filter_is_set_without_overlayd(&machine)?;
     machine
         .run(&format!("dpkg -r weft && ! pgrep overlayd && ! ls /etc/cni/net.d {PLUGINS} | grep weft"))?
         .ok()?;
     Ok(())
+}
+
+/// The boot has run the unit, whose rights are enough.
+fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
+    let script = "systemctl is-active overlayd-filter network-pre.target | uniq | xargs test active =
+        systemctl stop overlayd
+        nft flush ruleset || { iptables -t mangle -F; iptables -t mangle -X; }
+        systemctl restart overlayd-filter
+        nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT
+        systemctl --no-block start overlayd";
+    says(&machine.run(script)?, "172.17.0.0/16")
 }
 
 /// Where it may load no BPF programs, overlayd carries the packets itself. While it is away, systemd keeps what they wait in.

@@ -73,6 +73,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         "POSTROUTING -s 172.17.0.0/16 -d 172.17.0.0/16 -j RETURN",
         "POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE",
         "POSTROUTING ! -s 172.17.0.0/16 -d <S> -j RETURN",
+        "POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN",
         "POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE",
     ]);
     let flannels_rules = |host: &Host| {
@@ -102,6 +103,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         "POSTROUTING -d <S> ! -o flannel.1 -j RETURN",
         "POSTROUTING -s <S> -d 172.17.0.0/16 -o flannel.1 -j RETURN",
         "POSTROUTING -s <S> ! -d 224.0.0.0/4 -j MASQUERADE",
+        "POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -j RETURN",
         "POSTROUTING ! -s <S> -d 172.17.0.0/16 -o flannel.1 -j MASQUERADE",
     ]);
     expected.push(format!("-A {own}"));

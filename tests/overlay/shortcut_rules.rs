@@ -75,6 +75,10 @@ fn drops_and_routes_hold(backend: &str, tunnel_port: Option<&str>) -> Result<()>
     let elsewhere = Mailbox::open_at(&fabric.outside, (target, leaving[0].target.port()))?;
     host.ip(&format!("route add {target} via {ROUTER}"))?;
     are_stopped(&leaving[..1]).context("a route to another place")?;
+    if backend == WIREGUARD {
+        ensure!(elsewhere.next()?.is_none(), "a packet has left unencrypted");
+        return Ok(());
+    }
     (0..ENOUGH)
         .try_for_each(|_| wait_for("datagrams there", SOON, || elsewhere.next()?.context("none")).map(drop))
 }

@@ -123,10 +123,8 @@ fn plain_packets_are_kept_out(backend: &str) -> Result<()> {
     };
     filter_sources("0")?;
     let rule = format!("DOCKER-USER -m mac --mac-source {} -j DROP", mac(stranger, "eth0")?);
-    // With a tunnel the way back is another one, so the kernel refuses them without a rule.
-    if backend == WIREGUARD {
-        filter_sources("1")?;
-    } else {
+    // An encrypted network has a filter of its own.
+    if backend != WIREGUARD {
         host.run("iptables", &format!("-I {rule}"))?.ok()?;
     }
     fabric.outside.nft(&format!(
@@ -143,9 +141,10 @@ fn plain_packets_are_kept_out(backend: &str) -> Result<()> {
     ensure!((plain > 0) == (backend == HOST_GW), "the hosts have sent {plain} packets outside a tunnel");
 
     if backend == WIREGUARD {
-        filter_sources("0")?;
-    } else {
-        host.run("iptables", &format!("-D {rule}"))?.ok()?;
+        let dropped = host.counted("ip overlayd-tunnel-only")?;
+        ensure!(dropped > 0, "the packets have not come as far as the filter");
+        return Ok(());
     }
+    host.run("iptables", &format!("-D {rule}"))?.ok()?;
     gets_in(&flows[0], &send)
 }

@@ -155,6 +155,10 @@ pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
         format!("-A POSTROUTING -s {network} -d {network} -j RETURN"),
         format!("-A POSTROUTING -s {network} ! -d 224.0.0.0/4 -j MASQUERADE"),
         format!("-A POSTROUTING ! -s {network} -d {subnet} -j RETURN"),
+        // Newer flannels spare kube-proxy's mark too.
+        format!(
+            "-A POSTROUTING -d {network} -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN"
+        ),
         format!("-A POSTROUTING ! -s {network} -d {network} -j MASQUERADE"),
     ];
     let filter = [format!("-A FORWARD -s {network} -j ACCEPT"), format!("-A FORWARD -d {network} -j ACCEPT")];

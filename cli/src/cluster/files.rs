@@ -63,20 +63,23 @@ pub(super) fn certificate(name: &str) -> [String; 2] {
 
 /// What the package has beside the programs, for a host with this systemd.
 pub(super) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
-    let [store, overlayd] = if systemd < SYSTEMD_OF_UNITS {
+    let [store, overlayd, filter] = if systemd < SYSTEMD_OF_UNITS {
         [
             include_str!("../../../packaging/older-systemd/store.service"),
             include_str!("../../../packaging/older-systemd/overlayd.service"),
+            include_str!("../../../packaging/older-systemd/overlayd-filter.service"),
         ]
     } else {
         [
             include_str!("../../../packaging/store.service"),
             include_str!("../../../packaging/overlayd.service"),
+            include_str!("../../../packaging/overlayd-filter.service"),
         ]
     };
     vec![
         ("/usr/lib/systemd/system/store.service", store),
         ("/usr/lib/systemd/system/overlayd.service", overlayd),
+        ("/usr/lib/systemd/system/overlayd-filter.service", filter),
         ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../packaging/debian/weft.sysusers")),
         ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../packaging/debian/weft.tmpfiles")),
         (DOCKER_CONF, include_str!("../../../packaging/docker.conf")),

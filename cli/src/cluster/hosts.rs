@@ -79,7 +79,9 @@ fn host(line: &str) -> Result<Host, String> {
                 host.public = Some(public.parse().map_err(|_| format!("{public:?} is no IPv4 address"))?);
             }
             _ => {
-                return Err(format!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"));
+                return Err(format!(
+                    "{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"
+                ));
             }
         }
     }

@@ -19,6 +19,7 @@ use overlay::{
     registry::Keys,
     types::{Subnet, VtepMac},
     wire::{
+        config_keys::unknown_keys,
         lease::{Lease, VXLAN, WIREGUARD, lease_key, leases_dir},
         refusal::{self, Refusal, refusals_dir},
     },
@@ -103,6 +104,8 @@ fn judge(prefix: &str, response: &Response) -> Option<OverlayReport> {
             (None, DEFAULT_LEN, VXLAN)
         }
     };
+    let config_text = find(&config_key).and_then(|node| node.value.as_deref());
+    problems.extend(unknown_keys(config_text.unwrap_or_default()).iter().map(ToString::to_string));
     for invalid in &listing.invalid {
         let (key, why) = (output::name(&invalid.key), quoted(&invalid.why));
         problems.push(format!("the key {key} is ignored, because it is not a lease: {why}"));

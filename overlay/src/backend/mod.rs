@@ -43,6 +43,7 @@ use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::shortcut::Reach;
 use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Subnet, TypeError, Vni, Wrapping};
+use crate::wire::config_keys::likely_backend;
 use crate::wire::gojson;
 
 /// A backend with its options in the network config.
@@ -205,11 +206,17 @@ pub enum BackendError {
     )]
     Unsupported(String),
     /// A backend that flannel does not have either.
-    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to \"vxlan\"")]
+    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to {advice}", advice = advice(.0))]
     Unknown(String),
     /// One of its options is wrong.
     #[error("error decoding {backend} backend config: {why}")]
     Options { backend: &'static str, why: String },
+}
+
+/// What to write instead of an unknown `Backend.Type`.
+fn advice(given: &str) -> String {
+    let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
+    likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
 }
 
 /// Those of flannel that are for one cloud, or need programs of the user's.

@@ -140,6 +140,12 @@ pub const FLAGS: &[Flag] = &[
     flag("log-level", Kind::Value, "info", "error, warn, info, debug or trace"),
     flag("log-format", Kind::Value, "text", "text or json"),
     flag("v", Kind::Value, "0", "flanneld's verbosity: 1 to 3 mean -log-level debug, more means trace"),
+    flag(
+        "filter-only",
+        Kind::Bool,
+        "false",
+        "set the packet filter of an encrypted network as it was saved (-saved-subnet-file) and exit; for the boot",
+    ),
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 

@@ -113,6 +113,8 @@ pub enum LogFormat {
 /// What the command line asks for.
 pub enum Command {
     Run(Box<Config>),
+    /// `-filter-only`.
+    SetFilter(Box<Config>),
     Version,
     Help,
 }
@@ -178,7 +180,8 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
-    check(&parsed).map(|config| Command::Run(Box::new(config)))
+    let command = if parsed.bool("filter-only") { Command::SetFilter } else { Command::Run };
+    check(&parsed).map(|config| command(Box::new(config)))
 }
 
 fn check(parsed: &Parsed) -> Result<Config, UsageError> {
@@ -382,7 +385,7 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 
 /// Every setting, as the log shows it at the start: all but the password.
 fn settings(parsed: &Parsed) -> String {
-    let shown = FLAGS.iter().filter(|flag| flag.name != "etcd-password" && flag.name != "version");
+    let shown = FLAGS.iter().filter(|flag| !["etcd-password", "filter-only", "version"].contains(&flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),

@@ -22,6 +22,9 @@ use crate::types::Subnet;
 pub enum DaemonError {
     #[error(transparent)]
     Interface(#[from] InterfaceError),
+    /// The filter of an encrypted network cannot be set.
+    #[error("{0}")]
+    Filter(String),
     /// The host has another address on the underlay now; the daemon starts over with it.
     #[error("this host has the address {} at {} now", .0.external.address, .0.external.name)]
     Moved(Box<Endpoint>),

@@ -1,6 +1,6 @@
 //! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure.
 //!
-//! 1. choose the external interface and address
+//! 1. set the filter of a network that was encrypted when overlayd ran last; choose the external interface and address
 //! 2. resume our own data path, if an earlier run used it
 //! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was, if the lease is still
 //!    valid
@@ -28,6 +28,7 @@ mod second_stack;
 mod setting_up;
 mod stack;
 mod surroundings;
+mod tunnel_filter;
 mod upkeep;
 
 use std::path::Path;
@@ -52,6 +53,8 @@ use self::second_stack::Ipv6Host;
 use self::setting_up::SettingUp;
 use self::stack::Stack;
 use self::surroundings::HostWatch;
+use self::tunnel_filter::TunnelFilter;
+pub use self::tunnel_filter::set_saved_filter;
 use self::upkeep::Upkeep;
 use crate::backend::claim::VniClaim;
 use crate::backend::vxlan::rust::HostOptions;
@@ -170,6 +173,8 @@ async fn start(
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
+    let filter = TunnelFilter::resume(config).await?;
+    tasks.spawn(filter.clone().keep(config.iptables_resync, config.endpoints.clone()));
     // The config says for certain which families the network has.
     let likely = saved_subnet::last_family(config);
     let other = if likely == Family::V4 { Family::V6 } else { Family::V4 };
@@ -258,6 +263,7 @@ async fn start(
         .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
     let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
     let _vni = VniClaim::take(backend.vni(), registry.prefix()).await?;
+    filter.configure(&network).await;
     let previous = Previous::of(family, &left);
     let mut host_setup = HostSetup {
         place: Place {
@@ -355,6 +361,9 @@ async fn start(
         mtu = mtu.min(stack.datapath.mtu());
         source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
         stacks.push(stack);
+    }
+    for context in &probed {
+        tasks.spawn(filter.clone().follow(context.wanted.subnet, context.targets.clone()));
     }
     let source = setting_up.shortcut(&stacks, source, tasks)?;
     carries.send_replace(Some(Arc::clone(&source)));

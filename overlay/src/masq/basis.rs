@@ -7,6 +7,9 @@ use super::FirewallConfig;
 use crate::networks::{HostNetworks, Reached, is_overlay_device};
 use crate::types::{Family, Subnet};
 
+/// Matches the packets that kube-proxy is going to masquerade.
+pub(super) const KUBE_PROXY_MARK: &str = "-m mark --mark 0x4000/0x4000";
+
 /// By what the rules tell the overlay's packets from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Basis {
@@ -57,13 +60,20 @@ impl FirewallConfig {
     /// The rules for POSTROUTING, whether they are turned on or not.
     pub(super) fn masquerade(&self) -> Vec<String> {
         let Self { network: n, subnet: s, .. } = self;
-        let Basis::Subnet { former } = self.basis else { return flannels_masquerade(*n, *s) };
-        let (d, own) = (self.device, || once(*s).chain(former));
-        let of_tunnel = |rule| is_overlay_device(d.as_str()).then_some(rule);
+        let d = self.device;
+        let of_tunnel = |rule: String| is_overlay_device(d.as_str()).then_some(rule);
+        let of_kube_proxy = of_tunnel(format!("-d {n} -o {d} {KUBE_PROXY_MARK} -j RETURN"));
+        let Basis::Subnet { former } = self.basis else {
+            let mut rules = flannels_masquerade(*n, *s);
+            let last = rules.pop();
+            return rules.into_iter().chain(of_kube_proxy).chain(last).collect();
+        };
+        let own = || once(*s).chain(former);
         let mut rules: Vec<String> = own().map(|own| format!("-d {own} ! -o {d} -j RETURN")).collect();
         rules.extend(of_tunnel(format!("-s {s} -d {n} -o {d} -j RETURN")));
         let group = multicast(*n);
         rules.extend(own().map(|own| format!("-s {own} ! -d {group} -j MASQUERADE")));
+        rules.extend(of_kube_proxy);
         rules.extend(of_tunnel(format!("! -s {s} -d {n} -o {d} -j MASQUERADE")));
         rules
     }
@@ -81,10 +91,11 @@ impl FirewallConfig {
 
     /// Makes rules recognisable as ours in chains that others use as well. Those that are flannel's stay as they are.
     pub(super) fn marked(&self, rules: Vec<String>) -> Vec<String> {
-        if self.basis == Basis::Network {
-            return rules;
-        }
-        rules.iter().map(|rule| marked(self.network, rule)).collect()
+        let is_flannels = |rule: &str| self.basis == Basis::Network && !rule.contains(KUBE_PROXY_MARK);
+        rules
+            .into_iter()
+            .map(|rule| if is_flannels(&rule) { rule } else { marked(self.network, &rule) })
+            .collect()
     }
 }
 

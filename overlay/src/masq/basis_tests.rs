@@ -34,6 +34,7 @@ fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
                 "-i" => is_named(value(), input),
                 "-o" => is_named(value(), output),
                 "-j" => return true,
+                "--mark" => value().is_empty(),
                 "-m" | "--comment" => !value().is_empty(),
                 other => panic!("{other} in {rule}"),
             };
@@ -127,9 +128,9 @@ fn one_set_stands_where_the_other_one_stood() {
     let before = [format!("{nat}-A POSTROUTING -j SNAT\n"), format!("{filter}-A FORWARD -i eth8 -j DROP\n")];
     let [nat, filter] = &before;
     let after = settle_both(&beside, [nat, filter]);
-    for (text, last) in after.iter().zip(["-j SNAT\n", "-i eth8 -j DROP\n"]) {
+    for (text, (last, ours)) in after.iter().zip([("-j SNAT\n", 5), ("-i eth8 -j DROP\n", 4)]) {
         assert!(
-            text.ends_with(last) && text.matches("--comment overlayd-172-17-0-0-16 ").count() == 4,
+            text.ends_with(last) && text.matches("--comment overlayd-172-17-0-0-16 ").count() == ours,
             "{text}"
         );
     }

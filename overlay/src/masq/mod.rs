@@ -8,6 +8,7 @@
 //! | [`iptables`] | how to get them into chains that others use as well |
 //! | [`nftables`] | the same rules as a table of nftables |
 //! | [`docker_table`] | the way past the table that dockerd keeps itself |
+//! | [`tunnel_only`] | the filter of an encrypted network, which stands apart from all these |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
@@ -16,6 +17,7 @@
 //! | nat POSTROUTING | `-s N -d N -j RETURN` | `-d S ! -o D -j RETURN` |
 //! | | `-s N ! -d 224.0.0.0/4 -j MASQUERADE` | `-s S -d N -o D -j RETURN` |
 //! | | `! -s N -d S -j RETURN` | `-s S ! -d 224.0.0.0/4 -j MASQUERADE` |
+//! | | `-d N -o D -m mark --mark 0x4000/0x4000 -j RETURN` | the same |
 //! | | `! -s N -d N -j MASQUERADE` | `! -s S -d N -o D -j MASQUERADE` |
 //! | filter FORWARD | `-s N -j ACCEPT` | `-s S ! -i D -j ACCEPT` |
 //! | | `-d N -j ACCEPT` | `-d S ! -o D -j ACCEPT` |
@@ -30,6 +32,9 @@
 //! Those of POSTROUTING and FORWARD are flannel v0.10's, and appended as there. In FORWARD they come before a rule that
 //! ends the chain for every packet, as the REJECT of `CentOS` does, in DOCKER-USER also before one that ends it for the overlay's packets, as
 //! those of `ufw-docker` do, and in POSTROUTING before those by which a container runtime masquerades the containers of S. What takes the place of another rule of ours stands where that stood.
+//!
+//! The rule for the mark leaves to kube-proxy what that has marked for masquerading, because it clears the mark then. A mark that stayed would pass
+//! to the tunnel's packet, which would be masqueraded too. Newer flannels return for every packet with it, but in a chain of their own.
 //!
 //! flannel has no second set. With it a LAN with addresses of N is treated like any other one. Its rules have a comment that names N,
 //! because others may have the like of them. The host's subnet of before has rules like those of S while containers are there.
@@ -61,6 +66,7 @@ pub mod nftables;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
+pub mod tunnel_only;
 
 use self::basis::{Basis, marked};
 use self::iptables::{ChainRules, Position, RuleListing, Stale};

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::FirewallConfig;
+use super::basis::KUBE_PROXY_MARK;
 use super::docker_table::rules;
 use crate::types::{Family, Vni};
 
@@ -44,6 +45,7 @@ fn chains(wanted: &FirewallConfig) -> Vec<(&'static str, &'static str, Vec<Strin
 /// A rule of ours for `iptables` in the words of `nft`.
 fn translated(rule: &str, device: &str, family: &str) -> String {
     let (conditions, verdict) = rule.split_once(" -j ").unwrap_or((rule, ""));
+    let conditions = conditions.replace(KUBE_PROXY_MARK, "meta mark & 0x00004000 == 0x00004000");
     let mut text = conditions.replace(device, &format!("\"{device}\""));
     let [source, destination] = ["saddr", "daddr"].map(|which| format!("{family} {which}"));
     for (option, key) in [("-s", source.as_str()), ("-d", &destination), ("-i", "iifname"), ("-o", "oifname")]

@@ -86,6 +86,7 @@ fn the_rules_are_flannels() {
             "-s 172.17.0.0/16 -d 172.17.0.0/16 -j RETURN",
             "-s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE",
             "! -s 172.17.0.0/16 -d 172.17.71.0/24 -j RETURN",
+            "-d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN",
             "! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE",
         ]
     );

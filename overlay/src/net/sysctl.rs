@@ -24,6 +24,17 @@ pub fn forwards_from(device: &str) -> Option<bool> {
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
 }
 
+/// The parameter that shows bridged packets of this family to the packet filter, and whether it is on. `None` without the module
+/// `br_netfilter`.
+pub fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>) {
+    let parameter = match family {
+        Family::V4 => "net.bridge.bridge-nf-call-iptables",
+        Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
+    };
+    let value = fs::read_to_string(format!("/proc/sys/{}", parameter.replace('.', "/")));
+    (parameter, value.ok().map(|text| text.trim() != "0"))
+}
+
 /// Whether the kernel has next hop objects (Linux 5.3), and shows gateway and interface of the routes that use them.
 pub fn shows_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")

@@ -6,7 +6,6 @@ use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use netlink_packet_generic::GenlMessage;
@@ -88,10 +87,7 @@ pub struct DeviceState {
 /// # Errors
 /// When there is none of this name, or it is no WireGuard device.
 pub fn read(device: &str) -> io::Result<DeviceState> {
-    match socket_of(device) {
-        Some(socket) => read_from_program(&ask(&socket, "get=1\n\n")?),
-        None => read_from_kernel(device),
-    }
+    at_device(device, |program| read_from_program(&ask(program, "get=1\n\n")?), || read_from_kernel(device))
 }
 
 /// Changes the device.
@@ -99,18 +95,28 @@ pub fn read(device: &str) -> io::Result<DeviceState> {
 /// # Errors
 /// When there is none of this name, it is no WireGuard device, or the change is refused.
 pub fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
-    match socket_of(device) {
-        Some(socket) => ask(&socket, &in_words(change)).map(drop),
-        None => messages(device, change)
-            .into_iter()
-            .try_for_each(|message| exchange(message, NLM_F_ACK).map(drop)),
-    }
+    at_device(
+        device,
+        |program| ask(program, &in_words(change)).map(drop),
+        || {
+            messages(device, change)
+                .into_iter()
+                .try_for_each(|message| exchange(message, NLM_F_ACK).map(drop))
+        },
+    )
 }
 
-/// The socket of the program behind the device, if there is one.
-fn socket_of(device: &str) -> Option<PathBuf> {
-    let path = Path::new("/run/wireguard").join(format!("{device}.sock"));
-    path.exists().then_some(path)
+/// Asks the program behind the device if one listens, and otherwise the kernel: a program that was killed leaves its socket behind.
+fn at_device<T>(
+    device: &str,
+    program: impl FnOnce(UnixStream) -> io::Result<T>,
+    kernel: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    match UnixStream::connect(format!("/run/wireguard/{device}.sock")) {
+        Ok(stream) => program(stream),
+        Err(refused) if refused.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(refused),
+        Err(_) => kernel(),
+    }
 }
 
 fn read_from_kernel(device: &str) -> io::Result<DeviceState> {
@@ -293,8 +299,7 @@ where
 }
 
 /// Sends a request to a program and returns the lines of its answer.
-fn ask(socket: &Path, request: &str) -> io::Result<Vec<(String, String)>> {
-    let mut stream = UnixStream::connect(socket)?;
+fn ask(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
     stream.write_all(request.as_bytes())?;

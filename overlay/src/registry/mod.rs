@@ -37,6 +37,7 @@ use crate::netconf::NetworkConfig;
 use crate::repeated_warning::{RepeatedWarning, log_info, log_warn};
 use crate::types::Subnet;
 use crate::vitals::{heard, measured};
+use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
 
 /// How long a watch may bring no event before the store is checked with a quorum read. A member that hangs or is cut
@@ -109,6 +110,9 @@ impl Registry {
             Err(error) => return Err(RegistryError::new(&self.keys, key, error)),
         };
         let Some(text) = node.value else { return Err(RegistryError::Directory(key)) };
+        for unknown in unknown_keys(&text) {
+            log_warn(&unknown.to_string());
+        }
         let config =
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
         if config.is_backend_missing {

@@ -56,7 +56,11 @@ fn typed<T>(
 ) -> Result<Option<T>, JsonError> {
     field(map, field_name)
         .map(|value| {
-            read(value).ok_or_else(|| JsonError::Field { field: field_name, want, found: value.to_string() })
+            // A misplaced brace may have put a secret into it.
+            let found = || {
+                if value.is_array() || value.is_object() { kind(value).to_owned() } else { value.to_string() }
+            };
+            read(value).ok_or_else(|| JsonError::Field { field: field_name, want, found: found() })
         })
         .transpose()
 }

@@ -4,6 +4,7 @@
 //! Files and keys that flannel also uses have its format, byte for byte; each module lists its departures.
 
 pub mod cni;
+pub mod config_keys;
 pub mod env;
 pub(crate) mod gojson;
 pub mod handover;

@@ -158,9 +158,10 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let args = ["--ip-masq", &saves];
     // A key that flannel could still use is not taken over by halves.
     hosts.exec(0, &["chattr", "+i", flannels.to_str().unwrap()]);
-    let refused = [0, 1]
-        .map(|_| hosts.overlayd(0, &args, &[]))
-        .map(|mut daemon| (exit_code(&mut daemon), daemon.log()));
+    let refused = [0, 1].map(|_| {
+        let mut daemon = hosts.overlayd(0, &args, &[]);
+        (exit_code(&mut daemon), daemon.log())
+    });
     hosts.exec(0, &["chattr", "-i", flannels.to_str().unwrap()]);
     for (code, log) in refused {
         assert!(code == 1 && log.contains("/run/flannel/wgkey: Operation not permitted"), "{log}");

@@ -88,12 +88,13 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     // Packet filter rules: host 0 masquerades, host 1 does not.
     let nat = eventually("nat rules", SOON, || {
         let nat = hosts.exec(0, &["iptables", "-t", "nat", "-S", "POSTROUTING"]);
-        (nat.lines().count() == 5).then_some(nat)
+        (nat.lines().count() == 6).then_some(nat)
     });
     let expected = format!(
         "-P POSTROUTING ACCEPT\n-A POSTROUTING -s 172.17.0.0/16 -d 172.17.0.0/16 -j RETURN\n\
          -A POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE\n\
          -A POSTROUTING ! -s 172.17.0.0/16 -d {a}/24 -j RETURN\n\
+         -A POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN\n\
          -A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE\n"
     );
     assert_eq!(nat, expected);

@@ -98,6 +98,7 @@ async fn clear_network() -> Result<()> {
     let netlink = Netlink::open()?;
     for family in Family::ALL {
         leftovers::remove(&netlink, family, &left, Vni::DEFAULT, false).await?;
+        leftovers::remove_filter(family).await?;
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ const PORT: u16 = 51820;
 const PORT_V6: u16 = 51821;
 
 /// The options in the network config.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct WireGuard {
     port: u16,
     /// The same for the IPv6 device beside that of IPv4.
@@ -56,8 +56,22 @@ pub(super) struct WireGuard {
     keepalive_s: u16,
 }
 
+/// Without the secret.
+impl std::fmt::Debug for WireGuard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WireGuard")
+            .field("port", &self.port)
+            .field("mode", &self.mode)
+            .finish_non_exhaustive()
+    }
+}
+
 impl WireGuard {
     pub(super) fn read(options: &Map<String, Value>) -> Result<Arc<dyn Backend>, BackendError> {
+        Ok(Arc::new(Self::of(options)?))
+    }
+
+    fn of(options: &Map<String, Value>) -> Result<Self, BackendError> {
         let wrong =
             |e: &dyn std::fmt::Display| BackendError::Options { backend: "wireguard", why: e.to_string() };
         let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
@@ -73,13 +87,11 @@ impl WireGuard {
         let keepalive = unsigned("PersistentKeepaliveInterval")?.unwrap_or_default();
         let keepalive_s = u16::try_from(keepalive)
             .map_err(|_| wrong(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
-        let shared_key = match text("PSK")? {
+        // No error shows the value.
+        let no_key = || wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them");
+        let shared_key = match text("PSK").map_err(|_| no_key())? {
             key if key.is_empty() => None,
-            key => Some(
-                key.parse::<WireGuardKey>()
-                    .map_err(|_| wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them"))?
-                    .0,
-            ),
+            key => Some(key.parse::<WireGuardKey>().map_err(|_| no_key())?.0),
         };
         let mode = match text("Mode")?.as_str() {
             "" | "separate" => Mode::Separate,
@@ -92,7 +104,7 @@ impl WireGuard {
                 )));
             }
         };
-        Ok(Arc::new(Self { port, port_v6, mode, mtu, shared_key, keepalive_s }))
+        Ok(Self { port, port_v6, mode, mtu, shared_key, keepalive_s })
     }
 
     /// The name and the port of the device that carries this family.
@@ -364,9 +376,9 @@ impl DataPath for Encrypted {
 mod tests {
     use super::*;
 
-    fn read(options: &str) -> Result<String, String> {
+    fn read(options: &str) -> Result<WireGuard, String> {
         let options = serde_json::from_str(options).unwrap();
-        WireGuard::read(&options).map(|read| format!("{read:?}")).map_err(|error| error.to_string())
+        WireGuard::of(&options).map_err(|error| error.to_string())
     }
 
     /// What a config without options comes to.
@@ -381,7 +393,7 @@ mod tests {
 
     #[test]
     fn options_are_flannels() {
-        assert_eq!(read("{}"), Ok(format!("{USUAL:?}")));
+        assert_eq!(read("{}"), Ok(USUAL));
         let all = r#"{"ListenPort":51000,"MTU":1400,"PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=","PersistentKeepaliveInterval":25,"Mode":"ipv4"}"#;
         let wanted = WireGuard {
             port: 51000,
@@ -391,7 +403,7 @@ mod tests {
             shared_key: Some([1; 32]),
             keepalive_s: 25,
         };
-        assert_eq!(read(all), Ok(format!("{wanted:?}")));
+        assert_eq!(read(all), Ok(wanted));
         for (options, words) in [
             (r#"{"ListenPort":0}"#, "ListenPort: must be 1 to 65535"),
             (r#"{"PSK":"secret"}"#, "PSK: must be 32 bytes in base64"),

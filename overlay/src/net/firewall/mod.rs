@@ -3,8 +3,10 @@
 //! not wait for the next check.
 
 mod docker;
+mod kube_proxy;
 pub(crate) mod named;
 mod program;
+pub mod tunnel_only;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -113,6 +115,7 @@ impl Firewall {
         // Whether the rules were all in place at the last check, so that what is missing is repaired.
         let mut were_right = false;
         let mut has_replaced_flannel = false;
+        let mut bridges = RepeatedWarning::default();
         loop {
             let begin = Instant::now();
             if self.follow(&grounds.borrow_and_update()) {
@@ -129,6 +132,11 @@ impl Firewall {
             // Not before our own are there, or packets would be dropped for a moment.
             if were_right && !std::mem::replace(&mut has_replaced_flannel, true) {
                 self.replace_flannel().await;
+            }
+            // kube-proxy is looked for no more often than dockerd's table, but a cure is noticed at once.
+            if begin >= look_at || bridges.is_standing() {
+                kube_proxy::check(&mut bridges, self.wanted.network.family(), self.iptables(), self.nft())
+                    .await;
             }
             let outcome = match checked {
                 checked if begin >= look_at => {
@@ -386,8 +394,8 @@ mod tests {
                 format!("case \"$*\" in *'-t {table} '*) exit 3;; *'filter -S') echo '{filter}';; esac");
             program(dir.path(), table, &script)
         };
-        // POSTROUTING has 4 rules, FORWARD 2, and DOCKER-USER one.
-        assert_eq!(check_iptables(&lacks("raw")?, &wanted, None, true).await?, 7);
+        // POSTROUTING has 5 rules, FORWARD 2, and DOCKER-USER one.
+        assert_eq!(check_iptables(&lacks("raw")?, &wanted, None, true).await?, 8);
         let without_nat = lacks("nat")?;
         assert!(check_iptables(&without_nat, &wanted, None, true).await.is_err());
         assert!(

@@ -1,0 +1,118 @@
+//! Which packets the filter of an encrypted network lets pass, and when it counts as installed.
+
+use super::*;
+
+const CONNECTED: ReachedBy = ReachedBy::Address { is_gateway: false };
+const VIA_ROUTER: ReachedBy =
+    ReachedBy::Route(Some(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1))));
+
+fn subnet(text: &str) -> Subnet {
+    text.parse().unwrap()
+}
+
+/// This host has 172.17.71.0/24 and another one 172.17.9.0/24, if the store has said so.
+fn filter(is_listed: bool, reached: &[(&str, &str, ReachedBy)]) -> TunnelOnly {
+    let mut filter = TunnelOnly::new(subnet("172.17.0.0/16"));
+    filter.set_leases(subnet("172.17.71.0/24"), is_listed.then(|| [subnet("172.17.9.0/24")].into()));
+    let reached = reached.iter().map(|(to, interface, by)| Reached {
+        network: subnet(to),
+        interface: (*interface).to_owned(),
+        by: *by,
+    });
+    filter.set_host(reached.collect());
+    filter
+}
+
+fn passes(filter: &TunnelOnly, address: &str, interface: &str) -> bool {
+    let address: std::net::IpAddr = address.parse().unwrap();
+    let has = |subnet: Option<Subnet>| subnet.is_none_or(|subnet| subnet.contains(address));
+    let is_named =
+        |name: &str| name.strip_suffix('*').map_or(name == interface, |it| interface.starts_with(it));
+    let verdict = filter.rules().into_iter().find_map(|rule| match rule {
+        Rule::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
+        Rule::Drop(subnet) => has(subnet).then_some(false),
+    });
+    verdict.unwrap()
+}
+
+#[test]
+fn the_hosts_own_networks_pass_and_old_routes_to_containers_do_not() {
+    let filter = filter(
+        true,
+        &[
+            ("172.0.0.0/8", "eth0", CONNECTED),
+            ("172.17.200.0/24", "eth1", CONNECTED),
+            ("172.17.8.0/22", "vpn0", ReachedBy::Route(None)),
+            ("172.17.9.0/24", "eth0", VIA_ROUTER),
+            ("172.17.71.0/24", "eth0", VIA_ROUTER),
+            ("172.17.71.128/25", "br-1f", CONNECTED),
+            ("172.17.71.5/32", "veth1f", ReachedBy::Route(None)),
+            ("172.17.9.77/32", "eth0", ReachedBy::Store),
+        ],
+    );
+    for (what, address, interface, is_let) in [
+        ("another host's container", "172.17.9.2", "flannel-wg", true),
+        ("the same by an old route", "172.17.9.2", "eth0", false),
+        ("the same by the backend of before", "172.17.9.2", "flannel.1", false),
+        ("the same by a route around it", "172.17.9.2", "vpn0", false),
+        ("the rest of that route", "172.17.10.2", "vpn0", true),
+        ("the store", "172.17.9.77", "eth0", true),
+        ("a LAN", "172.17.200.5", "eth1", true),
+        ("the LAN's address elsewhere", "172.17.200.5", "eth0", false),
+        ("a LAN around the whole network", "172.17.33.2", "eth0", false),
+        ("a container here", "172.17.71.2", "docker0", true),
+        ("one behind another bridge", "172.17.71.130", "br-1f", true),
+        ("the next one without a bridge", "172.17.71.6", "veth20", true),
+        ("a container's address on the wire", "172.17.71.2", "eth0", false),
+    ] {
+        assert_eq!(passes(&filter, address, interface), is_let, "{what}");
+    }
+}
+
+#[test]
+fn no_route_counts_until_the_leases_are_known() {
+    let reached = [("172.17.10.0/24", "eth0", VIA_ROUTER), ("172.17.200.0/24", "eth1", CONNECTED)];
+    let unlisted = filter(false, &reached);
+    assert!(!passes(&unlisted, "172.17.10.2", "eth0") && passes(&unlisted, "172.17.200.2", "eth1"));
+    // Those of the last run count until there are new ones.
+    let saved = serde_json::to_string(&filter(true, &reached)).unwrap();
+    let mut saved: TunnelOnly = serde_json::from_str(&saved).unwrap();
+    saved.set_leases(subnet("172.17.71.0/24"), None);
+    assert!(passes(&saved, "172.17.10.2", "eth0"));
+}
+
+#[test]
+fn the_name_of_an_interface_is_never_a_command_or_a_pattern() {
+    let plain = filter(true, &[]).rules();
+    for name in ["a\";flush", "e*", "e+", "-j", "a\nb"] {
+        assert_eq!(filter(true, &[("172.17.200.0/24", name, CONNECTED)]).rules(), plain, "{name}");
+    }
+}
+
+#[test]
+fn only_a_whole_table_counts() {
+    let listing = filter(true, &[]).for_nft().replace("counter drop", "counter packets 3 bytes 99 drop");
+    let listing = listing.replacen("packets 3", "packets 5", 1);
+    let Installed { network, dropped_in, dropped_out, .. } = Installed::of_nft(&listing).unwrap();
+    assert_eq!((network, dropped_in, dropped_out), (subnet("172.17.0.0/16"), 5, 3));
+    for (part, instead) in [
+        ("counter packets 3 bytes 99 drop\n", ""),
+        ("hook prerouting", "hook input"),
+        ("ip daddr !=", "accept\nip daddr !="),
+        ("chain prerouting", "flags dormant\nchain prerouting"),
+    ] {
+        assert_eq!(Installed::of_nft(&listing.replace(part, instead)), None, "{part}");
+    }
+}
+
+#[test]
+fn a_jump_behind_another_rule_does_not_count_and_is_moved() {
+    let filter = filter(true, &[]);
+    let input = filter.for_iptables("").replace("-I ", "-A ").replace("ROUTING 1", "ROUTING");
+    let saved = input.replace("\n-A ", "\n[2:99] -A ");
+    assert_eq!(Installed::of_iptables(&saved).map(|it| (it.dropped_in, it.dropped_out)), Some((2, 2)));
+    let late = format!("[0:0] -A POSTROUTING -j ACCEPT\n{saved}");
+    assert_eq!(Installed::of_iptables(&late), None);
+    assert!(filter.for_iptables(&late).contains("-D POSTROUTING -j OVERLAYD-TUNNEL-OUT\n"));
+    assert!(removal_from_iptables(&late).is_some() && removal_from_iptables("*mangle\nCOMMIT\n").is_none());
+}

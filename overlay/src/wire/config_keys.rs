@@ -1,0 +1,264 @@
+//! Finds the keys of a network config that count for nothing, and what their writer may have meant. flannel ignores them in silence, so a
+//! slip leaves a network unencrypted. No value is ever shown: it may be the `PSK`.
+
+use std::fmt;
+
+use serde_json::{Map, Value};
+
+use super::gojson;
+
+const AT_THE_TOP: &[&str] = &[
+    "Network",
+    "SubnetLen",
+    "SubnetMin",
+    "SubnetMax",
+    "IPv6Network",
+    "IPv6SubnetLen",
+    "IPv6SubnetMin",
+    "IPv6SubnetMax",
+    "EnableIPv4",
+    "EnableIPv6",
+    "EnableNFTables",
+    "Backend",
+];
+
+const OF_EVERY_BACKEND: &[&str] = &["Type", "Datapath"];
+
+/// The other keys of each backend. `Name`, `MacPrefix` and `DNSServerList` are for flanneld on Windows hosts of the same network.
+const OF_BACKENDS: [(&str, &[&str]); 6] = [
+    ("vxlan", &["VNI", "Port", "MTU", "GBP", "Learning", "DirectRouting", "Name", "MacPrefix"]),
+    ("wireguard", &["ListenPort", "ListenPortV6", "PSK", "PersistentKeepaliveInterval", "MTU", "Mode"]),
+    ("host-gw", &["Name", "DNSServerList"]),
+    ("ipip", &["DirectRouting"]),
+    ("udp", &["Port"]),
+    ("alloc", &[]),
+];
+
+/// What other programs, or other backends, call our keys.
+const SYNONYMS: [(&str, &str); 7] = [
+    ("port", "ListenPort"),
+    ("listenport", "Port"),
+    ("presharedkey", "PSK"),
+    ("persistentkeepalive", "PersistentKeepaliveInterval"),
+    ("keepalive", "PersistentKeepaliveInterval"),
+    ("backendtype", "Type"),
+    ("flannelbackend", "Type"),
+];
+
+/// So many are named at most.
+const MOST: usize = 8;
+/// A longer key is no slip, and may be a secret in the wrong place.
+const LONGEST: usize = 40;
+
+/// A key that counts for nothing. It is displayed as a sentence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnknownKey {
+    key: String,
+    is_in_backend: bool,
+    meaning: Meaning,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Meaning {
+    Unknown,
+    /// This key, in the same place.
+    Misspelt(&'static str),
+    /// This key of `Backend`.
+    InBackend(&'static str),
+    /// This key beside `Backend`.
+    AtTheTop(&'static str),
+    /// A key of this other backend.
+    OfBackend(&'static str),
+    /// It asks for encryption.
+    Encryption,
+    /// The key is there a second time, in other capitals.
+    Twice(&'static str),
+}
+
+impl fmt::Display for UnknownKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.key.chars().count() {
+            ..=LONGEST => write!(f, "the key {:?}", self.key)?,
+            length => write!(f, "a key of {length} characters")?,
+        }
+        let place = if self.is_in_backend { "in Backend" } else { "at the top" };
+        write!(f, " {place} of the network config is ignored: ")?;
+        match self.meaning {
+            Meaning::Unknown => write!(f, "overlayd knows no such key. Remove it"),
+            Meaning::Misspelt(key) => write!(f, "did you mean \"{key}\"?"),
+            Meaning::InBackend(key) => write!(f, "did you mean \"Backend\": {{\"{key}\": ...}}?"),
+            Meaning::AtTheTop(key) => write!(f, "did you mean \"{key}\" beside Backend, not in it?"),
+            Meaning::OfBackend(kind) => write!(f, "it counts only where Backend.Type is \"{kind}\""),
+            Meaning::Encryption => {
+                write!(f, "packets are encrypted only where Backend.Type is \"wireguard\"")
+            }
+            Meaning::Twice(key) => write!(f, "\"{key}\" is there twice. Remove one"),
+        }
+    }
+}
+
+/// The keys in the text of a network config that count for nothing, whether it is valid or not.
+pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
+    let Ok(top) = gojson::object(text) else { return Vec::new() };
+    let mut found = ignored(&top, AT_THE_TOP, false, |key| {
+        let of_any = OF_BACKENDS.iter().flat_map(|(_, keys)| keys.iter()).chain(OF_EVERY_BACKEND);
+        let of_any: Vec<&str> = of_any.copied().collect();
+        let here = closest(key, AT_THE_TOP).map(Meaning::Misspelt);
+        here.or_else(|| closest(key, &of_any).map(Meaning::InBackend))
+    });
+    if let Some(Value::Object(backend)) = gojson::field(&top, "Backend") {
+        let kind = gojson::field(backend, "Type").and_then(Value::as_str).unwrap_or_default();
+        // Without a type that we know, any backend's key may be right.
+        let is_known = OF_BACKENDS.iter().any(|(name, _)| name.eq_ignore_ascii_case(kind));
+        let backends = OF_BACKENDS.iter().filter(|(name, _)| !is_known || name.eq_ignore_ascii_case(kind));
+        let known: Vec<&str> =
+            backends.flat_map(|(_, keys)| keys.iter()).chain(OF_EVERY_BACKEND).copied().collect();
+        found.extend(ignored(backend, &known, true, |key| {
+            let other = OF_BACKENDS.iter().find(|(_, keys)| closest(key, keys).is_some());
+            (closest(key, &known).map(Meaning::Misspelt))
+                .or_else(|| closest(key, AT_THE_TOP).map(Meaning::AtTheTop))
+                .or_else(|| other.map(|(kind, _)| Meaning::OfBackend(kind)))
+        }));
+    }
+    found.truncate(MOST);
+    found
+}
+
+/// Whether the text of a network config must not be shown: it has a `PSK`, or a key that may be meant as one.
+pub fn may_hold_secret(text: &str) -> bool {
+    let backend = gojson::object(text).ok().and_then(|top| gojson::field(&top, "Backend").cloned());
+    let has_psk = matches!(backend, Some(Value::Object(options)) if gojson::field(&options, "PSK").is_some());
+    has_psk || !unknown_keys(text).is_empty()
+}
+
+fn ignored(
+    object: &Map<String, Value>,
+    known: &[&'static str],
+    is_in_backend: bool,
+    guess: impl Fn(&str) -> Option<Meaning>,
+) -> Vec<UnknownKey> {
+    let judge = |key: &String| {
+        let meaning = match known.iter().find(|name| name.eq_ignore_ascii_case(key)) {
+            Some(name) => {
+                // As in `gojson::field`.
+                let first = object.keys().find(|other| other.eq_ignore_ascii_case(name));
+                let counts = if object.contains_key(*name) { key == name } else { first == Some(key) };
+                (!counts).then_some(Meaning::Twice(name))?
+            }
+            None if key.len() > LONGEST => Meaning::Unknown,
+            None if ["encrypt", "wireguard"].iter().any(|word| letters(key).contains(word)) => {
+                Meaning::Encryption
+            }
+            None => guess(key).unwrap_or(Meaning::Unknown),
+        };
+        Some(UnknownKey { key: key.clone(), is_in_backend, meaning })
+    };
+    object.keys().filter_map(judge).take(MOST).collect()
+}
+
+/// Without capitals, spaces and punctuation.
+fn letters(text: &str) -> String {
+    text.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
+}
+
+/// The name that `given` most likely stands for.
+fn closest(given: &str, names: &[&'static str]) -> Option<&'static str> {
+    let given = letters(given);
+    let near = names.iter().map(|name| (strsim::osa_distance(&given, &letters(name)), *name));
+    let near = near.filter(|(distance, name)| *distance <= (name.len() / 4).clamp(1, 3)).min();
+    let synonym = SYNONYMS.iter().find(|(word, name)| *word == given && names.contains(name));
+    near.map(|(_, name)| name).or(synonym.map(|(_, name)| *name))
+}
+
+/// The `Backend.Type` that an unknown one most likely stands for, as `wireguard` for the `wireguard-native` of k3s.
+pub(crate) fn likely_backend(given: &str) -> Option<&'static str> {
+    let given = letters(given.get(..LONGEST).unwrap_or(given));
+    let kinds = OF_BACKENDS.map(|(kind, _)| kind);
+    let named = kinds.into_iter().find(|kind| given.contains(&letters(kind)));
+    named.or_else(|| closest(&given, &kinds)).or((given == "wg").then_some("wireguard"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netconf::NetworkConfig;
+
+    const PSK: &str = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=";
+
+    fn config(rest: &str) -> String {
+        format!(r#"{{"Network":"10.3.0.0/16",{}}}"#, rest.replace("<PSK>", PSK))
+    }
+
+    fn said(rest: &str) -> String {
+        unknown_keys(&config(rest)).iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn a_slip_is_named_with_its_likely_meaning() {
+        assert_eq!(
+            said(r#""Backends":{"Type":"wireguard"}"#),
+            r#"the key "Backends" at the top of the network config is ignored: did you mean "Backend"?"#
+        );
+        for (rest, words) in [
+            (r#""Type":"wireguard""#, r#""Backend": {"Type": ...}?"#),
+            (r#""BackendType":"wireguard""#, r#""Backend": {"Type": ...}?"#),
+            (r#""subnet_len":26"#, r#""SubnetLen"?"#),
+            (r#""Encrypt":true"#, r#"only where Backend.Type is "wireguard""#),
+            (
+                r#""Backend":{"Tpye":"wireguard"}"#,
+                r#"in Backend of the network config is ignored: did you mean "Type"?"#,
+            ),
+            (r#""Backend":{"Type":"wireguard","Port":1}"#, r#""ListenPort"?"#),
+            (r#""Backend":{"Type":"wireguard","PresharedKey":"<PSK>"}"#, r#""PSK"?"#),
+            (r#""Backend":{"Type":"vxlan","PSK":"<PSK>"}"#, r#"only where Backend.Type is "wireguard""#),
+            (r#""Backend":{"Type":"vxlan","EnableIPv6":true}"#, "beside Backend, not in it?"),
+            (r#""Backend":{"Type":"vxlan"},"backend":{"Type":"wireguard"}"#, "twice. Remove one"),
+            (r#""a\u001b\nb":1"#, "no such key. Remove it"),
+        ] {
+            let said = said(rest);
+            assert!(said.ends_with(words) && !said.contains(char::is_control), "{rest}: {said}");
+        }
+    }
+
+    #[test]
+    fn keys_count_in_any_capitals() {
+        assert_eq!(said(r#""enableipv6":false,"backend":{"type":"WireGuard","psk":"<PSK>","mtu":1400}"#), "");
+    }
+
+    #[test]
+    fn an_unknown_backend_is_answered_with_the_likely_one() {
+        for (given, likely) in [
+            ("wireguard-native", r#"to "wireguard""#),
+            ("wiregaurd", r#"to "wireguard""#),
+            ("hostgw", r#"to "host-gw""#),
+            ("tls", r#"to "vxlan", or to "wireguard" for encryption"#),
+        ] {
+            let parsed = NetworkConfig::parse(&config(&format!(r#""Backend":{{"Type":"{given}"}}"#)));
+            assert!(parsed.is_err_and(|error| error.to_string().ends_with(likely)), "{given}");
+        }
+    }
+
+    #[test]
+    fn the_psk_is_never_shown_wherever_it_stands() {
+        for rest in [
+            r#""Backend":{"Type":"wireguard","PSK":"<PSK>"}"#,
+            r#""Backend":{"Type":"wireguard","PSK":"<PSK> "}"#,
+            r#""Backend":{"Type":"wireguard","PSK":["<PSK>"]}"#,
+            r#""Backend":{"Type":"wireguard","Mode":{"PSK":"<PSK>"}}"#,
+            r#""Backend":{"Type":"wireguard","PKS":"<PSK>"}"#,
+            r#""Backend":{"Type":"wireguard","<PSK>":""}"#,
+            r#""Backends":{"Type":"wireguard","PSK":"<PSK>"}"#,
+            r#""Backend":{"Type":"wireguard","PSK":"<PSK>",}"#,
+        ] {
+            let shown = match NetworkConfig::parse(&config(rest)) {
+                Ok(parsed) => {
+                    assert!(may_hold_secret(&config(rest)), "{rest}");
+                    format!("{parsed:?}")
+                }
+                Err(error) => error.to_string(),
+            } + &said(rest);
+            assert!(!shown.contains(&PSK[..8]) && !shown.contains("115, 101, 99"), "{shown}");
+        }
+        assert!(!may_hold_secret(&config(r#""Backend":{"Type":"wireguard"}"#)));
+    }
+}

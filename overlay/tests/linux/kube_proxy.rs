@@ -1,0 +1,46 @@
+//! overlayd beside kube-proxy, for which a table with its rules for one Service stands in.
+
+use std::time::Duration;
+
+use weft_test_support::wait::eventually;
+
+use crate::support::Hosts;
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// Of two chains with the same priority the earlier one is asked last.
+const TABLE: &str = "table ip kube-proxy {
+    chain out { type nat hook output priority -100; }
+    chain post { type nat hook postrouting priority 100; meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random; }
+}";
+
+#[test]
+fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
+    for uses_nft in [false, true] {
+        let hosts = Hosts::new(&format!(r#"{{"Network":"172.17.0.0/16","EnableNFTables":{uses_nft}}}"#));
+        hosts.exec(0, &["nft", TABLE]);
+        for host in [0, 1] {
+            hosts.exec(host, &["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"]);
+        }
+        let ((daemon, _), (other, pod)) = (hosts.ready(0, &["-ip-masq"]), hosts.ready(1, &["-ip-masq"]));
+        // It comes after the rules are set.
+        let cure = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
+        eventually("the warning", SOON, || daemon.log().contains(cure).then_some(()));
+        hosts.exec(
+            0,
+            &[
+                "nft",
+                &format!("add rule ip kube-proxy out ip daddr 10.96.0.5 meta mark set 0x4000 dnat to {pod}"),
+            ],
+        );
+        eventually("the Service", SOON, || {
+            hosts.try_exec(0, &["ping", "-c1", "-W1", "10.96.0.5"]).ok().is_ok().then_some(())
+        });
+        assert_eq!(hosts.exec(0, &["conntrack", "-L", "-p", "udp", "--dport", "8472", "--src-nat"]), "");
+        assert!(
+            !other.log().contains(cure) && !daemon.log().contains("repairing the packet filter"),
+            "{}",
+            daemon.log()
+        );
+    }
+}

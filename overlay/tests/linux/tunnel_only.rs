@@ -1,0 +1,197 @@
+//! The filter of an encrypted network: nothing of the overlay passes outside the tunnel, from the boot on and whatever the routes say.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use weft_test_support::process::Process;
+use weft_test_support::programs;
+use weft_test_support::wait::eventually;
+
+use crate::support::{Hosts, run};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn config(backend: &str) -> String {
+    let ipv6 = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
+    format!(r#"{{"Network":"172.17.0.0/16",{ipv6},"Backend":{{"Type":"{backend}"}}}}"#)
+}
+
+fn sh(hosts: &Hosts, host: usize, script: &str) -> String {
+    hosts.exec(host, &["sh", "-ec", script])
+}
+
+fn reaches(hosts: &Hosts, from: usize, args: &str) -> bool {
+    hosts.try_exec(from, &["sh", "-c", &format!("ping -c 1 -W 0.2 {args}")]).ok().is_ok()
+}
+
+/// The second host has overlayd. The first has none, and answers at addresses of the overlay on the wire.
+struct Scene {
+    hosts: Hosts,
+    /// Prints the filter of both families.
+    list: &'static str,
+    flush: &'static str,
+}
+
+/// A container of another host, in each family, and that host's address.
+const FAR: [(&str, &str); 2] = [("172.17.9.2", "10.99.0.2"), ("fd00:17:0:9::2", "fd99::2")];
+
+impl Scene {
+    fn new(list: &'static str, flush: &'static str) -> Self {
+        let hosts = Hosts::new(&config("wireguard"));
+        sh(
+            &hosts,
+            0,
+            "ip addr add fd99::2/64 dev eth0 nodad; ip addr add 172.17.9.2 dev lo; ip addr add fd00:17:0:9::2 dev lo",
+        );
+        sh(
+            &hosts,
+            1,
+            "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
+        );
+        // Another program's policy route, which wins over all of overlayd's.
+        for (family, (_, host)) in ["-4", "-6"].into_iter().zip(FAR) {
+            sh(
+                &hosts,
+                1,
+                &format!(
+                    "ip {family} route add default via {host} dev eth0 table 52; ip {family} rule add pref 52 lookup 52"
+                ),
+            );
+        }
+        hosts.set("subnets/172.17.9.0-24", r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#);
+        Self { hosts, list, flush }
+    }
+
+    fn saves(&self) -> String {
+        format!("-saved-subnet-file={}/kept/", self.hosts.dir.path().display())
+    }
+
+    fn start(&self) -> Process {
+        self.hosts.ready(1, &[&self.saves(), "-iptables-resync=1"]).0
+    }
+
+    /// What `overlayd-filter.service` does.
+    fn boot(&self) {
+        sh(&self.hosts, 1, self.flush);
+        let overlayd = programs::ours("overlayd").unwrap();
+        self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-filter-only", &self.saves()]);
+    }
+
+    /// How many chains end by dropping.
+    fn chains(&self) -> usize {
+        let listing = sh(&self.hosts, 1, self.list);
+        let is_last = |line: &&str| {
+            line.trim().starts_with("counter ")
+                || line.ends_with("IN -j DROP")
+                || line.ends_with("OUT -j DROP")
+        };
+        listing.lines().filter(is_last).count()
+    }
+
+    /// For each family, whether a packet leaves in the clear, and whether one from the wire is taken in. Each way is counted by itself.
+    fn leaks(&self) -> [[bool; 2]; 2] {
+        let echoes = |host| sh(&self.hosts, host, "nstat -asz IcmpInEchos Icmp6InEchos");
+        let arrives = |from: usize, args: &str| {
+            let before = echoes(1 - from);
+            reaches(&self.hosts, from, args) || echoes(1 - from) != before
+        };
+        [(FAR[0].0, "10.99.0.3"), (FAR[1].0, "fd99::3")]
+            .map(|(far, own)| [arrives(1, far), arrives(0, &format!("-I {far} {own}"))])
+    }
+
+    fn is_sealed(&self) {
+        assert_eq!((self.chains(), self.leaks()), (4, [[false; 2]; 2]));
+    }
+
+    fn is_open(&self) {
+        assert_eq!(self.chains(), 0);
+        eventually("packets pass", SOON, || (self.leaks() == [[true; 2]; 2]).then_some(()));
+    }
+
+    fn stands_from_the_boot_on_until_encryption_ends(&self) {
+        self.boot();
+        self.is_open();
+        let mut daemon = self.start();
+        self.is_sealed();
+
+        sh(&self.hosts, 1, self.flush);
+        eventually("the filter is back", SOON, || (self.chains() == 4).then_some(()));
+        daemon.signal(Signal::SIGKILL).unwrap();
+        daemon.wait_exit(SOON).unwrap();
+        self.is_sealed();
+
+        self.boot();
+        self.is_sealed();
+        // Earlier releases have saved only the network config.
+        std::fs::remove_file(self.hosts.dir.path().join("kept/overlayd.filter.json")).unwrap();
+        self.boot();
+        assert_eq!(self.chains(), 4);
+
+        self.hosts.set("config", &config("vxlan"));
+        drop(self.start());
+        self.is_open();
+        self.boot();
+        assert_eq!(self.chains(), 0);
+    }
+}
+
+#[test]
+fn the_filter_stands_from_the_boot_on_until_encryption_ends() {
+    Scene::new("nft list ruleset", "nft flush ruleset").stands_from_the_boot_on_until_encryption_ends();
+}
+
+/// Puts another file in a program's place, for this thread and what it starts.
+fn replace(program: &str, by: &str) {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    run(&["mount", "--make-rprivate", "/"]);
+    run(&["mount", "--bind", by, program]);
+}
+
+#[test]
+fn iptables_legacy_alone_has_the_filter_too() {
+    replace("/usr/sbin/nft", "/dev/null");
+    replace("/usr/sbin/xtables-nft-multi", "/usr/sbin/xtables-legacy-multi");
+    let list = "iptables -t mangle -S; ip6tables -t mangle -S";
+    let flush = "for it in iptables ip6tables; do $it -t mangle -F; $it -t mangle -X; done";
+    Scene::new(list, flush).stands_from_the_boot_on_until_encryption_ends();
+}
+
+#[test]
+fn a_host_without_a_packet_filter_says_so() {
+    for program in ["nft", "xtables-nft-multi", "xtables-legacy-multi"] {
+        replace(&format!("/usr/sbin/{program}"), "/dev/null");
+    }
+    let log = Scene::new("", "").start().log();
+    let words = "172.17.0.0/16 can leave and enter this host unencrypted, because neither nft nor iptables is installed";
+    assert!(log.contains(words), "{log}");
+}
+
+#[test]
+fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
+    let scene = Scene::new("nft list ruleset", "nft flush ruleset");
+    let hosts = &scene.hosts;
+    sh(hosts, 0, "ip addr add 172.17.10.2 dev lo");
+    sh(
+        hosts,
+        1,
+        "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via 10.99.0.2",
+    );
+    assert!(reaches(hosts, 1, "172.17.9.2"));
+    let daemon = scene.start();
+    // A LAN that comes later.
+    hosts.second_cable(["172.17.200.2/24", "172.17.200.3/24"]);
+    let are_reached = || reaches(hosts, 1, "172.17.200.2") && reaches(hosts, 1, "172.17.10.2");
+    eventually("the host's own networks", SOON, || are_reached().then_some(()));
+    assert_eq!(scene.leaks()[0], [false; 2]);
+
+    let saved = hosts.dir.path().join("kept/overlayd.filter.json");
+    eventually("the saved filter", SOON, || {
+        std::fs::read_to_string(&saved)
+            .ok()
+            .filter(|it| it.contains("eth1") && it.contains(r#""leased":["172"#))
+    });
+    drop(daemon);
+    scene.boot();
+    eventually("the same after a boot", SOON, || are_reached().then_some(()));
+    assert_eq!(scene.leaks()[0], [false; 2]);
+}
