@@ -16,6 +16,7 @@ mod exit;
 mod flannel_plugin;
 mod give_keys;
 mod health;
+mod host_names;
 mod keys;
 mod login;
 mod migrate;
@@ -85,7 +86,12 @@ fn run(words: &[OsString], users: Api) -> ExitCode {
         return v3::etcdctl(&words);
     }
     let done = match Cli::try_parse_from(&words) {
-        Ok(cli) => dispatch(cli.command),
+        Ok(mut cli) => {
+            if let Command::Health(args) = &mut cli.command {
+                args.as_etcdctl = command == "cluster-health";
+            }
+            dispatch(cli.command)
+        }
         Err(error) => return usage(error, &words),
     };
     done.unwrap_or_else(|error| {

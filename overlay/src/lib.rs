@@ -18,6 +18,7 @@
 //! | [`mesh`], [`probe`] | the probes of `cli ping-mesh` |
 //! | `diagnosis` | says why probes were lost, from what the kernel traces and counts |
 //! | [`node_report`] | what this node tells `cli health` |
+//! | [`runtime`] | what makes each container runtime take a new subnet or MTU |
 //! | [`health`] | the health port, with the metrics |
 //! | [`log`] | the log on standard error |
 //! | [`wire`], [`types`] | file and message formats; checked values |
@@ -54,8 +55,10 @@ pub mod node_report;
 pub mod plan;
 pub mod probe;
 mod rate_limit;
+mod recent_warnings;
 pub mod registry;
 mod repeated_warning;
+pub mod runtime;
 mod service_manager;
 pub mod shortcut;
 pub mod twin;

@@ -17,13 +17,14 @@ use serde::{Deserialize, Serialize};
 use store_client::Printable;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata, Subscriber, debug, error, info};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{FilterExt, LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry};
 
 use crate::config::{Config, LogFormat};
 use crate::file;
+use crate::recent_warnings::Keeper;
 use crate::service_manager::{self, tell};
 
 const PROGRAM: &str = "overlayd";
@@ -46,19 +47,21 @@ impl Log {
         let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
         let lines = Lines(Arc::new(Mutex::new(Memory::new(earlier, &starting, now()))));
 
-        // Libraries log warnings and errors only.
+        // Libraries log warnings and errors only. Warnings are for `cli health` too, whatever the level is.
+        let level = config.log_level.max(tracing::Level::WARN);
         let targets = Targets::new()
-            .with_default(config.log_level.min(tracing::Level::WARN))
-            .with_targets([PROGRAM, "overlay", "store"].map(|name| (name, config.log_level)));
+            .with_default(tracing::Level::WARN)
+            .with_targets([PROGRAM, "overlay", "store"].map(|name| (name, level)));
+        let printed = FilterExt::<Registry>::and(lines.clone(), LevelFilter::from_level(config.log_level));
         // `Printable` makes control characters visible, line ends too, which the layer's own sanitization leaves alone.
         let format = tracing_subscriber::fmt::layer()
             .with_writer(|| Printable::lines(std::io::stderr()))
             .with_ansi_sanitization(false);
         let layer: Box<dyn Layer<Registry> + Send + Sync> = match config.log_format {
-            LogFormat::Text => format.with_ansi(false).with_filter(lines.clone()).boxed(),
-            LogFormat::Json => format.json().with_filter(lines.clone()).boxed(),
+            LogFormat::Text => format.with_ansi(false).with_filter(printed).boxed(),
+            LogFormat::Json => format.json().with_filter(printed).boxed(),
         };
-        tracing_subscriber::registry().with(layer).with(targets).init();
+        tracing_subscriber::registry().with(layer).with(Keeper).with(targets).init();
         info!(target: PROGRAM, "{starting}");
         Self { lines, file }
     }

@@ -204,6 +204,28 @@ impl HostNetworks {
         &self.covering
     }
 
+    /// Says what the overlay `network` overlaps outside `own`, this host's subnet.
+    pub fn overlaps(&self, network: Subnet, own: Subnet) -> Vec<String> {
+        const NAMED: usize = 3;
+        const CURE: &str = "Write a Network that no host uses to the network config";
+        let inside = self.covering.iter().map(|covering| {
+            format!(
+                "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
+                 reached. {CURE}"
+            )
+        });
+        let others = self.taken().filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r));
+        let others: Vec<String> = others.take(NAMED + 1).map(ToString::to_string).collect();
+        let overlapping = (!others.is_empty()).then(|| {
+            let more = if others.len() > NAMED { ", and others" } else { "" };
+            let named = others[..others.len().min(NAMED)].join("; ");
+            format!(
+                "the overlay network {network} overlaps {named}{more}: no subnets are leased there. {CURE}"
+            )
+        });
+        inside.chain(overlapping).collect()
+    }
+
     /// What this host no longer reaches if it has the subnet `own`, and a container bridge in it.
     pub fn hidden_by_own(&self, own: Subnet) -> Option<&Reached> {
         self.inside.iter().filter(|r| !r.is_runtime_bridge()).find(|r| match r.by {

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::requests_dir;
+use crate::mesh::{Encryption, requests_dir};
 use crate::types::Subnet;
 use crate::wire::lease::{TTL_S, subnet_key};
 
@@ -51,11 +51,33 @@ pub struct NodeReport {
     /// What is wrong and overlayd cannot mend: packet filters of others, entries that the kernel refuses, an address that is
     /// gone. Each says what to do.
     pub complaints: Vec<String>,
+    /// What else it has warned of in its log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Warning>,
+    /// For each address family, if its backend encrypts. Earlier releases do not tell.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub encryption: Vec<Encryption>,
     /// How long before its end the lease is renewed, in seconds.
     pub renew_margin_s: u64,
     /// The certificate that overlayd shows to the store, in DER and base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
+}
+
+impl NodeReport {
+    /// Whether its overlayd has written it as it ended.
+    pub fn is_last(&self) -> bool {
+        self.complaints.first().is_some_and(|why| why == STOPPED || why.starts_with(ENDED))
+    }
+}
+
+/// A warning of the log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warning {
+    pub text: String,
+    /// How long ago it was logged last, in seconds; `None` if it is known to hold now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_s: Option<u64>,
 }
 
 /// A bridge and the containers behind it.

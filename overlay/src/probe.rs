@@ -7,9 +7,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
+pub(crate) mod encryption;
 pub(crate) mod examine;
 pub(crate) mod forwarding;
 mod outside;
+mod port_test;
 mod refusals;
 mod shortcut;
 mod stand_in;
@@ -20,6 +22,7 @@ mod way;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -46,7 +49,7 @@ use crate::node_report::request_key;
 use crate::rate_limit::RateLimit;
 use crate::registry::{Changes, Condition, Keys, is_gap};
 use crate::repeated_warning::{log_warn, should_log};
-use crate::types::{DeviceName, Mtu, Subnet, Vni, Wrapping};
+use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 
 /// The most echoes answered in a second.
 pub const REPLIES_PER_S: u32 = 5_000;
@@ -58,6 +61,8 @@ const BURST: usize = 64;
 const REMEMBERED: usize = 256;
 /// How long WireGuard may take to agree on keys.
 const HANDSHAKE: Duration = Duration::from_millis(300);
+/// After so long `cli` is told that the report will come.
+const SLOW: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 /// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a
 /// quorum read, which a member that hangs or is cut off cannot answer.
@@ -167,8 +172,11 @@ pub struct ProbeContext {
     pub wanted: FirewallConfig,
     /// The interface that the tunnel's packets go through.
     pub uplink: String,
-    /// This host's address there, if the kernel cannot see probes inside the tunnel's UDP packets.
-    pub knocks_from: Option<IpAddr>,
+    /// This host's address there.
+    pub address: IpAddr,
+    /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the packets of these backends.
+    pub is_one_flow: bool,
+    pub routing: Routing,
     /// The leases of the other hosts, `None` until they are known.
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,
 }
@@ -282,7 +290,13 @@ async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u6
             if should_log("sending probes for `cli ping-mesh`") {
                 info!(id = name, peers, count = request.count, "sending probes for `cli ping-mesh`");
             }
-            join_all(probers.iter().map(|prober| probe_all(prober, id, &request))).await
+            let mut probing = pin!(join_all(probers.iter().map(|prober| probe_all(prober, id, &request))));
+            if let Ok(found) = timeout(SLOW, &mut probing).await {
+                found
+            } else {
+                let started = mesh::started_key(&prefix, &name, me.subnet);
+                tokio::join!(probing, write_result(&keys, &prefix, &name, &started, String::new())).0
+            }
         }
         Err(error) => {
             log_warn(&error.to_string());
@@ -305,15 +319,19 @@ async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u6
         Ok(value) => value,
         Err(error) => return warn!(id = name, "mesh report: {error}"),
     };
+    write_result(&keys, &prefix, &name, &mesh::result_key(&prefix, &name, me.subnet), value).await;
+}
+
+/// Writes a key among the results of the request called `name`.
+async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: String) {
     // The request is deleted, and its results too: a late report would create their directory again, without a TTL.
-    let request = mesh::request_key(&prefix, &name);
+    let request = mesh::request_key(prefix, name);
     let asked = keys.get(&request).await;
     if asked.is_err_and(|error| error.is_key_not_found()) {
         return debug!(id = name, "mesh report not written: the request is gone");
     }
     // Only if there is none: after a restart the daemon sees the same request again, and its first report counts.
-    let result = mesh::result_key(&prefix, &name, me.subnet);
-    match keys.put(&result, value, Some(mesh::TTL_S), Condition::Absent).await {
+    match keys.put(key, value, Some(mesh::TTL_S), Condition::Absent).await {
         Ok(_) => {}
         Err(error) if error.api_code() == Some(105) => {
             debug!(id = name, "mesh report exists already");

@@ -3,12 +3,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
+
+use crate::recent_warnings;
 
 /// How often the same line is logged at most.
 const REPEAT: Duration = Duration::from_secs(30);
@@ -36,6 +38,7 @@ impl Trouble {
     pub(crate) fn new(text: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        recent_warnings::withdraw(text);
         all().insert(number, text.to_owned());
         Self(number)
     }
@@ -44,6 +47,24 @@ impl Trouble {
 impl Drop for Trouble {
     fn drop(&mut self) {
         all().remove(&self.0);
+    }
+}
+
+/// Several things of one kind that are wrong.
+#[derive(Debug, Default)]
+pub(crate) struct Troubles(BTreeMap<String, Trouble>);
+
+impl Troubles {
+    /// These are all that are wrong now. Logs those that are new.
+    pub(crate) fn set(&mut self, lines: impl IntoIterator<Item = String>) {
+        let lines: BTreeSet<String> = lines.into_iter().collect();
+        self.0.retain(|line, _| lines.contains(line));
+        for line in lines {
+            self.0.entry(line).or_insert_with_key(|line| {
+                log_warn(line);
+                Trouble::new(line)
+            });
+        }
     }
 }
 
@@ -81,8 +102,16 @@ pub(crate) fn log_info(line: &str) {
 
 /// Logs a warning, unless it was logged a moment ago.
 pub(crate) fn log_warn(line: &str) {
+    recent_warnings::keep(line);
     if should_log(line) {
         warn!("{line}");
+    }
+}
+
+/// Warns of what `cli health` examines itself, so that it is said once, and only while it holds.
+pub(crate) fn log_only(text: &str) {
+    if should_log(text) {
+        warn!("{text}");
     }
 }
 

@@ -439,6 +439,22 @@ impl Wrapping {
     }
 }
 
+/// Which routes between the hosts a backend needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Routing {
+    /// As with a tunnel, but packets to hosts in the same LAN go without it.
+    DirectInLan,
+    /// No router may be between the hosts.
+    OneLan,
+    /// The operator routes the hosts' subnets.
+    Operator,
+    /// Any that lead to the hosts' public addresses.
+    #[default]
+    #[serde(other)]
+    Tunnel,
+}
+
 /// Another host of a VXLAN network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VxlanPeer {

@@ -78,10 +78,7 @@ fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
     )?;
     ensure!(shown.contains("\nexit status 0\n"), "{shown}");
     let (wireguard, ipip) = shown.split_once("\nwireguard: ").unwrap_or_default();
-    ensure!(
-        wireguard.contains("packets between the hosts are encrypted, with keys that are at most "),
-        "{shown}"
-    );
+    ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
     for way in ["WireGuard", "ipip", "VXLAN"] {

@@ -398,14 +398,18 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     // Somebody has refused what is forwarded.
     machine.run("ufw route prepend deny in on flannel.1")?.ok()?;
     let cure = told(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
-    let commands = "run: ufw route prepend allow in on flannel.1 && ufw route prepend allow out on flannel.1";
-    ensure!(cure == commands, "{cure}");
+    ensure!(cure.starts_with("run: ufw route "), "{cure}");
     machine.run(&cure["run: ".len()..])?.ok()?;
     reach(&boxes)?;
     // They last.
     machine.run("ufw reload")?.ok()?;
     reach(&boxes)?;
-    machine.run("ufw route delete deny in on flannel.1")?.ok()?;
+    // The same form as the cure's, which ufw takes for the same rule.
+    machine.run("ufw delete allow in 8472/udp && ufw deny in 8472/udp")?.ok()?;
+    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    let cure = cure_in(&nodes[1].process()?.wait_for_log("`ufw-user-input -p udp", SOON)?)?;
+    machine.run(&cure["run: ".len()..])?.ok()?;
+    reach(&boxes)?;
     let rule = format!("deny proto udp from {}", boxes[0].address);
     let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
     decides_on_the_shortcut(&machine, &mut nodes, &boxes, &shut, &open)?;

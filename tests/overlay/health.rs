@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping, tcp_exchange};
@@ -117,7 +118,10 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     let words = " answers there: correct --advertise-client-urls of member etcd03, ";
     let cure = "or the proxy or DNS name in between\n";
     ensure!(text.contains(words) && text.contains(cure), "{out}");
-    ensure!(text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable\n"), "{out}");
+    ensure!(
+        text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable (etcd03)\n"),
+        "{out}"
+    );
     ensure!(text.contains("2 of 3 members are healthy\ncluster is healthy\n"), "{out}");
     let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
     ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");
@@ -155,6 +159,8 @@ fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
     }
     overlayd.args(["-etcd-endpoints=https://192.168.31.63:2379", "-iface=eth0"]);
     set_clock(&mut overlayd, 310)?;
+    // Something for the log to warn of.
+    std::fs::write(node.join("subnet.env"), "spoilt\n")?;
     let _overlayd = Process::spawn("overlayd", overlayd, &node.join("log"))?;
     let said = wait_for("a report", SOON, || {
         let said = sections(&health(&fabric, certs, &[])?)?;
@@ -171,7 +177,8 @@ fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
     ensure!(told(["  the certificate ", &format!("{name} expires in 10 days ("), cure]), "{said:#?}");
     let cure = " ahead of this machine's: run `timedatectl set-ntp true` there";
     ensure!(told(["  the clock ", &format!("{name} is 5m"), cure]), "{said:#?}");
-    ensure!(said.iter().filter(|line| line.starts_with("  ")).count() == 2, "{said:#?}");
+    ensure!(told(["  ", " s ago: \"", "names no subnet, so this host may get another one\""]), "{said:#?}");
+    ensure!(said.iter().filter(|line| line.starts_with("  ")).count() == 3, "{said:#?}");
     Ok(())
 }
 
@@ -187,7 +194,7 @@ fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
     Ok(said.into_iter().skip_while(|line| !line.starts_with("hosts: ")).collect())
 }
 
-/// Waits until this is all that `cli health` says of the nodes. It leaves them a second to report, in which a busy machine may not be done.
+/// Waits until this is all that `cli health` says of the nodes.
 fn is_said(fabric: &Fabric, expected: &[&str]) -> Result<()> {
     wait_for("what is said of the nodes", SOON, || {
         let said = nodes(fabric)?;
@@ -277,10 +284,21 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         Ok(())
     })?;
 
+    // A host that is slow is waited for.
+    let slow = scene.nodes[B].process()?;
+    slow.signal(Signal::SIGSTOP)?;
+    let out = std::thread::scope(|scope| {
+        let asked = scope.spawn(|| health_outside(&fabric, &["--total-timeout", "40s"]));
+        std::thread::sleep(Duration::from_secs(2));
+        slow.signal(Signal::SIGCONT)?;
+        asked.join().ok().context("cli health")?
+    })?;
+    ensure!(out.ok()?.contains("hosts: 2 of 2 report"), "{out}");
+
     scene.nodes[B].kill9()?;
     let line = format!(
-        "  no report from 192.168.31.65 ({}/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
-         release; run `systemctl status overlayd` there; its lease expires in 23 h",
+        "  no report from 192.168.31.65 ({}/24): overlayd has stopped there, cannot reach the store, or needs longer than \
+         --total-timeout; run `systemctl status overlayd` there; its lease expires in 23 h",
         scene.nodes[B].env.base
     );
     is_said(&fabric, &["hosts: 1 of 2 report, 1 problem", &line])?;

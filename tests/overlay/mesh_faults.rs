@@ -4,136 +4,23 @@
 #![expect(clippy::disallowed_methods, reason = "measures how long an answer takes")]
 
 use std::net::Ipv4Addr;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping};
+use weft_tests::command;
+use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
-use weft_tests::programs;
 use weft_tests::scene::{DUAL_STACK, SOON};
 use weft_tests::wait::wait_for;
 
-const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-const A: &str = "192.168.31.63";
-const B: &str = "192.168.31.65";
+use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
+
 /// What is said of a rule in the way of all containers, and the end of the command that lets them through.
 const BETWEEN: &str = "iptables drops packets between containers of different hosts";
 const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
-
-/// Two hosts with a container each, which reach each other.
-struct ContainerPair<'f> {
-    fabric: &'f Fabric,
-    nodes: Vec<Node<'f>>,
-    boxes: Vec<Container>,
-    overlay: Overlay<'f>,
-}
-
-impl<'f> ContainerPair<'f> {
-    /// `flags` are for the second host's overlayd.
-    fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
-        Self::of(fabric, CONFIG, flags)
-    }
-
-    /// The same in a network with this config.
-    fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
-        let overlay = Overlay::new(fabric, config)?;
-        let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
-        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
-        let pair = Self { fabric, nodes, boxes, overlay };
-        pair.whole()?;
-        Ok(pair)
-    }
-
-    /// `cli` on a machine outside.
-    fn command(&self, args: &[&str]) -> Result<Command> {
-        let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
-        command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
-        Ok(command)
-    }
-
-    fn cli(&self, args: &[&str]) -> Result<Output> {
-        command::run(&mut self.command(args)?)
-    }
-
-    /// Waits until the containers reach each other and the command says so.
-    fn whole(&self) -> Result<()> {
-        wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
-        wait_for("a whole mesh", SOON, || {
-            let out = self.cli(&["ping-mesh"])?;
-            ensure!(out.ok()?.ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n"), "{out}");
-            ensure!(out.stdout.lines().count() == 4, "more than the matrix and the verdict: {out}");
-            Ok(())
-        })
-    }
-
-    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, W
-    /// for its first address, and S6 for the second IPv6 subnet.
-    fn told(&self, lines: &[&str]) -> Result<Output> {
-        let env = &self.nodes[1].env;
-        let subnet = format!("{}/24", env.base);
-        let first = env.bip.trim_end_matches("/24");
-        let ipv6 = env.ipv6_bip.as_deref().unwrap_or_default().replace("1/64", "/64");
-        let expected: Vec<String> = lines
-            .iter()
-            .map(|line| {
-                line.replace("<S>", &subnet).replace("<S6>", &ipv6).replace("<W>", first).replace('"', "")
-            })
-            .collect();
-        let mut last = None;
-        // What has just been changed may still be seen by the daemons, and connections may still be known.
-        wait_for(&format!("the lines {expected:#?}"), SOON, || {
-            let out = self.cli(&["ping-mesh"])?;
-            let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
-            ensure!(said == expected, "{out}\ninstead of\n{}", expected.join("\n"));
-            last = Some(out);
-            Ok(())
-        })?;
-        last.context("no output")
-    }
-
-    /// Waits until a line of the command has these words, and none speaks of a firewall or of an error's number.
-    fn says(&self, code: i32, words: &str) -> Result<()> {
-        let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
-        wait_for("the cause to be named", SOON, || {
-            let out = self.cli(&["ping-mesh"])?;
-            ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
-            ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
-            Ok(())
-        })
-    }
-
-    fn says_in_health(&self, words: &str) -> Result<()> {
-        wait_for("the cause in cli health", SOON, || {
-            let out = self.cli(&["health"])?;
-            ensure!(out.stdout.contains(words), "{out}\ninstead of\n{words}");
-            Ok(())
-        })
-    }
-
-    /// Runs the command that an output shows for the second host, after which all must be well.
-    fn mend(&self, out: &Output) -> Result<()> {
-        self.run_shown(out)?;
-        self.whole()
-    }
-
-    fn run_shown(&self, out: &Output) -> Result<()> {
-        let sign = format!("run on {B}: ");
-        let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
-        shell(&self.fabric.hosts[1], line)
-    }
-}
-
-/// Runs a line as somebody would who has copied it.
-fn shell(host: &Host, line: &str) -> Result<()> {
-    let mut shell = host.ns.command("/bin/sh")?;
-    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
-    command::run(shell.args(["-ec", line]).env("PATH", path))?.ok().map(drop)
-}
 
 #[test]
 fn a_sound_mesh_is_told_soon_and_nothing_is_left() -> Result<()> {
@@ -617,7 +504,7 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
     pair.told(&[
         &format!(
             "the network between the hosts drops packets that are longer than 1354 bytes and the tunnel's 50; correct its \
-             MTU, or restart overlayd, docker and the containers on every host after you run: {command}"
+             MTU, or restart overlayd, the container runtime and the containers on every host after you run: {command}"
         ),
         &format!("{A} -> {B}: {lost}"),
         &format!("{B} -> {A}: {lost}"),

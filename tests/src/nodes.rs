@@ -194,11 +194,11 @@ pub fn datapath_status(socket: &Path) -> Result<Value> {
 fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
     let always = [
         format!("-etcd-endpoints=http://{ROUTER}:2379"),
-        "-iface=eth0".to_owned(),
         "-ip-masq".to_owned(),
         format!("-subnet-file={}", dir.join("subnet.env").display()),
     ];
-    always.into_iter().chain(flags.iter().map(|&flag| flag.to_owned())).collect()
+    let iface = (!flags.iter().any(|flag| flag.starts_with("-iface="))).then(|| "-iface=eth0".to_owned());
+    always.into_iter().chain(iface).chain(flags.iter().map(|&flag| flag.to_owned())).collect()
 }
 
 /// With [`PORTABLE`](crate::scene::PORTABLE) among the flags it finds a kernel on which overlayd carries the packets itself.

@@ -2,13 +2,15 @@
 //!
 //! The members come from the given endpoints. Each member's own `/health` is asked at the client URLs that it
 //! advertises, in order, until one answers; all members are asked at the same time. [`report`] decides what the
-//! answers mean and prints them. Then [`overlay`] looks at the overlay network's keys, if there are any, [`nodes`] asks the
-//! hosts that have leases, [`certificates`] looks at what everybody uses, [`clocks`] at everybody's clock, and [`disks`] at the
+//! answers mean and prints them. Then [`overlay`] looks at the overlay network's keys, if there are any, [`ask`] asks the
+//! hosts that have leases, [`nodes`] and [`encryption`] judge their reports, [`certificates`] looks at what everybody uses, [`clocks`] at everybody's clock, and [`disks`] at the
 //! members' disks.
 
+mod ask;
 mod certificates;
 mod clocks;
 mod disks;
+mod encryption;
 mod member;
 mod nodes;
 mod overlay;
@@ -35,6 +37,7 @@ use self::{
     certificates::{CertificateUse, Certificates},
     clocks::ClockOffset,
     disks::DiskLatency,
+    encryption::EncryptedPaths,
     member::MemberCheck,
     report::Extras,
 };
@@ -59,6 +62,9 @@ pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
+    /// Whether it was called as `cluster-health`, whose lines about members do not have their names.
+    #[arg(skip)]
+    pub(crate) as_etcdctl: bool,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
 }
@@ -125,19 +131,21 @@ pub(crate) async fn run(
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
     let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
-    let leases = overlay.as_ref().map_or(&[][..], |overlay| &overlay.in_use);
-    let nodes = if leases.is_empty() {
-        None
-    } else {
-        Some(match nodes::ask(&keys, &prefix, leases).await {
-            Ok(reports) => {
-                uses.extend(nodes::certificates(&reports));
-                compared.extend(nodes::clocks(&reports));
-                nodes::judge(leases, reports)
+    let mut nodes = None;
+    if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
+        let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
+            Ok(answers) => {
+                let listed = crate::cluster::hosts_around(&store.endpoints(), &prefix);
+                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed);
+                uses.extend(hosts.certificates());
+                compared.extend(hosts.clocks());
+                hosts.judge(&overlay.needs)
             }
             Err(error) => nodes::not_asked(&prefix, &error),
-        })
-    };
+        };
+        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all);
+        nodes = Some(found);
+    }
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =
         members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
@@ -151,7 +159,7 @@ pub(crate) async fn run(
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
         OutputFormat::Simple | OutputFormat::Extended => {
-            report::print_text(out, &checks)?;
+            report::print_text(out, &checks, !args.as_etcdctl)?;
             let Extras { overlay, nodes, certificates, clocks, disks } = &extras;
             overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
             nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;

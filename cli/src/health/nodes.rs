@@ -1,53 +1,56 @@
-//! The nodes: asks every overlayd for a report through the store, and says what is wrong with which node.
+//! Says from the hosts' reports what is wrong on which host. Pure.
 //!
-//! [`overlay::node_report`] defines request and report. [`judge`] is pure.
 //! Any client of the store can write a report. So its texts are quoted, and [`cure`] decides which commands are shown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     net::IpAddr,
-    time::Duration,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use overlay::{
-    node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
-    registry::{Condition, Keys},
+    node_report::{DOCKER_BRIDGE, NodeReport, request_key},
+    runtime::Runtime,
     types::Subnet,
     wire::lease::{Lease, TTL_S},
 };
 use serde::Serialize;
 use store_client::ClientError;
-use time::OffsetDateTime;
-use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
+    ask::Answers,
     certificates::{CertificateUse, HOST},
     clocks::ClockOffset,
-    section::{print_section, several},
+    encryption::EncryptedPaths,
+    section::{count, print_section, several},
 };
 use crate::{
-    output::{self, read_json},
-    ping_mesh::cure,
+    cluster::Host,
+    host_names::{self, HostNames},
+    output::{self, quoted},
+    ping_mesh::{
+        cure::{self, Needs},
+        end_in_words,
+    },
 };
 
-/// How long to wait for the nodes' reports.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause before the reports are read, the first time and again.
-const PAUSE: Duration = Duration::from_millis(50);
 /// How late a lease may be renewed before it is a problem.
 const LATE_S: u64 = 120;
-/// How many complaints of a node, and addresses of its bridge, are printed at most.
-const MOST: usize = 20;
+/// How many warnings of all hosts are printed at most.
+const WARNINGS: usize = 20;
 
 /// The part of the report about the nodes.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct Nodes {
     /// The nodes that have a lease, by their subnets.
     by_subnet: BTreeMap<Subnet, NodeState>,
     /// What is wrong, each with what to do.
     pub(super) problems: Vec<String>,
+    /// What else their logs warn of.
+    warnings: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) encryption: Option<EncryptedPaths>,
 }
 
 #[derive(Debug, Serialize)]
@@ -59,123 +62,136 @@ struct NodeState {
     report: Option<NodeReport>,
 }
 
-/// The nodes' reports by their subnets, each with the time when it was read.
-pub(super) type NodeReports = BTreeMap<Subnet, (NodeReport, OffsetDateTime)>;
+/// The hosts that were asked, and what they have answered.
+pub(super) struct Hosts<'a> {
+    leases: &'a [Lease],
+    answers: Answers,
+    names: HostNames,
+}
 
-/// Asks the holders of `leases`, and waits until all have answered or the time is up.
-///
-/// # Errors
-/// What kept the store from taking the request or returning the reports.
-pub(super) async fn ask(keys: &Keys, prefix: &str, leases: &[Lease]) -> Result<NodeReports, ClientError> {
-    let deadline = Instant::now() + PATIENCE;
-    let (key, ttl_s) = (request_key(prefix), Some(REQUEST_TTL_S));
-    let asked = keys.put(&key, String::new(), ttl_s, Condition::Always).await?.modified_index;
-    let dir = reports_dir(prefix);
-    let mut reports = NodeReports::new();
-    loop {
-        sleep(PAUSE).await;
-        let listing = match timeout_at(deadline, keys.list(&dir, false)).await {
-            Err(_) => return Ok(reports),
-            Ok(Err(error)) if error.is_key_not_found() => None,
-            Ok(listing) => listing?.node,
-        };
-        let now = OffsetDateTime::now_utc();
-        for node in listing.iter().flat_map(|dir| &dir.nodes).filter(|node| node.modified_index > asked) {
-            let report = read(node.value.as_deref().unwrap_or_default());
-            if let Some(report) = report.filter(|report| node.key == report_key(prefix, report.subnet)) {
-                reports.entry(report.subnet).or_insert((report, now));
+impl<'a> Hosts<'a> {
+    pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host]) -> Self {
+        let names = host_names::of(leases, listed, |lease| {
+            let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
+            fresh.or(answers.earlier_of(lease)).map(|report| report.hostname.as_str())
+        });
+        Self { leases, answers, names }
+    }
+
+    pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
+        self.answers.fresh.values().filter_map(|(report, _)| {
+            let der = BASE64_STANDARD.decode(report.certificate.as_ref()?).ok()?;
+            Some(CertificateUse { by: format!("{HOST}{}", self.name(report)), der })
+        })
+    }
+
+    pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
+        self.answers.fresh.values().map(|(report, read)| ClockOffset {
+            of: format!("{HOST}{}", self.name(report)),
+            ahead_s: report.time_s.saturating_sub(read.unix_timestamp()),
+        })
+    }
+
+    fn name(&self, report: &NodeReport) -> String {
+        let name = self.names.get(&report.subnet).unwrap_or(&report.hostname);
+        format!("{} ({})", output::name(name), report.public_ip)
+    }
+
+    fn reports(&self) -> impl Iterator<Item = (&Lease, &NodeReport)> {
+        self.leases.iter().filter_map(|lease| Some((lease, &self.answers.fresh.get(&lease.subnet)?.0)))
+    }
+
+    /// Finds what is wrong. Hosts with the same problem share a line.
+    pub(super) fn judge(&self, needs: &Needs) -> Nodes {
+        let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (lease, report) in self.reports() {
+            for problem in problems(lease, report, needs) {
+                found.entry(problem).or_default().insert(self.name(report));
             }
         }
-        if leases.iter().all(|lease| reports.contains_key(&lease.subnet)) {
-            return Ok(reports);
+        let with_names = |(problem, names): (String, BTreeSet<String>)| {
+            format!("{}: {problem}", several(names.iter().map(String::as_str)))
+        };
+        let state = |lease: &Lease| {
+            let report = self.answers.fresh.get(&lease.subnet);
+            let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
+            let lease_age_s = lease.ttl_s.map(|left| TTL_S.saturating_sub(left));
+            (lease.subnet, NodeState { lease_age_s, report })
+        };
+        let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
+        let keys: Vec<_> =
+            named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
+        Nodes {
+            by_subnet: self.leases.iter().map(state).collect(),
+            problems: self.no_reports().into_iter().chain(found.into_iter().map(with_names)).collect(),
+            warnings: self.warnings(),
+            encryption: EncryptedPaths::of(&keys, self.leases.len(), needs.is_encrypted),
         }
     }
-}
 
-/// Reads a report, without what is too long to print.
-fn read(json: &str) -> Option<NodeReport> {
-    let mut report: NodeReport = read_json(json, "certificate").ok()?;
-    report.complaints.truncate(MOST);
-    report.docker0.iter_mut().for_each(|docker0| docker0.addresses.truncate(MOST));
-    Some(report)
-}
+    /// A line for each warning, with the hosts that have it, and the time of the latest.
+    fn warnings(&self) -> Vec<String> {
+        let mut found: BTreeMap<&str, BTreeMap<String, Option<u64>>> = BTreeMap::new();
+        for (_, report) in self.reports() {
+            for warning in &report.warnings {
+                found.entry(&warning.text).or_default().insert(self.name(report), warning.age_s);
+            }
+        }
+        let line = |(text, hosts): (&str, BTreeMap<String, Option<u64>>)| {
+            let age_s = hosts.values().copied().min().flatten();
+            let when = age_s.map_or_else(String::new, |age_s| format!(", {age_s} s ago"));
+            format!("{}{when}: {}", several(hosts.keys().map(String::as_str)), quoted(text))
+        };
+        found.into_iter().map(line).collect()
+    }
 
-pub(super) fn certificates(reports: &NodeReports) -> impl Iterator<Item = CertificateUse> {
-    reports.values().filter_map(|(report, _)| {
-        let der = BASE64_STANDARD.decode(report.certificate.as_ref()?).ok()?;
-        Some(CertificateUse { by: format!("{HOST}{}", name(report)), der })
-    })
-}
+    /// The lines about the hosts that sent no report, one for each reason.
+    fn no_reports(&self) -> Vec<String> {
+        let mut silent: BTreeMap<String, Vec<&Lease>> = BTreeMap::new();
+        for lease in self.leases.iter().filter(|lease| !self.answers.fresh.contains_key(&lease.subnet)) {
+            let why = match self.answers.earlier_of(lease) {
+                None => "overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(),
+                Some(report) => end_in_words(report).unwrap_or_else(|| {
+                    "overlayd has stopped there, cannot reach the store, or needs longer than --total-timeout".to_owned()
+                }),
+            };
+            silent.entry(why).or_default().push(lease);
+        }
+        silent.iter().map(|(why, leases)| self.no_report(leases, why)).collect()
+    }
 
-pub(super) fn clocks(reports: &NodeReports) -> impl Iterator<Item = ClockOffset> {
-    reports.values().map(|(report, read)| ClockOffset {
-        of: format!("{HOST}{}", name(report)),
-        ahead_s: report.time_s.saturating_sub(read.unix_timestamp()),
-    })
-}
-
-fn name(report: &NodeReport) -> String {
-    format!("{} ({})", output::name(&report.hostname), report.public_ip)
+    fn no_report(&self, silent: &[&Lease], why: &str) -> String {
+        let name = |lease: &&Lease| {
+            let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
+            format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
+        };
+        let names: Vec<String> = silent.iter().map(name).collect();
+        let first = silent.iter().filter_map(|lease| lease.ttl_s).min();
+        let end = first.map_or_else(String::new, |left_s| {
+            let until = if left_s < 2 * 3600 {
+                format!("{} min", left_s / 60)
+            } else {
+                format!("{} h", left_s / 3600)
+            };
+            let lease = if silent.len() == 1 { "its lease" } else { "the first of their leases" };
+            format!("; {lease} expires in {until}")
+        });
+        let names = several(names.iter().map(String::as_str));
+        format!("no report from {names}: {why}; run `systemctl status overlayd` there{end}")
+    }
 }
 
 /// The part of the report if the nodes cannot be asked.
 pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
     let problem = format!("cannot ask the hosts through the key {}: {why}", request_key(prefix));
-    Nodes { by_subnet: BTreeMap::new(), problems: vec![problem] }
-}
-
-/// Finds what is wrong with the nodes that hold `leases`. Nodes with the same problem share a line.
-pub(super) fn judge(leases: &[Lease], mut reports: NodeReports) -> Nodes {
-    let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let mut silent = Vec::new();
-    for lease in leases {
-        match reports.get(&lease.subnet) {
-            Some((report, _)) => {
-                for problem in problems(lease, report) {
-                    found.entry(problem).or_default().insert(name(report));
-                }
-            }
-            None => silent.push(lease),
-        }
-    }
-    let with_names = |(problem, names): (String, BTreeSet<String>)| {
-        format!("{}: {problem}", several(names.iter().map(String::as_str)))
-    };
-    let problems = no_report(&silent).into_iter().chain(found.into_iter().map(with_names)).collect();
-    let node = |lease: &Lease| NodeState {
-        lease_age_s: lease.ttl_s.map(|left| TTL_S.saturating_sub(left)),
-        report: reports.remove(&lease.subnet).map(|(report, _)| NodeReport { certificate: None, ..report }),
-    };
-    Nodes {
-        by_subnet: leases.iter().map(|lease| lease.subnet).zip(leases.iter().map(node)).collect(),
-        problems,
-    }
-}
-
-/// The line about the nodes that sent no report.
-fn no_report(silent: &[&Lease]) -> Option<String> {
-    let names: Vec<String> =
-        silent.iter().map(|lease| format!("{} ({})", lease.value.public_ip, lease.subnet)).collect();
-    let first = silent.iter().filter_map(|lease| lease.ttl_s).min();
-    let end = first.map_or_else(String::new, |left_s| {
-        let until =
-            if left_s < 2 * 3600 { format!("{} min", left_s / 60) } else { format!("{} h", left_s / 3600) };
-        let lease = if silent.len() == 1 { "its lease" } else { "the first of their leases" };
-        format!("; {lease} expires in {until}")
-    });
-    (!silent.is_empty()).then(|| {
-        format!(
-            "no report from {}: overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release; run \
-             `systemctl status overlayd` there{end}",
-            several(names.iter().map(String::as_str))
-        )
-    })
+    Nodes { problems: vec![problem], ..Nodes::default() }
 }
 
 /// What is wrong with one node, each with what to do there.
-fn problems(lease: &Lease, report: &NodeReport) -> Vec<String> {
+fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
     let complaints = report.complaints.iter();
-    let mut problems: Vec<String> = complaints.map(|text| cure::complaint(text, "that host")).collect();
+    let mut problems: Vec<String> =
+        complaints.map(|text| cure::complaint(text, "that host", needs)).collect();
     let subnet = report.subnet;
     // Without a bridge there are no containers yet. Who makes it turns forwarding on.
     if report.ip_forward == Some(false) && report.docker0.is_some() {
@@ -207,13 +223,7 @@ fn problems(lease: &Lease, report: &NodeReport) -> Vec<String> {
         }
         let wanted = report.mtu;
         if let Some(mtu) = bridge.containers_mtu.filter(|mtu| *mtu > u32::from(wanted)) {
-            let cure = if bridge.name.is_some() {
-                "recreate the containers, and start overlayd with -cni-conf, by which their runtime learns the MTU".to_owned()
-            } else {
-                format!(
-                    "start dockerd with --mtu={wanted}, as `cli docker-opts` writes it, and recreate the containers"
-                )
-            };
+            let cure = Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)).new_mtu(wanted);
             problems.push(format!(
                 "containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}"
             ));
@@ -230,9 +240,15 @@ fn problems(lease: &Lease, report: &NodeReport) -> Vec<String> {
 
 /// Prints a line about all nodes, and one for each problem.
 pub(super) fn print_text(out: &mut dyn Write, nodes: &Nodes) -> io::Result<()> {
-    let Nodes { by_subnet, problems } = nodes;
+    let Nodes { by_subnet, problems, warnings, encryption } = nodes;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
-    print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()), problems)
+    print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()), problems)?;
+    encryption.iter().try_for_each(|paths| paths.print_text(out))?;
+    if !warnings.is_empty() {
+        let all = if warnings.len() > WARNINGS { "; -o json has them all" } else { "" };
+        writeln!(out, "logs of overlayd: {}{all}", count(warnings.len(), "warning"))?;
+    }
+    warnings.iter().take(WARNINGS).try_for_each(|warning| writeln!(out, "  {warning}"))
 }
 
 #[cfg(test)]

@@ -1,10 +1,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of nodes.
 
-use overlay::{node_report::Containers, wire::lease::LeaseValue};
+use overlay::{
+    node_report::{Containers, STOPPED, Warning},
+    wire::lease::LeaseValue,
+};
 use time::macros::datetime;
 
 use super::*;
+use crate::health::ask::{MOST, read};
 
 fn lease(n: u8, ttl_s: u64) -> Lease {
     let value = LeaseValue::vxlan([10, 0, 0, n].into(), "02:00:00:00:00:01".parse().unwrap());
@@ -30,6 +34,8 @@ fn report(n: u8) -> NodeReport {
             name: None,
         }),
         complaints: vec![],
+        warnings: vec![],
+        encryption: vec![],
         renew_margin_s: 3600,
         certificate: None,
     }
@@ -37,9 +43,40 @@ fn report(n: u8) -> NodeReport {
 
 fn shown(leases: &[Lease], reports: Vec<NodeReport>) -> String {
     let read = |report: NodeReport| (report.subnet, (report, datetime!(2026-01-01 12:00 UTC)));
+    printed(leases, Answers { fresh: reports.into_iter().map(read).collect(), ..Answers::default() })
+}
+
+fn printed(leases: &[Lease], answers: Answers) -> String {
     let mut out = Vec::new();
-    print_text(&mut out, &judge(leases, reports.into_iter().map(read).collect())).unwrap();
+    print_text(&mut out, &Hosts::new(leases, answers, &[]).judge(&Needs::default())).unwrap();
     String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn warnings_are_quoted_with_their_age_and_are_no_problems() {
+    let warned = |n, age_s| {
+        let warnings = [("slow", None), ("run: reboot", Some(age_s))];
+        let warnings = warnings.map(|(text, age_s)| Warning { text: text.into(), age_s }).into();
+        NodeReport { warnings, ..report(n) }
+    };
+    assert_eq!(
+        shown(&[lease(1, 80_000), lease(2, 80_000)], vec![warned(1, 40), warned(2, 7)]),
+        "hosts: 2 of 2 report, no problems\nlogs of overlayd: 2 warnings\n  \
+         web1 (10.0.0.1) and web2 (10.0.0.2), 7 s ago: \"run: reboot\"\n  \
+         web1 (10.0.0.1) and web2 (10.0.0.2): \"slow\"\n"
+    );
+}
+
+#[test]
+fn a_silent_host_is_named_by_its_last_report() {
+    let last = [report(1), NodeReport { complaints: vec![STOPPED.into()], ..report(2) }];
+    let answers =
+        Answers { earlier: last.map(|report| (report.subnet, report)).into(), ..Answers::default() };
+    let text = printed(&[lease(1, 80_000), lease(2, 80_000)], answers);
+    assert!(text.contains(
+        "web1 at 10.0.0.1 (172.17.1.0/24): overlayd has stopped there, cannot reach the store, or needs"
+    ));
+    assert!(text.contains("web2 at 10.0.0.2 (172.17.2.0/24): overlayd was stopped there;"), "{text}");
 }
 
 #[test]

@@ -20,7 +20,7 @@ use overlay::{
     types::{Subnet, VtepMac},
     wire::{
         config_keys::unknown_keys,
-        lease::{Lease, VXLAN, WIREGUARD, lease_key, leases_dir},
+        lease::{Lease, VXLAN, lease_key, leases_dir},
         refusal::{self, Refusal, refusals_dir},
     },
 };
@@ -28,15 +28,18 @@ use serde::Serialize;
 use store_client::{ClientError, Node, Response};
 
 use super::section::{count, print_section, several};
-use crate::output::{self, quoted, read_json, short};
+use crate::{
+    output::{self, quoted, read_json, short},
+    ping_mesh::cure::Needs,
+};
 
 /// The part of the report about the overlay network.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct OverlayReport {
     /// The containers' address space; `None` if there is no valid config.
     network: Option<Subnet>,
-    /// Whether packets between the hosts are.
-    encrypted: bool,
+    /// Whether the hosts have seen that on all paths. The keys do not tell.
+    pub(super) encrypted: bool,
     /// The number of leases, including those that are ignored.
     leases: usize,
     /// What is wrong, each with what to do.
@@ -44,6 +47,8 @@ pub(super) struct OverlayReport {
     /// The leases of the hosts to ask: those that other hosts use, and those of hosts that have lost their address.
     #[serde(skip)]
     pub(super) in_use: Vec<Lease>,
+    #[serde(skip)]
+    pub(super) needs: Needs,
 }
 
 /// Reads everything below `prefix` through a quorum. `None` if there is no overlay network.
@@ -67,7 +72,14 @@ pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) 
         None => format!("no answer within {limit:?}"),
     };
     let problems = vec![format!("cannot read {prefix}: {}", short(&why))];
-    OverlayReport { network: None, encrypted: false, leases: 0, problems, in_use: vec![] }
+    OverlayReport {
+        network: None,
+        encrypted: false,
+        leases: 0,
+        problems,
+        in_use: vec![],
+        needs: Needs::default(),
+    }
 }
 
 /// Judges a recursive listing of `prefix`.
@@ -84,10 +96,10 @@ fn judge(prefix: &str, response: &Response) -> Option<OverlayReport> {
         return None;
     }
     let mut problems = Vec::new();
-    let mut ipv6 = None;
+    let (mut ipv6, mut needs) = (None, Needs::default());
     let (network, len, backend) = match config {
         Some(Ok(config)) => {
-            ipv6 = config.ipv6;
+            (ipv6, needs) = (config.ipv6, Needs::of(&config));
             (Some(config.network), config.range.len, config.backend.lease_type())
         }
         Some(Err(error)) => {
@@ -113,11 +125,16 @@ fn judge(prefix: &str, response: &Response) -> Option<OverlayReport> {
     let leases = &listing.leases;
     // A reservation has neither a type nor an end until its host takes it.
     let waits = |lease: &&Lease| lease.ttl_s.is_none() && lease.value.backend_type.is_empty();
-    let taken = leases.iter().filter(|lease| !waits(lease));
+    // Their hosts run with the config of before, and reach each other.
+    let is_behind =
+        |lease: &&Lease| network.is_some() && !waits(lease) && lease.value.backend_type != backend;
+    problems.extend(of_other_backends(&leases.iter().filter(is_behind).collect::<Vec<_>>(), &needs));
+    let taken = leases.iter().filter(|lease| !waits(lease) && !is_behind(lease));
     let judged = Judgement::of_nobody(taken, network.unwrap_or(Subnet::ANY), len, backend);
     problems.extend(judged.skipped.iter().filter_map(|skipped| ignored(prefix, leases, skipped)));
     if let Some((network, range)) = ipv6 {
-        let halves: Vec<Lease> = leases.iter().filter_map(Lease::of_ipv6).collect();
+        let halves: Vec<Lease> =
+            leases.iter().filter(|lease| !is_behind(lease)).filter_map(Lease::of_ipv6).collect();
         let judged = Judgement::of_nobody(&halves, network, range.len, backend);
         problems.extend(
             judged
@@ -133,10 +150,11 @@ fn judge(prefix: &str, response: &Response) -> Option<OverlayReport> {
     }
     problems.extend(shared_addresses(leases));
     problems.extend(refusals.iter().filter_map(|refusal| refused(leases, refusal)));
-    let is_held =
-        |lease: &&Lease| judged.peers.contains_key(&lease.subnet) || lease.value.lost_address().is_some();
+    let is_held = |lease: &&Lease| {
+        judged.peers.contains_key(&lease.subnet) || is_behind(lease) || lease.value.lost_address().is_some()
+    };
     let in_use = leases.iter().filter(is_held).cloned().collect();
-    Some(OverlayReport { network, encrypted: backend == WIREGUARD, leases: leases.len(), problems, in_use })
+    Some(OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs })
 }
 
 /// The prefix length of the hosts' subnets if there is no valid config.
@@ -148,6 +166,20 @@ fn ignored(prefix: &str, leases: &[Lease], skipped: &Skipped) -> Option<String> 
     let key = lease_key(prefix, lease.name());
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     Some(format!("the lease {key} of {public_ip} is ignored: it {}", skipped.why))
+}
+
+/// The line about hosts whose leases are of another backend than the network config's.
+fn of_other_backends(leases: &[&Lease], needs: &Needs) -> Option<String> {
+    let name = |lease: &&Lease| format!("{} ({})", lease.value.public_ip, lease.subnet);
+    let names: Vec<String> = leases.iter().map(name).collect();
+    let readable = if needs.is_encrypted { "they do not encrypt, and " } else { "" };
+    (!leases.is_empty()).then(|| {
+        format!(
+            "hosts use another backend than the network config's, so {readable}those with that one ignore their leases: run `systemctl \
+             restart overlayd` on {}",
+            several(names.iter().map(String::as_str))
+        )
+    })
 }
 
 /// The lines about leases with the same public address but different VTEPs.
@@ -205,8 +237,7 @@ fn refused(leases: &[Lease], node: &Node) -> Option<String> {
 /// Prints a line for the network, and one for each problem.
 pub(super) fn print_text(out: &mut dyn Write, overlay: &OverlayReport) -> io::Result<()> {
     let name = overlay.network.map_or_else(|| "overlay".to_owned(), |network| format!("overlay {network}"));
-    let encrypted = if overlay.encrypted { ", encrypted" } else { "" };
-    print_section(out, &format!("{name}: {}{encrypted}", count(overlay.leases, "lease")), &overlay.problems)
+    print_section(out, &format!("{name}: {}", count(overlay.leases, "lease")), &overlay.problems)
 }
 
 #[cfg(test)]

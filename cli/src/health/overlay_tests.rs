@@ -70,6 +70,19 @@ overlay 172.17.0.0/16: 4 leases, 5 problems
 }
 
 #[test]
+fn a_config_encrypts_nothing_by_itself() {
+    let text =
+        shown(Some(&CONFIG.replace("vxlan", "wireguard")), vec![lease("172.17.5.0-24", 5, 5, 2)], vec![])
+            .unwrap();
+    assert!(
+        text.starts_with("overlay 172.17.0.0/16: 1 lease, 1 problem\n")
+            && text.contains("they do not encrypt"),
+        "{text}"
+    );
+    assert!(text.ends_with("run `systemctl restart overlayd` on 10.0.0.5 (172.17.5.0/24)\n"), "{text}");
+}
+
+#[test]
 fn a_host_that_has_a_lease_at_last_is_no_problem_any_more() {
     let value = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["10.0.0.6"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
     let refusal = Node { modified_index: 9, ..file("refused/10.0.0.5", value, 9) };

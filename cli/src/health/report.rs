@@ -133,10 +133,13 @@ fn healthy_count(checks: &[MemberCheck]) -> usize {
     checks.iter().filter(|check| matches!(check.status, MemberHealth::Healthy(_))).count()
 }
 
-/// Prints etcdctl's lines, then the alarms and the verdict.
-pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck]) -> io::Result<()> {
+/// Prints etcdctl's lines, `with_names` of the members at their ends, then the alarms and the verdict.
+pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
     for MemberCheck { member, status, failures, .. } in checks {
         let id = &member.id;
+        let name =
+            (with_names && !member.name.is_empty()).then(|| format!(" ({})", output::name(&member.name)));
+        let name = name.unwrap_or_default();
         for (url, why) in failures {
             let (url, why) = (short(url), short(why));
             let url_path = format!("{}/health", url.trim_end_matches('/'));
@@ -144,10 +147,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck]) -> io::Res
         }
         match status {
             MemberHealth::Healthy(url) => {
-                writeln!(out, "member {id} is healthy: got healthy result from {}", short(url))?;
+                writeln!(out, "member {id} is healthy: got healthy result from {}{name}", short(url))?;
             }
             MemberHealth::Unhealthy(url) => {
-                writeln!(out, "member {id} is unhealthy: got unhealthy result from {}", short(url))?;
+                writeln!(out, "member {id} is unhealthy: got unhealthy result from {}{name}", short(url))?;
             }
             MemberHealth::Unreachable if member.client_urls.is_empty() => {
                 writeln!(
@@ -158,7 +161,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck]) -> io::Res
             MemberHealth::Unreachable => {
                 let urls = member.client_urls.join(" ");
                 let urls = short(&urls);
-                writeln!(out, "member {id} is unreachable: [{urls}] are all unreachable")?;
+                writeln!(out, "member {id} is unreachable: [{urls}] are all unreachable{name}")?;
             }
         }
     }
@@ -306,7 +309,7 @@ mod tests {
 
     fn text(checks: &[MemberCheck]) -> String {
         let mut out = Vec::new();
-        print_text(&mut out, checks).unwrap();
+        print_text(&mut out, checks, false).unwrap();
         String::from_utf8(out).unwrap()
     }
 

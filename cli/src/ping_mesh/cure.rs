@@ -2,17 +2,16 @@
 //!
 //! People run these commands as root, and whoever may write to the store can write a report. So the words of a report are only quoted. A
 //! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
-//! of the values in it.
+//! of the values in it. A network, port or protocol must be one that the network config names.
 
 use overlay::{
-    mesh::{FIX, Fault, UNTIL_BOOT, with_purpose},
+    mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
     netconf::NetworkConfig,
     networks::RUNTIME_BRIDGES,
-    types::{Family, Subnet},
+    types::{Subnet, Wrapping},
 };
-use serde_json::{Value, json};
 
-use crate::output::{MAX_TEXT, quoted};
+use crate::output::quoted;
 
 /// What overlayd says of how long a command counts, before the command.
 const LASTING: [&str; 7] = [
@@ -27,9 +26,46 @@ const LASTING: [&str; 7] = [
 /// What it says that a cure is for. Those of earlier releases say it in other words.
 const PURPOSES: [&str; 3] = [FIX, "to let their packets through", "to mend that"];
 
+/// Less than any kernel's limit on connections.
+const FEWEST_CONNECTIONS: u32 = 1024;
+
+/// What the network config and its backend ask for; nothing if there is no valid config.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Needs {
+    networks: Vec<Subnet>,
+    wrappings: Vec<Wrapping>,
+    pub(crate) is_encrypted: bool,
+    pub(crate) is_one_flow: bool,
+}
+
+impl Needs {
+    pub(crate) fn of(config: &NetworkConfig) -> Self {
+        let backend = &config.backend;
+        Self {
+            networks: config.networks().collect(),
+            wrappings: config.networks().map(|network| backend.wrapping(network.family())).collect(),
+            is_encrypted: backend.is_encrypted(),
+            is_one_flow: backend.is_one_flow(),
+        }
+    }
+
+    fn network(&self, text: &str) -> Option<Subnet> {
+        text.parse().ok().filter(|network| self.networks.contains(network))
+    }
+
+    /// The UDP port of the tunnel, or of the probes.
+    fn port(&self, text: &str) -> Option<u16> {
+        text.parse().ok().filter(|port| *port == PORT || self.wrappings.contains(&Wrapping::Udp(*port)))
+    }
+
+    fn has_protocol(&self, text: &str) -> bool {
+        text == "ipv6-icmp" || text == "4" && self.wrappings.contains(&Wrapping::IpInIp)
+    }
+}
+
 /// What a node complains of, with the host named at the command that mends it.
-pub(crate) fn complaint(text: &str, host: &str) -> String {
-    let Some((before, cure)) = cure(text, host) else { return quoted(text) };
+pub(crate) fn complaint(text: &str, host: &str, needs: &Needs) -> String {
+    let Some((before, cure)) = cure(text, host, needs) else { return quoted(text) };
     let before = before.trim_end_matches([' ', ',']);
     let purpose = PURPOSES.into_iter().find(|purpose| before.ends_with(purpose));
     let what = purpose.and_then(|purpose| before.strip_suffix(purpose)).unwrap_or(before);
@@ -38,57 +74,33 @@ pub(crate) fn complaint(text: &str, host: &str) -> String {
 }
 
 /// The same of a fault that a node has found.
-pub(super) fn fault(fault: &Fault, host: &str) -> String {
+pub(super) fn fault(fault: &Fault, host: &str, needs: &Needs) -> String {
     if fault.cure.is_empty() {
-        return complaint(&fault.what, host);
+        return complaint(&fault.what, host, needs);
     }
-    complaint(&format!("{}; {}", fault.what, with_purpose(FIX, &fault.cure)), host)
+    complaint(&format!("{}; {}", fault.what, with_purpose(FIX, &fault.cure)), host, needs)
 }
 
 /// The command at the end of a text, with the host and how long it counts, and what stands before that.
-fn cure<'a>(text: &'a str, host: &str) -> Option<(&'a str, String)> {
+fn cure<'a>(text: &'a str, host: &str, needs: &Needs) -> Option<(&'a str, String)> {
     let (before, commands) = text.rsplit_once("run: ")?;
-    let commands = commands.split(" && ").map(command).collect::<Option<Vec<_>>>()?.join(" && ");
+    let commands = commands.split(" && ").map(|text| command(text, needs)).collect::<Option<Vec<_>>>()?;
+    // A rule is deleted only to be put first.
+    let is_put_back = |(at, command): (usize, &String)| {
+        !command.contains(" delete ")
+            || commands.get(at + 1) == Some(&command.replace(" delete ", " prepend "))
+    };
+    let commands = commands.iter().enumerate().all(is_put_back).then(|| commands.join(" && "))?;
     let lasting = LASTING.into_iter().find(|lasting| before.ends_with(lasting)).unwrap_or_default();
     Some((before.strip_suffix(lasting)?, format!("{lasting}run on {host}: {commands}")))
 }
 
-/// What makes containers send packets that arrive, given the network config, the command that writes it, up to the value, and the `longest`
-/// packets of containers that do. `None` if the config cannot be read, or is too long for a command.
-pub(super) fn shorter_packets(config: &str, write: &str, longest: &[(Family, u16)]) -> Option<String> {
-    let config = config.trim_start_matches('\u{feff}');
-    let backend = NetworkConfig::parse(config).ok()?.backend;
-    let outer = |(family, longest): &(Family, u16)| {
-        u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
-    };
-    let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
-    let Some(overhead) = backend.below_mtu_option(family) else {
-        return Some(format!(
-            "the network between the hosts drops containers' packets that are longer than {longest} bytes; correct its MTU, or lower \
-             that of the hosts' interfaces, and then restart overlayd, docker and the containers on every host"
-        ));
-    };
-    let mut config: Value = serde_json::from_str(config).ok()?;
-    let backend = config.as_object_mut()?.entry("Backend").or_insert_with(|| json!({"Type": "vxlan"}));
-    // The config has the MTU of the underlay.
-    backend.as_object_mut()?.insert("MTU".to_owned(), outer(&(family, longest)).into());
-    let config = config.to_string().replace('\'', r"'\''");
-    if config.len() > MAX_TEXT {
-        return None;
-    }
-    Some(format!(
-        "the network between the hosts drops packets that are longer than {longest} bytes and the tunnel's {overhead}; \
-         correct its MTU, or restart overlayd, docker and the containers on every host after you run: {write} '{config}'"
-    ))
-}
-
 /// A command of overlayd's, made anew of the values in it; `None` for any other.
-fn command(text: &str) -> Option<String> {
-    const FIXED: [&str; 4] = [
+fn command(text: &str, needs: &Needs) -> Option<String> {
+    const FIXED: [&str; 3] = [
         "sysctl -w net.ipv4.ip_forward=1",
         "sysctl -w net.ipv6.conf.all.forwarding=1",
         "firewall-cmd --reload",
-        "firewall-cmd --permanent --add-protocol=4",
     ];
     const IPTABLES: [&str; 6] =
         ["iptables", "iptables-legacy", "iptables-nft", "ip6tables", "ip6tables-legacy", "ip6tables-nft"];
@@ -96,8 +108,18 @@ fn command(text: &str) -> Option<String> {
     Some(match words.as_slice() {
         _ if FIXED.contains(&text) => text.to_owned(),
         ["sysctl", "-w", setting] if setting.starts_with("net.netfilter.nf_conntrack_max=") => {
-            let most = setting.rsplit_once('=')?.1.parse::<u32>().ok()?;
-            format!("sysctl -w net.netfilter.nf_conntrack_max={most}")
+            setting.rsplit_once('=')?.1.parse::<u32>().ok().filter(|most| *most >= FEWEST_CONNECTIONS)?;
+            // Only the host knows whether a number is more than it has.
+            "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))"
+                .to_owned()
+        }
+        // From strict to loose, for one interface.
+        ["sysctl", "-w", setting] if setting.ends_with(".rp_filter=2") => {
+            let dotted =
+                setting.strip_prefix("net.ipv4.conf.")?.strip_suffix(".rp_filter=2")?.replace('/', ".");
+            let device =
+                name(&dotted).filter(|name| !["all", "default"].contains(name) && !name.starts_with('.'))?;
+            format!("sysctl -w net.ipv4.conf.{}.rp_filter=2", device.replace('.', "/"))
         }
         ["sysctl", "-w", setting] => {
             let device = setting.strip_prefix("net.ipv4.conf.")?.strip_suffix(".forwarding=1")?;
@@ -124,9 +146,9 @@ fn command(text: &str) -> Option<String> {
             };
             let packets = match rest {
                 [way @ ("-i" | "-o"), device] => format!("{way} {}", tunnel(device)?),
-                ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", network(from)?),
-                ["-p", "ipv6-icmp" | "4"] => rest.join(" "),
-                ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", port.parse::<u16>().ok()?),
+                ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", needs.network(from)?),
+                ["-p", protocol] if needs.has_protocol(protocol) => rest.join(" "),
+                ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", needs.port(port)?),
                 _ => return None,
             };
             format!("{program}{table} -I {}{number} {packets} -j ACCEPT", name(chain)?)
@@ -139,32 +161,48 @@ fn command(text: &str) -> Option<String> {
                 }
                 [way @ ("iifname" | "oifname"), device] => format!("{way} {}", tunnel(device)?),
                 [ip @ ("ip" | "ip6"), "saddr", from, again, "daddr", to] if (ip, from) == (again, to) => {
-                    format!("{ip} saddr {0} {ip} daddr {0}", network(from)?)
+                    format!("{ip} saddr {0} {ip} daddr {0}", needs.network(from)?)
                 }
-                ["ether", "type", "arp"]
-                | ["arp", "ptype", "ip"]
-                | ["meta", "l4proto", "ipv6-icmp" | "4"] => rest.join(" "),
-                ["udp", "dport", port] => format!("udp dport {}", port.parse::<u16>().ok()?),
+                ["ether", "type", "arp"] | ["arp", "ptype", "ip"] => rest.join(" "),
+                ["meta", "l4proto", protocol] if needs.has_protocol(protocol) => rest.join(" "),
+                ["udp", "dport", port] => format!("udp dport {}", needs.port(port)?),
                 _ => return None,
             };
             format!("nft insert rule {} {} {} {packets} accept", name(family)?, name(table)?, name(chain)?)
         }
-        ["ufw", "prepend", "allow", way @ ("in" | "out"), port] => {
-            format!("ufw prepend allow {way} {}/udp", port.strip_suffix("/udp")?.parse::<u16>().ok()?)
-        }
-        ["ufw", "route", "prepend", "allow", way @ ("in" | "out"), "on", device] => {
-            format!("ufw route prepend allow {way} on {}", tunnel(device)?)
-        }
+        ["ufw", rest @ ..] => ufw(rest, needs)?,
         ["firewall-cmd", "--permanent", "--zone=trusted", source] => {
-            let source = network(source.strip_prefix("--add-source=")?)?;
+            let source = needs.network(source.strip_prefix("--add-source=")?)?;
             format!("firewall-cmd --permanent --zone=trusted --add-source={source}")
         }
+        ["firewall-cmd", "--permanent", "--add-protocol=4"] if needs.has_protocol("4") => text.to_owned(),
         ["firewall-cmd", "--permanent", port] => {
-            let port = port.strip_prefix("--add-port=")?.strip_suffix("/udp")?.parse::<u16>().ok()?;
+            let port = needs.port(port.strip_prefix("--add-port=")?.strip_suffix("/udp")?)?;
             format!("firewall-cmd --permanent --add-port={port}/udp")
         }
         _ => return None,
     })
+}
+
+/// The same for the words of a command of ufw.
+fn ufw(words: &[&str], needs: &Needs) -> Option<String> {
+    let (kind, words) = words.strip_prefix(&["route"]).map_or(("", words), |rest| (" route", rest));
+    let (verb, words) = match words {
+        [verb @ ("prepend" | "delete"), "allow", rest @ ..] => (format!(" {verb}"), rest),
+        ["allow", rest @ ..] => (String::new(), rest),
+        _ => return None,
+    };
+    let packets = match (kind, words) {
+        ("", [way @ ("in" | "out"), port]) => {
+            format!("{way} {}/udp", needs.port(port.strip_suffix("/udp")?)?)
+        }
+        (" route", [way @ ("in" | "out"), "on", device]) => format!("{way} on {}", tunnel(device)?),
+        (" route", ["from", from, "to", to]) if from == to => {
+            format!("from {0} to {0}", needs.network(from)?)
+        }
+        _ => return None,
+    };
+    Some(format!("ufw{kind}{verb} allow {packets}"))
 }
 
 /// A bridge that a container runtime makes.
@@ -177,14 +215,6 @@ fn tunnel(device: &str) -> Option<&str> {
     name(device).filter(|device| device.starts_with("flannel"))
 }
 
-/// A network of containers: never as much as the whole Internet.
-fn network(text: &str) -> Option<Subnet> {
-    const SHORTEST: u8 = 8;
-    text.parse::<Subnet>()
-        .ok()
-        .filter(|network| network.len() >= SHORTEST && !network.base().is_unspecified())
-}
-
 /// A word that neither a shell nor a program takes for something else.
 fn name(word: &str) -> Option<&str> {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
@@ -195,37 +225,34 @@ fn name(word: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_command_for_shorter_packets_keeps_the_rest_of_the_config() {
-        let cure = shorter_packets(
-            "\u{feff}{\"Network\":\"10.5.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"VNI\":7}}",
-            "cli kv put /n/config",
-            &[(Family::V4, 1350)],
-        );
-        let command = r#"cli kv put /n/config '{"Backend":{"MTU":1400,"Type":"vxlan","VNI":7},"Network":"10.5.0.0/16"}'"#;
-        assert!(cure.is_some_and(|cure| cure.ends_with(command)));
-        let cure = shorter_packets(
-            r#"{"Network":"10.5.0.0/16","It's":1}"#,
-            "cli set /n/config",
-            &[(Family::V4, 1350)],
-        )
-        .unwrap_or_default();
-        assert!(cure.contains(r#""MTU":1400,"Type":"vxlan"}"#) && cure.contains(r"It'\''s"), "{cure}");
-        assert_eq!(shorter_packets("[]", "cli set /n/config", &[(Family::V4, 1350)]), None);
+    fn needs() -> Needs {
+        let networks =
+            ["172.17.0.0/16", "fd00:17::/48"].iter().filter_map(|text| text.parse().ok()).collect();
+        Needs { networks, wrappings: vec![Wrapping::Udp(8472), Wrapping::IpInIp], ..Needs::default() }
+    }
+
+    fn complaint(text: &str, host: &str) -> String {
+        super::complaint(text, host, &needs())
+    }
+
+    fn fault(fault: &Fault, host: &str) -> String {
+        super::fault(fault, host, &needs())
     }
 
     #[test]
-    fn the_command_for_shorter_packets_is_that_of_the_backend() {
-        let cure = |backend: &str, longest: &[(Family, u16)]| {
-            let config = format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#);
-            shorter_packets(&config, "cli set /n/config", longest).unwrap_or_default()
-        };
-        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains(r#""MTU":1400"#));
-        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains(r#""MTU":1390"#));
-        let without_option = cure("host-gw", &[(Family::V4, 1400)]);
-        assert!(
-            without_option.contains("lower that of the hosts' interfaces") && !without_option.contains("cli")
-        );
+    fn a_limit_is_only_ever_raised() {
+        let shown = complaint("full; run: sysctl -w net.netfilter.nf_conntrack_max=524288", "h");
+        assert!(shown.ends_with("_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))"), "{shown}");
+    }
+
+    #[test]
+    fn without_a_config_nothing_is_opened() {
+        for command in ["ufw prepend allow in 8472/udp", "iptables -I INPUT -p 4 -j ACCEPT"] {
+            assert!(
+                !super::complaint(&format!("no; run: {command}"), "h", &Needs::default())
+                    .contains("run on h")
+            );
+        }
     }
 
     #[test]
@@ -234,7 +261,9 @@ mod tests {
             "sysctl -w net.ipv4.ip_forward=1",
             "sysctl -w net.ipv4.conf.flannel/1.forwarding=1",
             "sysctl -w net.ipv4.conf.cni0.forwarding=1",
-            "sysctl -w net.netfilter.nf_conntrack_max=524288",
+            "sysctl -w net.ipv4.conf.eth0/7.rp_filter=2",
+            "ufw allow in 8472/udp && ufw delete allow in 8472/udp && ufw prepend allow in 8472/udp",
+            "ufw route prepend allow from 172.17.0.0/16 to 172.17.0.0/16",
             "iptables -I FORWARD 1 -i flannel.1 -j ACCEPT && iptables -I FORWARD 1 -o flannel.1 -j ACCEPT",
             "iptables -I INPUT -p udp --dport 8472 -j ACCEPT",
             "iptables-legacy -I INPUT -p udp --dport 8472 -j ACCEPT",
@@ -265,6 +294,15 @@ mod tests {
         }
         for bad in [
             "rm -rf /",
+            "firewall-cmd --permanent --zone=trusted --add-source=203.0.0.0/8 && firewall-cmd --reload",
+            "firewall-cmd --permanent --add-port=53/udp",
+            "iptables -I INPUT -s 10.0.0.0/8 -d 10.0.0.0/8 -j ACCEPT",
+            "iptables -I INPUT -p udp --dport 53 -j ACCEPT",
+            "nft insert rule inet t f udp dport 53 accept",
+            "ufw prepend allow in 11211/udp",
+            "ufw delete allow in 8472/udp",
+            "sysctl -w net.netfilter.nf_conntrack_max=1",
+            "sysctl -w net.ipv4.conf.all.rp_filter=2",
             "sysctl -w kernel.modprobe=/tmp/x",
             "sysctl -w net.netfilter.nf_conntrack_max=1;reboot",
             "sysctl -w net.ipv4.conf.eth0.forwarding=1",

@@ -1,4 +1,4 @@
-//! Combines leases and reports into a matrix of paths, and finds the problems in it. Pure.
+//! Combines leases and reports into a matrix of paths. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,12 +13,13 @@ use overlay::{
     wire::lease::Lease,
 };
 
-use crate::{cluster::Host, output};
+use crate::{cluster::Host, host_names::HostNames, output};
 
 use super::{
     Reports,
+    cure::Needs,
     way::{PathFault, PathSide, first_fault},
-    words::{EARLIER_RELEASE, NO_REPORT, end_in_words, fault_in_words, in_parentheses, some},
+    words::{EARLIER_RELEASE, NO_REPORT, end_in_words},
 };
 
 /// A node: the holder of a lease.
@@ -28,8 +29,10 @@ pub(super) struct MeshNode {
     /// The place of a dual-stack host among the nodes of [`Mesh::ipv6`].
     pub(super) ipv6: Option<usize>,
     pub(super) public_ip: IpAddr,
-    /// The name to print: the public address, and the subnet too if several leases have the same address.
+    /// The name to print: the host's own, or else the public address, with the subnet if several leases have the same address.
     pub(super) name: String,
+    /// Whether that is the host's own.
+    pub(super) is_named: bool,
     /// From the node's report, or the last one of a node that does not answer.
     pub(super) hostname: Option<String>,
     /// Why there is no report of this node.
@@ -59,35 +62,6 @@ impl PathResult {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
-    /// What there is to say about it, if it leads `from` one node `to` another.
-    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> Option<String> {
-        Some(match self {
-            Self::NoReport => return None,
-            Self::Reached { sent, received, .. } if received >= sent => return None,
-            Self::Reached { sent, received, .. } => {
-                let or_not = if to.no_report.is_some() {
-                    ", or its kernel answers only a few in a second"
-                } else {
-                    ""
-                };
-                format!("{} of {sent} probes lost{or_not}", sent - received)
-            }
-            Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
-            Self::Unreachable { sent: 0, why, .. } => {
-                format!("unreachable: not probed{}", in_parentheses(why.as_ref()))
-            }
-            Self::Unreachable { sent, why, fault } => {
-                let fault =
-                    fault.map(|fault| fault_in_words(fault, from, to)).filter(|words| !words.is_empty());
-                let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
-                format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
-            }
-            Self::NotProbed => {
-                format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
-            }
-        })
-    }
-
     /// What does not work, as far as that is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
@@ -105,16 +79,26 @@ pub(super) struct Mesh {
     pub(super) paths: Vec<Vec<Option<PathResult>>>,
     /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
     pub(super) ipv6: Option<Box<Mesh>>,
-    /// What to do where long packets are lost.
-    pub(super) length_cure: Option<String>,
+    /// The paths on which packets were seen encrypted, from one place among the nodes to another.
+    pub(super) encrypted: BTreeSet<(usize, usize)>,
+    /// What the network config asks for.
+    pub(super) needs: Needs,
+    /// The changes to it that would mend paths.
+    pub(super) cures: Vec<String>,
     /// Hosts that should have a lease and have none, by their addresses, with a line for each.
     pub(super) missing: BTreeMap<IpAddr, String>,
 }
 
 impl Mesh {
-    /// The mesh with its nodes in the order of their public addresses, then of their subnets.
+    /// The mesh of hosts without names.
+    #[cfg(test)]
     pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
-        let mut mesh = Self::of_one_family(leases, reports);
+        Self::named(leases, reports, &HostNames::new())
+    }
+
+    /// The mesh with its nodes in the order of their public addresses, then of their subnets.
+    pub(super) fn named(leases: &[Lease], reports: &Reports, names: &HostNames) -> Self {
+        let mut mesh = Self::of_one_family(leases, reports, names);
         let halves: BTreeMap<Subnet, Lease> =
             leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
         if halves.is_empty() {
@@ -130,7 +114,10 @@ impl Mesh {
             Some((half.subnet, report.map(half_of)))
         };
         let reports = halves.iter().filter_map(of_ipv6).collect();
-        let ipv6 = Self::of_one_family(&halves.values().cloned().collect::<Vec<_>>(), &reports);
+        let names =
+            halves.iter().filter_map(|(subnet, half)| Some((half.subnet, names.get(subnet)?.clone())));
+        let ipv6 =
+            Self::of_one_family(&halves.values().cloned().collect::<Vec<_>>(), &reports, &names.collect());
         let places: BTreeMap<Subnet, usize> = ipv6.nodes.iter().map(|node| node.subnet).zip(0..).collect();
         for node in &mut mesh.nodes {
             node.ipv6 = halves.get(&node.subnet).map(|half| places[&half.subnet]);
@@ -159,15 +146,19 @@ impl Mesh {
                 second.unprobed.take_if(|also| why == Some(discriminant(also)));
             }
         }
+        self.encrypted.retain(|(from, to)| {
+            let by_ipv6 = self.nodes[*from].ipv6.zip(self.nodes[*to].ipv6);
+            by_ipv6.is_none_or(|path| ipv6.encrypted.contains(&path))
+        });
         self.ipv6 = Some(Box::new(ipv6));
     }
 
     /// The nodes of a dual-stack network in its second family.
-    fn ipv6_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+    pub(super) fn ipv6_nodes(&self) -> impl Iterator<Item = &MeshNode> {
         self.ipv6.iter().flat_map(|ipv6| &ipv6.nodes)
     }
 
-    fn of_one_family(leases: &[Lease], reports: &Reports) -> Self {
+    fn of_one_family(leases: &[Lease], reports: &Reports, names: &HostNames) -> Self {
         let mut leases: Vec<&Lease> = leases.iter().collect();
         leases.sort_by_key(|lease| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|lease| lease.subnet);
@@ -175,7 +166,8 @@ impl Mesh {
         for lease in &leases {
             *holders.entry(lease.value.public_ip).or_default() += 1;
         }
-        let mut nodes: Vec<MeshNode> = leases.iter().map(|lease| node(lease, reports, &holders)).collect();
+        let mut nodes: Vec<MeshNode> =
+            leases.iter().map(|lease| node(lease, reports, &holders, names)).collect();
         leave_out_earlier_stand_ins(&mut nodes);
         let paths = nodes
             .iter()
@@ -183,7 +175,11 @@ impl Mesh {
                 nodes.iter().map(|to| (from.subnet != to.subnet).then(|| path(from, to, reports))).collect()
             })
             .collect();
-        let mut mesh = Self { nodes, paths, ipv6: None, length_cure: None, missing: BTreeMap::new() };
+        let places = (0..nodes.len()).flat_map(|from| (0..nodes.len()).map(move |to| (from, to)));
+        let encrypted =
+            places.filter(|(from, to)| is_encrypted(&nodes[*from], &nodes[*to], reports)).collect();
+        let (needs, cures, missing) = (Needs::default(), Vec::new(), BTreeMap::new());
+        let mut mesh = Self { nodes, paths, ipv6: None, encrypted, needs, cures, missing };
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -291,101 +287,6 @@ impl Mesh {
         (reached, all * all.saturating_sub(1))
     }
 
-    /// One line for each problem: nodes without a report, what nodes have found out about themselves, then broken paths
-    /// and lost probes.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let broken = self.broken().into_iter().map(|(_, _, line)| line);
-        self.problems_of_nodes().into_iter().chain(broken).collect()
-    }
-
-    /// The same for a large mesh: of all paths that are broken at one node, the first has a line. One node that nobody reaches would have
-    /// hundreds.
-    pub(super) fn problems_in_short(&self) -> Vec<String> {
-        let broken = self.broken();
-        let mut counts: BTreeMap<Subnet, usize> = BTreeMap::new();
-        for node in broken.iter().flat_map(|(from, to, _)| [from, to]) {
-            *counts.entry(node.subnet).or_default() += 1;
-        }
-        let mut by_node: Vec<(&MeshNode, String, usize)> = Vec::new();
-        for (from, to, line) in broken {
-            let node = if counts[&to.subnet] > counts[&from.subnet] { to } else { from };
-            match by_node.iter_mut().find(|(known, ..)| known.subnet == node.subnet) {
-                Some((_, _, more)) => *more += 1,
-                None => by_node.push((node, line, 0)),
-            }
-        }
-        let line = |(node, line, more): (&MeshNode, String, usize)| match more {
-            0 => line,
-            more => format!("{line}; and {more} more paths from or to {}", node.name),
-        };
-        self.problems_of_nodes().into_iter().chain(by_node.into_iter().map(line)).collect()
-    }
-
-    fn problems_of_nodes(&self) -> Vec<String> {
-        let unreported = self.nodes.iter().filter_map(|node| {
-            let why = node.no_report.as_ref()?;
-            let name = node.whole_name();
-            Some(match &node.hostname {
-                Some(hostname) => format!("{} at {name}: {why}", output::name(hostname)),
-                None => format!("{name}: {why}"),
-            })
-        });
-        let faults = self.nodes.iter().chain(self.ipv6_nodes()).flat_map(MeshNode::faults);
-        let missing = self.missing.values().cloned();
-        missing.chain(unreported).chain(faults).chain(self.length_cure.clone()).collect()
-    }
-
-    /// Broken paths and lost probes, a line for each.
-    fn broken(&self) -> Vec<(&MeshNode, &MeshNode, String)> {
-        let broken = self.pairs().filter_map(|(from, to, path)| {
-            let mut what = path.trouble(from, to)?;
-            if let (Some(PathFault::Ipv6), Some(mesh), Some((a, b))) =
-                (path.fault(), &self.ipv6, from.ipv6.zip(to.ipv6))
-                && let Some(why) = mesh.paths[a][b].as_ref()?.trouble(&mesh.nodes[a], &mesh.nodes[b])
-            {
-                what = format!("{what}: {why}");
-            }
-            Some((from, to, format!("{} -> {}: {what}", from.name, to.name)))
-        });
-        broken.collect()
-    }
-
-    /// Why containers' packets were not probed where they were not, one line for each reason. These are no problems.
-    pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes: BTreeMap<(&str, String), Vec<&str>> = BTreeMap::new();
-        let nodes = self.nodes.iter().map(|node| ("", node));
-        let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
-        for (family, node) in nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none()) {
-            if let Some(why) = node.unprobed() {
-                notes.entry((family, why)).or_default().push(&node.name);
-            }
-        }
-        let unprobed = notes.into_iter().map(|((family, why), names)| {
-            format!("no container's {family}packets probed at {}: {why}", some(&names))
-        });
-        self.encryption().into_iter().chain(unprobed).collect()
-    }
-
-    /// Whether packets are encrypted, and how old the keys are.
-    fn encryption(&self) -> Option<String> {
-        let hosts = || self.nodes.iter().filter_map(|node| Some((node, node.host.as_ref()?)));
-        let keys: Vec<_> = hosts().filter_map(|(_, host)| host.encryption).collect();
-        let oldest = keys.iter().map(|keys| keys.oldest_handshake_s).max()?;
-        let open: Vec<&str> = hosts()
-            .filter(|(_, host)| host.encryption.is_none())
-            .map(|(node, _)| node.name.as_str())
-            .collect();
-        Some(match open.as_slice() {
-            [] if keys.iter().all(|keys| keys.peers == 0) => {
-                "the network is encrypted, but no two hosts have agreed on keys".to_owned()
-            }
-            [] => {
-                format!("packets between the hosts are encrypted, with keys that are at most {oldest} s old")
-            }
-            open => format!("packets are encrypted, but not those of {}: restart overlayd there", some(open)),
-        })
-    }
-
     /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
     pub(super) fn longest(&self) -> Vec<(Family, u16)> {
         let lengths = self.pairs().filter_map(|(from, _, path)| match path {
@@ -399,7 +300,7 @@ impl Mesh {
     }
 }
 
-fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>) -> MeshNode {
+fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>, names: &HostNames) -> MeshNode {
     let report = reports.get(&lease.subnet);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     let name = match (holders.get(&lease.value.public_ip), report) {
@@ -421,7 +322,8 @@ fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>) -> 
         subnet: lease.subnet,
         ipv6: None,
         public_ip,
-        name,
+        name: names.get(&lease.subnet).cloned().unwrap_or(name),
+        is_named: names.contains_key(&lease.subnet),
         hostname,
         no_report,
         host: report.and_then(|r| r.host.clone()),
@@ -469,378 +371,21 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
     }
 }
 
+/// Whether probes were answered while WireGuard carried packets both ways, and the sender's packet filter left them no other way.
+fn is_encrypted(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
+    let keys = from.host.as_ref().and_then(|host| host.encryption);
+    let probe = keys.and_then(|_| probe_of(reports.get(&from.subnet)?.as_ref().ok()?, to));
+    let is_seen = |probe: &Probe| {
+        let way = probe.way.unwrap_or_default();
+        way.is_encrypted && (probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0))
+    };
+    keys.is_some_and(|keys| keys.is_tunnel_only == Some(true)) && probe.is_some_and(is_seen)
+}
+
 fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {
     report.probes.iter().find(|probe| probe.subnet == to.subnet)
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    #![allow(clippy::unwrap_used, reason = "tests")]
-    use overlay::{
-        mesh::{Crossing, PathDetails},
-        node_report::STOPPED,
-        types::VtepMac,
-        wire::lease::{Ipv6Half, LeaseValue},
-    };
-    use proptest::prelude::*;
-
-    use super::*;
-
-    pub(in super::super) fn lease(number: u8) -> Lease {
-        Lease {
-            subnet: subnet(number),
-            rest: String::new(),
-            value: LeaseValue::vxlan(ip(number), VtepMac::locally_administered([0, 0, 0, 0, 0, number])),
-            ttl_s: Some(86_400),
-            modified_index: u64::from(number),
-            created_index: u64::from(number),
-        }
-    }
-
-    pub(in super::super) fn subnet(number: u8) -> Subnet {
-        format!("172.17.{number}.0/24").parse().unwrap()
-    }
-
-    pub(in super::super) fn ip(number: u8) -> IpAddr {
-        [192, 168, 31, number].into()
-    }
-
-    pub(in super::super) fn probe(to: u8, sent: u32, received: u32) -> Probe {
-        let rtt_us = (received > 0).then_some(Rtt { min: 200, median: 300 + u64::from(to), max: 900 });
-        Probe { subnet: subnet(to), public_ip: ip(to), sent, received, rtt_us, error: None, way: None }
-    }
-
-    pub(in super::super) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeReport, String>) {
-        let report = ProbeReport {
-            version: 1,
-            subnet: subnet(from),
-            public_ip: ip(from),
-            hostname: format!("host{from}"),
-            probes,
-            host: None,
-            ipv6: Vec::new(),
-            ipv6_host: None,
-        };
-        (subnet(from), Ok(report))
-    }
-
-    #[test]
-    fn keys_have_an_age_only_where_hosts_have_agreed_on_some() {
-        for (peers, words) in [(1, "at most 7 s old"), (0, "no two hosts have agreed on keys")] {
-            let host = serde_json::json!({"port": 1, "mtu": 1420, "encryption": {"peers": peers, "oldest_handshake_s": 7}});
-            let (subnet, told) = report(1, vec![probe(2, 3, 0)]);
-            let told = told.map(|told| ProbeReport { host: serde_json::from_value(host).unwrap(), ..told });
-            let notes = Mesh::new(&[lease(1), lease(2)], &[(subnet, told)].into()).notes();
-            assert!(notes[0].ends_with(words), "{notes:?}");
-        }
-    }
-
-    #[test]
-    fn a_path_without_ipv6_is_not_whole_in_a_dual_stack_network() {
-        let second = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
-        let leases = [63, 66].map(|n| {
-            let Lease { value, .. } = lease(n);
-            let half = Ipv6Half { public_ip: format!("fd99::{n}").parse().ok(), backend_data: None };
-            let value = LeaseValue { ipv6: Some(half), ..value };
-            Lease { rest: format!("&fd00:17:0:{n}::-64"), value, ..lease(n) }
-        });
-        for (received, is_complete) in [(3, true), (0, false)] {
-            let reports = [(63, 66), (66, 63)].map(|(from, to)| {
-                let (subnet, report) = report(from, vec![probe(to, 3, 3)]);
-                let ipv6 = vec![Probe { subnet: second(to), ..probe(to, 3, received) }];
-                (subnet, report.map(|report| ProbeReport { ipv6, ..report }))
-            });
-            assert_eq!(Mesh::new(&leases, &reports.into()).is_complete(), is_complete);
-        }
-    }
-
-    #[test]
-    fn a_whole_mesh_is_complete() {
-        let leases = [lease(66), lease(63)];
-        let reports = [report(63, vec![probe(66, 3, 3)]), report(66, vec![probe(63, 3, 3)])].into();
-        let mesh = Mesh::new(&leases, &reports);
-        assert!(mesh.is_complete());
-        assert_eq!(mesh.problems(), [""; 0]);
-        assert_eq!(
-            mesh.nodes.iter().map(|n| n.name.as_str()).collect::<Vec<_>>(),
-            ["192.168.31.63", "192.168.31.66"]
-        );
-        assert_eq!(mesh.nodes[0].hostname.as_deref(), Some("host63"));
-        assert!(mesh.paths[0][0].is_none() && mesh.paths[1][1].is_none());
-        assert_eq!(mesh.reached(), (2, 2));
-    }
-
-    #[test]
-    fn loss_is_told_but_does_not_break() {
-        let reports = [report(1, vec![probe(2, 3, 2)]), report(2, vec![probe(1, 3, 3)])].into();
-        let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
-        assert!(mesh.is_complete());
-        assert_eq!(mesh.problems(), ["192.168.31.1 -> 192.168.31.2: 1 of 3 probes lost"]);
-    }
-
-    #[test]
-    fn one_direction_broken_is_named_as_such() {
-        let mut vain = probe(2, 3, 0);
-        vain.error = Some("No route to host".to_owned());
-        let reports = [report(1, vec![vain]), report(2, vec![probe(1, 3, 3)])].into();
-        let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
-        assert!(!mesh.is_complete());
-        assert_eq!(
-            mesh.problems(),
-            ["192.168.31.1 -> 192.168.31.2: unreachable: none of 3 probes answered (\"No route to host\")"]
-        );
-        assert_eq!(mesh.reached(), (1, 2));
-    }
-
-    #[test]
-    fn a_host_that_leaves_out_a_lease_is_named_and_no_firewall() {
-        let left_out = Probe { error: Some("overlaps 172.17.1.0/24 of eth1".to_owned()), ..probe(1, 0, 0) };
-        let reports = [report(1, vec![probe(2, 3, 0)]), report(2, vec![left_out])].into();
-        let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
-        assert_eq!(
-            mesh.problems(),
-            [
-                "192.168.31.1 -> 192.168.31.2: unreachable: none of 3 probes answered (\"192.168.31.2 sends nothing to \
-                 172.17.1.0/24: overlaps 172.17.1.0/24 of eth1\")",
-                "192.168.31.2 -> 192.168.31.1: unreachable: not probed (\"overlaps 172.17.1.0/24 of eth1\")"
-            ]
-        );
-    }
-
-    #[test]
-    fn silence_and_unreadable_reports_and_unknown_leases_are_told_apart() {
-        let reports =
-            [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err("its report cannot be read: x".to_owned()))]
-                .into();
-        let mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
-        assert!(!mesh.is_complete());
-        let problems = mesh.problems();
-        assert_eq!(problems.len(), 3, "{problems:?}");
-        assert_eq!(problems[0], "192.168.31.2 (172.17.2.0/24): its report cannot be read: x");
-        assert!(problems[1].starts_with("192.168.31.3 (172.17.3.0/24): no report: overlayd is down"));
-        assert_eq!(
-            problems[2],
-            "192.168.31.1 -> 192.168.31.3: not probed: overlayd on 192.168.31.1 does not know the lease of 172.17.3.0/24"
-        );
-    }
-
-    #[test]
-    fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
-        let last = |number: u8, complaint: &str| NodeReport {
-            subnet: subnet(number),
-            public_ip: ip(number),
-            hostname: format!("web{number}"),
-            overlayd: "0.1.0".to_owned(),
-            time_s: 0,
-            interface: "eth0".to_owned(),
-            address: ip(number),
-            mtu: 1450,
-            ip_forward: Some(true),
-            docker0: None,
-            complaints: vec![complaint.to_owned()],
-            renew_margin_s: 3600,
-            certificate: None,
-        };
-        // With a flannel, which is reached and never says anything.
-        let reports = [report(1, vec![probe(2, 3, 3)])].into();
-        let mut pair = Mesh::new(&[lease(1), lease(2)], &reports);
-        assert!(pair.is_complete() && pair.problems().len() == 1);
-        pair.add_last_reports(&[last(2, "x")]);
-        assert!(!pair.is_complete());
-
-        let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, 3), probe(4, 3, 3)])].into();
-        let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3), lease(4)], &reports);
-        let other = NodeReport { public_ip: ip(9), ..last(4, STOPPED) };
-        let failed = |number| last(number, "overlayd has ended there: eth0 is \"gone\"");
-        // 6 was stopped and removed on purpose, and 7 has the name of a host that answers.
-        let renamed = NodeReport { hostname: "host1".to_owned(), ..failed(7) };
-        mesh.add_last_reports(&[last(2, STOPPED), last(3, "x"), other, failed(5), last(6, STOPPED), renamed]);
-        let rest = "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
-        assert_eq!(
-            mesh.problems(),
-            [
-                "web5 at 192.168.31.5 has no lease any more: overlayd has ended there: \"eth0 is 'gone'\""
-                    .to_owned(),
-                "web2 at 192.168.31.2 (172.17.2.0/24): no report: overlayd was stopped there".to_owned(),
-                format!("web3 at 192.168.31.3 (172.17.3.0/24): {rest}"),
-                format!("192.168.31.4 (172.17.4.0/24): {rest}"),
-            ]
-        );
-    }
-
-    #[test]
-    fn a_host_of_the_cluster_without_a_lease_is_missed() {
-        let host = |number: u8| Host {
-            public: None,
-            name: format!("host{number}"),
-            address: [192, 168, 31, number].into(),
-            is_store: true,
-            ssh: String::new(),
-        };
-        let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
-        let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports);
-        // The second one is known by another address.
-        mesh.add_absent(&[host(1), Host { address: host(9).address, ..host(2) }]);
-        assert!(mesh.is_complete());
-        mesh.add_absent(&[host(1), host(2), host(3)]);
-        assert!(!mesh.is_complete());
-        assert_eq!(mesh.reached(), (2, 6));
-        assert!(
-            mesh.problems()[0].starts_with("host3 at 192.168.31.3 has no lease"),
-            "{:?}",
-            mesh.problems()
-        );
-    }
-
-    #[test]
-    fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
-        let reported = |from: u8, faults: &[(&str, bool)]| {
-            let cut = |to| Probe {
-                way: Some(PathDetails {
-                    heard: 3,
-                    containers: Some(Crossing::default()),
-                    ..PathDetails::default()
-                }),
-                ..probe(to, 3, 3)
-            };
-            let (subnet, told) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
-            let fault = |(what, is_guess): &(&str, bool)| overlay::mesh::Fault {
-                what: (*what).to_owned(),
-                cure: "do it".to_owned(),
-                concerns_some: false,
-                is_guess: *is_guess,
-            };
-            let host = HostState {
-                port: 8472,
-                is_ip_in_ip: false,
-                vni: Some(1),
-                encryption: None,
-                mtu: 1450,
-                unprobed: None,
-                drops_echoes: false,
-                cuts_off: false,
-                faults: faults.iter().map(fault).collect(),
-            };
-            (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
-        };
-        let told = |third: &[(&str, bool)]| {
-            let reports = [reported(1, &[("perhaps", true)]), reported(2, &[]), reported(3, third)].into();
-            Mesh::new(&[lease(1), lease(2), lease(3)], &reports).problems().join("\n")
-        };
-        let text = told(&[]);
-        assert!(
-            text.starts_with("192.168.31.1 (172.17.1.0/24): \"perhaps; to fix that, do it\"\n"),
-            "{text}"
-        );
-        // The third explains its own paths, and not that between the others.
-        let text = told(&[("certainly", false)]);
-        assert!(text.contains("perhaps") && text.contains("certainly"), "{text}");
-
-        let both = [reported(1, &[("perhaps", true)]), reported(3, &[("certainly", false)])].into();
-        let text = Mesh::new(&[lease(1), lease(3)], &both).problems().join("\n");
-        assert!(!text.contains("perhaps") && text.contains("certainly"), "{text}");
-    }
-
-    #[test]
-    fn fewer_than_two_nodes_are_no_mesh() {
-        assert!(!Mesh::new(&[], &Reports::new()).is_complete());
-        let reports = [report(1, vec![])].into();
-        assert!(!Mesh::new(&[lease(1)], &reports).is_complete());
-    }
-
-    #[test]
-    fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
-        let way = PathDetails { heard: 3, containers: Some(Crossing::default()), ..PathDetails::default() };
-        let reported = |from, to, vni| {
-            let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
-            let (unprobed, faults) = (None, vec![]);
-            let host = HostState {
-                port: 8472,
-                is_ip_in_ip: false,
-                vni,
-                encryption: None,
-                mtu: 1450,
-                unprobed,
-                drops_echoes: false,
-                cuts_off: false,
-                faults,
-            };
-            (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
-        };
-        let mesh = |first, second| {
-            let reports = [reported(1, 2, first), reported(2, 1, second)].into();
-            Mesh::new(&[lease(1), lease(2)], &reports)
-        };
-        let updating = mesh(None, Some(1));
-        assert!(updating.is_complete(), "{:?}", updating.problems());
-        assert_eq!(
-            updating.notes(),
-            ["no container's packets probed at 192.168.31.1: overlayd there is of an earlier release"]
-        );
-        for vni in [None, Some(1)] {
-            assert!(!mesh(vni, vni).is_complete(), "of one release they answer each other");
-        }
-    }
-
-    #[test]
-    fn packets_that_are_no_udp_have_no_port() {
-        use overlay::types::Wrapping;
-        let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
-        for (wrapping, words) in [
-            (Wrapping::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
-            (
-                Wrapping::Bare,
-                "packets with containers' addresses are lost from 192.168.31.1 to 192.168.31.2;",
-            ),
-        ] {
-            let fault = PathFault::Port { wrapping, is_back: false, no_ping: false };
-            let said = crate::ping_mesh::words::fault_in_words(fault, &mesh.nodes[0], &mesh.nodes[1]);
-            assert!(said.starts_with(words), "{said}");
-        }
-    }
-
-    #[test]
-    fn two_leases_of_one_address_are_told_apart() {
-        let mut second = lease(2);
-        second.value.public_ip = ip(1);
-        let mesh = Mesh::new(&[lease(1), second], &Reports::new());
-        assert_eq!(mesh.nodes[0].name, "192.168.31.1 (172.17.1.0/24)");
-        assert_eq!(mesh.nodes[1].name, "192.168.31.1 (172.17.2.0/24)");
-    }
-
-    proptest! {
-        /// Complete exactly when every ordered pair was reached; every pair that was not is named in a problem.
-        #[test]
-        fn the_verdict_is_the_sum_of_its_pairs(
-            answers in proptest::collection::vec(proptest::collection::vec(proptest::option::of(0u32..=3), 4), 4),
-            reporting in proptest::collection::vec(any::<bool>(), 4),
-        ) {
-            let leases: Vec<_> = (0..4u8).map(|n| lease(n + 1)).collect();
-            let mut reports = Reports::new();
-            for from in 0..4u8 {
-                let probes = (0..4u8).filter(|to| *to != from).filter_map(|to| {
-                    let received = answers[usize::from(from)][usize::from(to)]?;
-                    Some(probe(to + 1, 3, received))
-                });
-                if reporting[usize::from(from)] {
-                    reports.extend([report(from + 1, probes.collect())]);
-                }
-            }
-            let mesh = Mesh::new(&leases, &reports);
-            let mut all = true;
-            for from in 0..4usize {
-                for to in (0..4usize).filter(|to| *to != from) {
-                    let reached = reporting[from] && answers[from][to].is_some_and(|received| received > 0);
-                    all &= reached;
-                    let (a, b) = (mesh.nodes[from].name.clone(), mesh.nodes[to].name.clone());
-                    let named = mesh.problems().iter().any(|p| {
-                        p.starts_with(&format!("{a} -> {b}: un")) || p.starts_with(&format!("{a} -> {b}: not"))
-                            || p.starts_with(&format!("{a} ("))
-                    });
-                    prop_assert_eq!(!reached, named);
-                }
-            }
-            prop_assert_eq!(mesh.is_complete(), all);
-        }
-    }
-}
+#[path = "matrix_tests.rs"]
+mod tests;

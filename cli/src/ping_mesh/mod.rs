@@ -1,11 +1,17 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
-//! The command itself talks to the store only. It writes a request there; each node's overlayd sends the probes
+//! The command itself talks to the store only. [`ask`] writes a request there; each node's overlayd sends the probes
 //! and writes a report back (see [`overlay::mesh`]). [`matrix`] combines leases and reports, and [`way`] finds out what is
-//! wrong between two nodes; both are pure.
+//! wrong between two nodes. [`problems`] and [`notes`] say it, [`cure`] and [`config`] make the commands. All of these are pure.
 
+mod ask;
+mod config;
 pub(crate) mod cure;
+#[cfg(test)]
+pub(crate) mod fixtures;
 mod matrix;
+mod notes;
+mod problems;
 mod show;
 mod way;
 mod words;
@@ -20,23 +26,25 @@ use clap::Args;
 use overlay::{
     config::EtcdApi,
     mesh::{self, ProbeReport, ProbeRequest},
-    node_report::{NodeReport, reports_dir},
-    registry::{self, Condition, Keys, Registry},
+    registry::{self, Keys, Registry},
     types::Subnet,
-    wire::lease::{Lease, parse_subnet_key},
 };
-use store_client::{ClientError, Node, Printable};
+use store_client::{ClientError, Printable};
 
-use self::matrix::Mesh;
+pub(crate) use self::words::{NOT_ENCRYPTED, end_in_words};
+use self::{
+    ask::{Awaited, last_reports, request_reports},
+    config::StoredConfig,
+    cure::Needs,
+    matrix::Mesh,
+};
 use crate::{
     cluster,
     connect::{self, ConnectError, StoreArgs},
     exit::Exit,
-    output::{OutputFormat, quoted, read_json, short_error},
+    host_names,
+    output::{OutputFormat, short_error},
 };
-
-/// How long to wait for reports after the last probe can have been answered.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Probes every host from every other over the overlay and shows the matrix
 #[derive(Debug, Args)]
@@ -182,120 +190,43 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
     };
     let last = tokio::time::timeout(limit, last_reports(&keys, &prefix)).await.unwrap_or_default();
     let listed = cluster::hosts_around(&store.endpoints(), &prefix);
-    if listing.leases.len() < 2 {
-        let mut mesh = Mesh::new(&listing.leases, &Reports::new());
-        mesh.add_last_reports(&last);
-        mesh.add_absent(&listed);
-        return Ok((mesh, prefix));
+    let leases = &listing.leases;
+    let mut reports = Reports::new();
+    if leases.len() > 1 {
+        let id = mesh::format_id(rand::random());
+        let answered =
+            request_reports(&keys, &prefix, &id, &request, Awaited::new(leases, &last, limit)).await;
+        // The store would remove both after their TTL, so it does not matter if this fails.
+        // The request goes first: an overlayd that finds it removed writes no report.
+        let cleaning = async {
+            let _ = keys.delete_all(&mesh::request_key(&prefix, &id)).await;
+            let _ = keys.delete_all(&mesh::results_dir(&prefix, &id)).await;
+        };
+        let _ = tokio::time::timeout(limit, cleaning).await;
+        let what = format!("the probes' request and reports under {prefix}/mesh");
+        reports = answered.map_err(|source| MeshError::Store { what, source })?;
     }
-    let id = mesh::format_id(rand::random());
-    let answered = request_reports(&keys, &prefix, &id, &request, &listing.leases).await;
-    // The store would remove both after their TTL, so it does not matter if this fails.
-    // The request goes first: an overlayd that finds it removed writes no report.
-    let cleaning = async {
-        let _ = keys.delete_all(&mesh::request_key(&prefix, &id)).await;
-        let _ = keys.delete_all(&mesh::results_dir(&prefix, &id)).await;
-    };
-    let _ = tokio::time::timeout(limit, cleaning).await;
-    let what = format!("the probes' request and reports under {prefix}/mesh");
-    let reports = answered.map_err(|source| MeshError::Store { what, source })?;
-    let mut mesh = Mesh::new(&listing.leases, &reports);
+    let names = host_names::of(leases, &listed, |lease| {
+        let now = reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
+        let before =
+            last.iter().find(|it| (it.subnet, it.public_ip) == (lease.subnet, lease.value.public_ip));
+        now.or(before.map(|report| report.hostname.as_str()))
+    });
+    let mut mesh = Mesh::named(leases, &reports, &names);
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
-    let longest = mesh.longest();
-    if !longest.is_empty() {
-        let key = format!("{prefix}/config");
-        let config = tokio::time::timeout(limit, keys.get(&key)).await;
-        let config = config.ok().and_then(Result::ok).and_then(|response| response.node?.value);
-        let write = match keys {
-            Keys::V2(_) => format!("cli set {key}"),
-            Keys::V3(_) => format!("cli kv put {key}"),
-        };
-        mesh.length_cure = config.and_then(|config| cure::shorter_packets(&config, &write, &longest));
+    if let Ok(Some(config)) = tokio::time::timeout(limit, stored_config(&keys, &prefix)).await {
+        mesh.needs = Needs::of(&config.parsed);
+        mesh.add_cures(&config);
     }
     Ok((mesh, prefix))
 }
 
-/// What each host has said of itself last. Without an answer nothing is missing but some names.
-async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
-    let listing = keys.list(&reports_dir(prefix), false).await;
-    let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
-    nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
-}
-
-/// Writes the request, and collects reports until there is one for every lease or the time is up.
-async fn request_reports(
-    keys: &Keys,
-    prefix: &str,
-    id: &str,
-    request: &ProbeRequest,
-    leases: &[Lease],
-) -> Result<Reports, ClientError> {
-    let results = mesh::results_dir(prefix, id);
-    keys.make_dir(&results, mesh::TTL_S).await?;
-    let value = serde_json::to_string(request).unwrap_or_default();
-    keys.put(&mesh::request_key(prefix, id), value, Some(mesh::TTL_S), Condition::Always).await?;
-    let probing = u64::from(request.count) * request.interval_ms + request.timeout_ms;
-    let deadline = tokio::time::Instant::now() + Duration::from_millis(probing) + REPORT_TIMEOUT;
-    let mut reports = Reports::new();
-    // Not by number: a node that has joined since the leases were read reports too.
-    let are_all_here = |reports: &Reports| leases.iter().all(|lease| reports.contains_key(&lease.subnet));
-    loop {
-        let (nodes, index) = match keys.list(&results, false).await {
-            Ok(listing) => (listing.node.unwrap_or_default().nodes, listing.etcd_index),
-            Err(ClientError::Api { code: 100, index, .. }) => (vec![], index),
-            // The store may be electing a leader: try again while there is time.
-            Err(error) if error.is_unavailable() && tokio::time::Instant::now() < deadline => {
-                tracing::debug!("reading {results}: {error}");
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        for node in nodes {
-            add(&mut reports, node);
-        }
-        // The others one by one: of a large mesh all reports together are long.
-        let mut changes = keys.watch(&results, index);
-        while !are_all_here(&reports) {
-            match tokio::time::timeout_at(deadline, changes.next()).await {
-                // The nodes without a report are shown as such.
-                Err(_) => return Ok(reports),
-                Ok(Ok(change)) => {
-                    if let Some(node) = change.node {
-                        add(&mut reports, node);
-                    }
-                }
-                // The endpoint has ended, or the store's history no longer reaches back: read the listing again.
-                Ok(Err(error)) => {
-                    tracing::debug!("watching {results}: {error}");
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                    break;
-                }
-            }
-        }
-        if are_all_here(&reports) {
-            return Ok(reports);
-        }
-    }
-}
-
-fn add(reports: &mut Reports, node: Node) {
-    if let Some(subnet) = parse_subnet_key(&node.key) {
-        reports.insert(subnet, parse_report(&node.value.unwrap_or_default()));
-    }
-}
-
-fn parse_report(text: &str) -> Result<ProbeReport, String> {
-    let report: ProbeReport = read_json(text, "")
-        .map_err(|error| format!("its report cannot be read: {}", quoted(&error.to_string())))?;
-    if report.version == mesh::VERSION {
-        Ok(report)
-    } else {
-        Err(format!(
-            "its report has version {}, not {}: use the same release of cli and overlayd",
-            report.version,
-            mesh::VERSION
-        ))
-    }
+async fn stored_config(keys: &Keys, prefix: &str) -> Option<StoredConfig> {
+    let key = format!("{prefix}/config");
+    let write = match keys {
+        Keys::V2(_) => format!("cli set {key}"),
+        Keys::V3(_) => format!("cli kv put {key}"),
+    };
+    StoredConfig::new(&keys.get(&key).await.ok()?.node?.value?, write)
 }

@@ -2,6 +2,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeSet,
     io::{self, Write},
     iter::once,
     net::IpAddr,
@@ -122,6 +123,7 @@ fn cell(path: Option<&PathResult>) -> String {
         }
         Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
         Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
+        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { .. }, .. }) => "port closed".to_owned(),
         Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
         Some(PathResult::NotProbed) => "not probed".to_owned(),
@@ -154,6 +156,8 @@ struct MeshJson<'a> {
 
 #[derive(Serialize)]
 struct NodeJson<'a> {
+    /// As the problems call it.
+    name: &'a str,
     public_ip: IpAddr,
     subnet: Subnet,
     hostname: Option<&'a str>,
@@ -179,11 +183,14 @@ struct PathJson<'a> {
     /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
     fault: Option<&'static str>,
     longest_packet: Option<u16>,
+    /// Whether its packets were seen encrypted.
+    encrypted: bool,
 }
 
 /// Prints one JSON object on one line.
 pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
     let nodes = mesh.nodes.iter().map(|node| NodeJson {
+        name: &node.name,
         public_ip: node.public_ip,
         subnet: node.subnet,
         hostname: node.hostname.as_deref(),
@@ -191,6 +198,8 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         host: node.host.as_ref(),
         ipv6_host: mesh.ipv6.as_ref().zip(node.ipv6).and_then(|(ipv6, at)| ipv6.nodes[at].host.as_ref()),
     });
+    let subnets = |(from, to): &(usize, usize)| (mesh.nodes[*from].subnet, mesh.nodes[*to].subnet);
+    let encrypted: BTreeSet<(Subnet, Subnet)> = mesh.encrypted.iter().map(subnets).collect();
     let paths = mesh.pairs().map(|(from, to, path)| {
         let (status, sent, received, rtt_us, error) = match path {
             PathResult::Reached { sent, received, rtt } => ("reached", *sent, *received, *rtt, None),
@@ -213,6 +222,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             rtt_us,
             error,
             fault: path.fault().map(PathFault::stage),
+            encrypted: encrypted.contains(&(from.subnet, to.subnet)),
             longest_packet: match path.fault() {
                 Some(PathFault::Length { longest, .. }) => Some(longest),
                 _ => None,
@@ -235,7 +245,7 @@ mod tests {
     use super::*;
     use crate::ping_mesh::{
         Reports,
-        matrix::tests::{lease, probe, report},
+        fixtures::{lease, probe, report},
     };
 
     fn shown(mesh: &Mesh) -> String {

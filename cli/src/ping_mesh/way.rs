@@ -5,8 +5,11 @@
 
 use overlay::{
     mesh::{HostState, PathDetails, Probe, Unprobed},
-    types::Wrapping,
+    types::{Routing, Wrapping},
 };
+
+/// Keepalives must come more often than this, in seconds: NAT may forget an idle flow then (RFC 4787, section 4.3), and Linux does.
+const FORGOTTEN_S: u16 = 120;
 
 /// What does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +22,14 @@ pub(super) enum PathFault {
     Vnis { here: u32, there: u32 },
     /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
     Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
+    /// Probes pass only because the other host sends too: its port does not let in what this one begins.
+    OnlyAnswers { port: u16 },
+    /// A router is between the hosts, and the backend has no tunnel.
+    OtherLan,
+    /// Packets are lost that the operator is to route. `is_in_lan`: no router is between the hosts.
+    NoRoute { is_back: bool, is_in_lan: bool },
+    /// The port is open in both directions, and WireGuard carries nothing.
+    Keys,
     /// The hosts' packets arrive, or it is not known whether they do, but the echoes do not come back.
     Tunnel,
     /// Hosts reach each other; containers do not. `is_back`: their packets arrive, and the answers are lost.
@@ -37,8 +48,12 @@ impl PathFault {
     /// What was found out to be at fault, in one word for programs.
     pub(super) fn stage(self) -> &'static str {
         match self {
-            Self::Down | Self::Port { .. } => "underlay",
-            Self::Ports { .. } | Self::Vnis { .. } | Self::Tunnel => "tunnel",
+            Self::Down
+            | Self::Port { .. }
+            | Self::OnlyAnswers { .. }
+            | Self::OtherLan
+            | Self::NoRoute { .. } => "underlay",
+            Self::Ports { .. } | Self::Vnis { .. } | Self::Keys | Self::Tunnel => "tunnel",
             Self::Forwarding { .. } | Self::Told => "forwarding",
             Self::Length { .. } => "length",
             Self::Shortcut { .. } => "shortcut",
@@ -50,7 +65,12 @@ impl PathFault {
     pub(super) fn may_have_a_reason_at_a_host(self) -> bool {
         !matches!(
             self,
-            Self::Ports { .. } | Self::Vnis { .. } | Self::Length { .. } | Self::Shortcut { .. } | Self::Ipv6
+            Self::Ports { .. }
+                | Self::Vnis { .. }
+                | Self::OtherLan
+                | Self::Length { .. }
+                | Self::Shortcut { .. }
+                | Self::Ipv6
         )
     }
 
@@ -58,7 +78,12 @@ impl PathFault {
     pub(super) fn is_behind_tunnel(self) -> bool {
         matches!(
             self,
-            Self::Forwarding { .. } | Self::Told | Self::Length { .. } | Self::Shortcut { .. } | Self::Ipv6
+            Self::OnlyAnswers { .. }
+                | Self::Forwarding { .. }
+                | Self::Told
+                | Self::Length { .. }
+                | Self::Shortcut { .. }
+                | Self::Ipv6
         )
     }
 }
@@ -76,6 +101,24 @@ impl<'a> PathSide<'a> {
         Some(Self { host: host?, way: probe?.way.unwrap_or_default() })
     }
 
+    /// That none of its packets arrives at the other side.
+    fn lost(&self, is_back: bool) -> PathFault {
+        let (is_in_lan, no_ping) = (self.way.is_in_lan == Some(true), self.way.answers_ping == Some(false));
+        match self.host.routing {
+            Routing::Operator => PathFault::NoRoute { is_back, is_in_lan },
+            Routing::DirectInLan if is_in_lan => {
+                PathFault::Port { wrapping: Wrapping::Bare, is_back, no_ping }
+            }
+            _ => PathFault::Port { wrapping: self.host.wrapping(), is_back, no_ping },
+        }
+    }
+
+    /// What the port test says of the other side, if that has taken part.
+    fn is_port_open(&self, other: PathSide<'_>) -> Option<bool> {
+        let takes_part = other.host.answers_port_test == Some(true) && other.host.port == self.host.port;
+        self.way.is_port_open.filter(|_| takes_part)
+    }
+
     /// Whether anything has arrived from the other side.
     fn has_heard(&self) -> bool {
         self.way.heard > 0 || self.way.containers.is_some_and(|containers| containers.heard > 0)
@@ -84,6 +127,18 @@ impl<'a> PathSide<'a> {
 
 /// The first fault on the way of `probe`, which `from` has sent; `to` is the other side, if it has reported.
 pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
+    let found = fault_of_probes(probe, from, to);
+    let holds_open =
+        |to: PathSide<'_>| to.host.encryption.is_some_and(|it| (1..FORGOTTEN_S).contains(&it.keepalive_s));
+    let is_closed = to.is_some_and(|to| from.is_port_open(to) == Some(false) && !holds_open(to));
+    // The port comes before everything that is seen through the tunnel.
+    if is_closed && found.is_none_or(|fault| fault.is_behind_tunnel() || fault == PathFault::Tunnel) {
+        return Some(PathFault::OnlyAnswers { port: from.host.port });
+    }
+    found
+}
+
+fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
     let HostState { port, vni, mtu, .. } = *from.host;
     let vnis = vni.zip(to.and_then(|to| to.host.vni)).filter(|(here, there)| here != there);
     // A stand-in that is not there does not answer.
@@ -103,20 +158,21 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
         _ if probe.received == 0 && vnis.is_some() => {
             vnis.map(|(here, there)| PathFault::Vnis { here, there })
         }
+        _ if from.host.routing == Routing::OneLan && from.way.is_in_lan == Some(false) => {
+            Some(PathFault::OtherLan)
+        }
         _ if probe.received == 0 => Some(match to {
             Some(to) if to.host.port != port => PathFault::Ports { here: port, there: to.host.port },
             Some(to) if to.host.drops_echoes || from.host.drops_echoes => PathFault::Tunnel,
+            // Without a handshake neither side hears anything, whichever direction is closed.
+            Some(to) if from.is_port_open(to) == Some(true) => match to.is_port_open(from) {
+                Some(true) if from.host.encryption.is_some() && !to.has_heard() => PathFault::Keys,
+                Some(true) => PathFault::Tunnel,
+                _ => to.lost(true),
+            },
             // Both have reported, so both are up. Many networks drop pings, which says nothing about the port.
-            Some(to) if !to.has_heard() => PathFault::Port {
-                wrapping: from.host.wrapping(),
-                is_back: false,
-                no_ping: from.way.answers_ping == Some(false),
-            },
-            Some(to) if !from.has_heard() => PathFault::Port {
-                wrapping: from.host.wrapping(),
-                is_back: true,
-                no_ping: to.way.answers_ping == Some(false),
-            },
+            Some(to) if !to.has_heard() => from.lost(false),
+            Some(to) if !from.has_heard() => to.lost(true),
             None if from.way.answers_ping == Some(false) => PathFault::Down,
             _ => PathFault::Tunnel,
         }),
@@ -139,20 +195,10 @@ mod tests {
     use overlay::mesh::Crossing;
 
     use super::*;
-    use crate::ping_mesh::matrix::tests::probe;
+    use crate::ping_mesh::fixtures::probe;
 
     fn host(unprobed: Option<Unprobed>) -> HostState {
-        HostState {
-            port: 8472,
-            is_ip_in_ip: false,
-            vni: Some(1),
-            encryption: None,
-            mtu: 1450,
-            unprobed,
-            drops_echoes: false,
-            cuts_off: false,
-            faults: vec![],
-        }
+        HostState { port: 8472, vni: Some(1), mtu: 1450, unprobed, ..HostState::default() }
     }
 
     /// Echoes answered; then for both sides: echoes heard, and the containers' longest packet and what was heard of them.
@@ -161,7 +207,10 @@ mod tests {
         let [from, to] = sides.map(|(heard, containers)| {
             let containers =
                 containers.map(|(longest, heard)| Crossing { longest, heard, ..Crossing::default() });
-            PathSide { host: &state, way: PathDetails { heard, answers_ping: ping, containers } }
+            PathSide {
+                host: &state,
+                way: PathDetails { heard, answers_ping: ping, containers, ..PathDetails::default() },
+            }
         });
         first_fault(&probe(2, 3, received), from, Some(to))
     }
@@ -221,6 +270,22 @@ mod tests {
         );
         let closed = PathFault::Port { wrapping: Wrapping::Udp(8472), is_back: false, no_ping: false };
         assert_eq!(found(HostState { vni: None, ..host(None) }), Some(closed), "an earlier release");
+    }
+
+    #[test]
+    fn what_is_lost_is_what_the_backend_sends_to_that_host() {
+        let lost = |wrapping| PathFault::Port { wrapping, is_back: false, no_ping: false };
+        for (routing, port, is_in_lan, fault) in [
+            (Routing::DirectInLan, 8472, true, lost(Wrapping::Bare)),
+            (Routing::DirectInLan, 8472, false, lost(Wrapping::Udp(8472))),
+            (Routing::OneLan, 0, true, lost(Wrapping::Bare)),
+            (Routing::OneLan, 0, false, PathFault::OtherLan),
+            (Routing::Operator, 0, true, PathFault::NoRoute { is_back: false, is_in_lan: true }),
+        ] {
+            let way = PathDetails { is_in_lan: Some(is_in_lan), ..PathDetails::default() };
+            let side = PathSide { host: &HostState { port, routing, ..host(None) }, way };
+            assert_eq!(first_fault(&probe(2, 3, 0), side, Some(side)), Some(fault), "{routing:?}");
+        }
     }
 
     #[test]

@@ -2,19 +2,28 @@
 
 use overlay::{
     mesh::Unprobed,
-    node_report::{DOCKER_BRIDGE, ENDED, NodeReport, STOPPED},
+    node_report::{ENDED, NodeReport, STOPPED},
+    runtime::Runtime,
     types::Wrapping,
 };
 
-use super::{cure, matrix::MeshNode, way::PathFault};
+use super::{
+    cure::{self, Needs},
+    matrix::MeshNode,
+    way::PathFault,
+};
 use crate::output::{self, quoted};
 
 /// What there is to say of a node that does not answer, unless it has said itself why.
 pub(super) const NO_REPORT: &str =
     "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
 
+/// What is said wherever "encrypted" is.
+pub(crate) const NOT_ENCRYPTED: &str =
+    "not covered: published ports, and other packets to or from addresses outside the overlay";
+
 /// Why a host's overlayd has ended, if its last report says so.
-pub(super) fn end_in_words(report: &NodeReport) -> Option<String> {
+pub(crate) fn end_in_words(report: &NodeReport) -> Option<String> {
     let why = report.complaints.first()?;
     let error = why.strip_prefix(ENDED).map(|error| format!("{ENDED}{}", quoted(error)));
     error.or_else(|| (why == STOPPED).then(|| why.clone()))
@@ -33,26 +42,29 @@ pub(super) fn some(names: &[&str]) -> String {
 }
 
 impl MeshNode {
-    /// With the subnet.
+    /// With the address and the subnet.
     pub(super) fn whole_name(&self) -> String {
+        if self.is_named {
+            return format!("{} at {} ({})", self.name, self.public_ip, self.subnet);
+        }
         if self.name.contains('(') { self.name.clone() } else { format!("{} ({})", self.name, self.subnet) }
     }
 
     /// What keeps containers' packets from passing through this node, with what mends it.
-    pub(super) fn faults(&self) -> Vec<String> {
+    pub(super) fn faults(&self, needs: &Needs) -> Vec<String> {
         let Some(host) = &self.host else { return Vec::new() };
-        let found = host.faults.iter().map(|fault| cure::fault(fault, &self.name));
+        let found = host.faults.iter().map(|fault| cure::fault(fault, &self.name, needs));
         let elsewhere = host.unprobed.iter().filter_map(|unprobed| match unprobed {
             Unprobed::OtherAddress { bridge, addresses } => {
                 let wanted = self.subnet.first_host();
                 let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
                 let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
                 let has = if addresses.is_empty() { "no address".to_owned() } else { some(&addresses) };
-                let cure = if bridge == DOCKER_BRIDGE {
+                let cure = match Runtime::of_bridge(bridge) { Runtime::Docker => {
                     let host = &self.name;
                     format!("let docker take its options from subnet.env, and run on {host}: systemctl restart docker")
-                } else {
-                    "stop the containers there, and overlayd removes the bridge".to_owned()
+                }
+                    other => other.new_subnet().to_owned(),
                 };
                 let bridge = output::name(bridge);
                 Some(format!(
@@ -65,7 +77,7 @@ impl MeshNode {
     }
 
     /// Whether it has found out for certain that something keeps packets from passing there.
-    fn has_found_a_fault(&self) -> bool {
+    pub(super) fn has_found_a_fault(&self) -> bool {
         self.host.as_ref().is_some_and(|host| {
             matches!(host.unprobed, Some(Unprobed::OtherAddress { .. }))
                 || host.faults.iter().any(|fault| !fault.is_guess)
@@ -121,7 +133,21 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
              systemctl restart overlayd",
             from.name, to.name
         ),
-        PathFault::Port { .. } if is_explained => String::new(),
+        PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
+        PathFault::OnlyAnswers { port } => {
+            let host = &to.name;
+            let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
+            format!(
+                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{}",
+                if to.has_found_a_fault() { "" } else { &cure }
+            )
+        }
+        PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
+        PathFault::NoRoute { is_back: true, is_in_lan } => no_route(to, from, is_in_lan),
+        PathFault::NoRoute { is_back: false, is_in_lan } => no_route(from, to, is_in_lan),
+        PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if the network config's PSK has changed, run on both: \
+                            systemctl restart overlayd"
+            .to_owned(),
         PathFault::Port { wrapping, is_back, no_ping } => {
             let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
             let (sender, receiver) = (&sender.name, &receiver.name);
@@ -163,6 +189,19 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         }
         PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
+}
+
+/// What to do where the operator's routes do not take the packets of `sender` to the subnet of `receiver`.
+fn no_route(sender: &MeshNode, receiver: &MeshNode, is_in_lan: bool) -> String {
+    let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
+    let cure = if is_in_lan {
+        format!(
+            "if there is none, until the next boot, run on {host}: ip route replace {subnet} via {address}"
+        )
+    } else {
+        format!("{host} and the routers behind it need one that leads to {address}")
+    };
+    format!("the backend leaves the route to {subnet} to you; {cure}")
 }
 
 /// overlayd's reason in parentheses; nothing for `no answer`, which the line says already.

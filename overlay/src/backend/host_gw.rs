@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 
 use super::routed::{Routed, Way};
 use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
-use crate::types::Vni;
+use crate::types::{Routing, Vni};
 
 /// One of them. It has no options.
 #[derive(Debug)]
@@ -16,13 +16,17 @@ pub(super) struct WithoutTunnel {
 /// `host-gw`: each host is the router to its containers, so all hosts must be in one LAN.
 pub(super) const HOST_GW: WithoutTunnel = WithoutTunnel { lease_type: "host-gw", way: Way::Direct };
 
-/// `alloc`: subnets are leased and written to `subnet.env`, and nothing else is done. For those who route by themselves. Its leases do not say
+/// `alloc`: subnets are leased and written to `subnet.env`, and no packets are carried. For those who route by themselves. Its leases do not say
 /// what they are.
 pub(super) const ALLOC: WithoutTunnel = WithoutTunnel { lease_type: "", way: Way::Nowhere };
 
 impl Backend for WithoutTunnel {
     fn lease_type(&self) -> &'static str {
         self.lease_type
+    }
+
+    fn routing(&self) -> Routing {
+        if self.way == Way::Nowhere { Routing::Operator } else { Routing::OneLan }
     }
 
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {

@@ -42,7 +42,7 @@ use crate::datapath::status::Source;
 use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::shortcut::Reach;
-use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Subnet, TypeError, Vni, Wrapping};
+use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Routing, Subnet, TypeError, Vni, Wrapping};
 use crate::wire::config_keys::likely_backend;
 use crate::wire::gojson;
 
@@ -59,6 +59,16 @@ pub trait Backend: fmt::Debug + Send + Sync {
     /// In what other hosts' packets of this family arrive.
     fn wrapping(&self, _family: Family) -> Wrapping {
         Wrapping::Bare
+    }
+
+    /// Whether its UDP packets leave from the port that they go to, so that firewalls take both directions for one flow.
+    fn is_one_flow(&self) -> bool {
+        false
+    }
+
+    /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets go beside a tunnel.
+    fn routing(&self) -> Routing {
+        Routing::Tunnel
     }
 
     /// By how many bytes the MTU for containers' packets of this family is less than `Backend.MTU`; `None` if it has no such option.

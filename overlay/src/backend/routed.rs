@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::claim::of_other_networks;
 use super::status::DeviceStatus;
@@ -20,7 +20,7 @@ use crate::net::netlink::Netlink;
 use crate::net::own_routes::OwnRoute;
 use crate::networks::is_overlay_device;
 use crate::plan::Route;
-use crate::repeated_warning::should_log;
+use crate::repeated_warning::Troubles;
 use crate::shortcut::Reach;
 use crate::types::{Mtu, Peer, Subnet, Vni};
 
@@ -49,6 +49,8 @@ pub(super) struct Routed {
     status: Arc<DeviceStatus>,
     /// Whether what other backends have left is gone.
     is_clean: bool,
+    /// The hosts that are not reached for want of a tunnel.
+    far: Troubles,
 }
 
 /// This host and its place in the network.
@@ -67,7 +69,7 @@ impl Routed {
         let Place { netlink, external, network, former, .. } = place;
         let status = Arc::new(DeviceStatus::of("host-gw", &external.name, external.mtu, 0, external.address));
         let host = Host { netlink, external, network, former, vni, own: None };
-        Self { host, way, tunnel, status, is_clean: false }
+        Self { host, way, tunnel, status, is_clean: false, far: Troubles::default() }
     }
 
     /// What keeps packets from leaving unencrypted while there is no route through the tunnel.
@@ -214,15 +216,12 @@ impl DataPath for Routed {
             let device = self.device().to_owned();
             let Host { netlink, vni, .. } = &self.host;
             remove_devices(netlink, *vni, &self.host.networks(), Some(&device)).await?;
-            match &mut self.tunnel {
-                Some(tunnel) => tunnel.configure(own).await,
-                None if self.way == Way::Nowhere => Ok(()),
-                // The other hosts' probes ask for this address at once.
-                None => {
-                    let routes = BTreeSet::from([OwnRoute::Here(own.base())]);
-                    Ok(self.host.netlink.add_routes(&routes).await.map(drop)?)
-                }
+            if let Some(tunnel) = &mut self.tunnel {
+                return tunnel.configure(own).await;
             }
+            // The other hosts' probes ask for this address at once.
+            let routes = BTreeSet::from([OwnRoute::Here(own.base())]);
+            Ok(self.host.netlink.add_routes(&routes).await.map(drop)?)
         })
     }
 
@@ -233,7 +232,11 @@ impl DataPath for Routed {
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
             if let Way::Tunnel | Way::OnlyTunnel | Way::Nowhere = self.way {
-                let guard = self.guard();
+                let mut guard = self.guard();
+                // Where the other hosts' probes are answered.
+                guard.extend(
+                    self.host.own.filter(|_| self.way == Way::Nowhere).map(|own| OwnRoute::Here(own.base())),
+                );
                 let mut made = match &mut self.tunnel {
                     Some(tunnel) => tunnel.sync_new(peers, new).await?,
                     None => 0,
@@ -249,15 +252,13 @@ impl DataPath for Routed {
             let (mut routes, others) = self.host.split(self.way, peers).await?;
             self.status.set_peers(routes.len());
             let Some(tunnel) = &mut self.tunnel else {
-                for (subnet, peer) in &others {
-                    if should_log(&format!("{subnet} is far")) {
-                        warn!(
-                            "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the backend host-gw has no \
-                             tunnel. Set the Backend to {{\"Type\": \"vxlan\", \"DirectRouting\": true}} on all hosts",
-                            peer.public_ip, self.host.external.name
-                        );
-                    }
-                }
+                self.far.set(others.iter().map(|(subnet, peer)| {
+                    format!(
+                        "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the backend host-gw has no \
+                         tunnel. In the network config, set the Backend's Type to vxlan and DirectRouting to true, and restart overlayd on all hosts",
+                        peer.public_ip, self.host.external.name
+                    )
+                }));
                 routes.extend(self.host.without_tunnel(self.host.index(&self.host.external.name).await?));
                 return self.host.keep_routes(Some(peers), &routes).await;
             };

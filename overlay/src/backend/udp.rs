@@ -60,6 +60,10 @@ impl Backend for Udp {
         ""
     }
 
+    fn is_one_flow(&self) -> bool {
+        true
+    }
+
     fn takes_all(&self) -> bool {
         true
     }

@@ -38,6 +38,7 @@ async fn write(config: &Config, why: String) -> Option<()> {
         return None;
     }
     report.complaints = vec![why];
+    report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
     network.keys.put(&key, text, Some(REPORT_TTL_S), Condition::Always).await.ok().map(drop)
 }

@@ -75,8 +75,9 @@ use crate::netconf::NetworkConfig;
 use crate::networks::HostNetworks;
 use crate::node_report::{ENDED, STOPPED};
 use crate::probe::{self, Identity, ProbeContext, Prober};
+use crate::recent_warnings;
 use crate::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
-use crate::repeated_warning::RepeatedWarning;
+use crate::repeated_warning::{RepeatedWarning, log_only};
 use crate::service_manager::tell;
 use crate::twin::{self, Claim, TwinError};
 use crate::types::{Family, HostId};
@@ -143,6 +144,7 @@ async fn start_anew_when_moved(config: &Config, waiting: &[Waiting; 2]) -> Resul
     loop {
         // Dropped, and with it every task, when a signal cancels this.
         let mut tasks = JoinSet::new();
+        recent_warnings::withdraw_lasting();
         let outcome = Box::pin(start(config, waiting, has_moved, &mut mac, &mut tasks)).await;
         // Waits until their sockets are closed, because the next start needs the ports.
         tasks.shutdown().await;
@@ -241,7 +243,7 @@ async fn start(
         (surroundings, endpoint) = HostWatch::new(&netlink, config, family).await?;
     }
     let Endpoint { external, public_ip } = endpoint;
-    let host = surroundings.survey(network.network, backend.vni(), &registry).await?.clone();
+    let host = surroundings.survey(network.network, &*backend, &registry).await?.clone();
     let mut ipv6_host = if let Some(ipv6) = network.ipv6 {
         let left_there = (ipv6_local, ipv6_resumed);
         Some(Ipv6Host::find(&netlink, config, ipv6, &left, &registry, &*backend, left_there).await?)
@@ -342,11 +344,7 @@ async fn start(
     for other in Family::ALL.into_iter().filter(|other| !families.contains(&Some(*other))) {
         leftovers::remove(&netlink, other, &left, backend.vni(), network.nftables).await?;
     }
-    if let Some(before) = previous.subnet.filter(|before| *before != own) {
-        warn!(
-            "this host's subnet is {own} now, and was {before}: restart Docker, so that containers move to the new one"
-        );
-    }
+    setting_up.tell_of_new_subnet(&netlink, own, previous.subnet).await;
     let mut mtu = stack.datapath.mtu();
     let mut source = stack.datapath.source();
     let (mut stacks, mut probed) = (vec![stack], vec![probed]);
@@ -394,6 +392,7 @@ async fn start(
         bridge: bridge.clone(),
     };
     let me = identity(&stacks[0], &probed[0]);
+    let ipv6 = stacks.iter().zip(&probed).nth(1).map(|(stack, context)| identity(stack, context));
     let mut probers = Vec::new();
     for (stack, context) in stacks.iter().zip(probed) {
         let me = identity(stack, &context);
@@ -511,10 +510,10 @@ async fn network_config(
         }
         Err(error @ RegistryError::Config { .. }) => {
             let Some(config) = read_config(&last_good) else { return Err(error) };
-            warn!(
+            log_only(&format!(
                 "the network config is invalid, and the last valid one stays in use, with the Network {}: correct {error}",
                 config.network
-            );
+            ));
             config
         }
         Err(error) => return Err(error),

@@ -15,13 +15,15 @@ use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
 use crate::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S, report_key};
-use crate::probe::Identity;
 use crate::probe::examine::connections;
 use crate::probe::forwarding::shut_devices;
 use crate::probe::watch::in_words;
+use crate::probe::{Identity, encryption};
+use crate::recent_warnings;
 use crate::registry::{Condition, Keys};
 use crate::repeated_warning::standing;
-use crate::types::{Family, Subnet};
+use crate::runtime::Runtime;
+use crate::types::Family;
 
 /// How long the comparison of the kernel with the leases may take. After that the report has the last one's outcome.
 const COMPARISON: Duration = Duration::from_millis(500);
@@ -35,8 +37,8 @@ pub(super) struct Reporter {
     pub(super) keys: Keys,
     pub(super) prefix: String,
     pub(super) me: Identity,
-    /// The IPv6 subnet besides.
-    pub(super) ipv6: Option<Subnet>,
+    /// The same by IPv6, in a network with both families.
+    pub(super) ipv6: Option<Identity>,
     pub(super) netlink: Netlink,
     pub(super) external: External,
     pub(super) renew_margin: Duration,
@@ -109,16 +111,16 @@ impl Reporter {
 
     /// What is wrong where containers have no IPv6 although this host has a subnet for them.
     async fn without_ipv6(&self, containers: Option<&Containers>) -> Result<Option<String>, NetlinkError> {
-        let Some((subnet, containers)) = self.ipv6.zip(containers) else { return Ok(None) };
+        let Some((subnet, containers)) = self.ipv6.as_ref().map(|me| me.subnet).zip(containers) else {
+            return Ok(None);
+        };
         let bridge = containers.name.as_deref().unwrap_or(DOCKER_BRIDGE);
         let found = self.netlink.of(Family::V6).containers(bridge).await?;
         let wanted = format!("{}/{}", subnet.first_host(), subnet.len());
         let has_it = found.is_none_or(|bridge| bridge.addresses.contains(&wanted));
         Ok((!has_it).then(|| {
-            format!(
-                "containers have no IPv6, because {bridge} has no address in {subnet}: start dockerd with --ipv6 --fixed-cidr-v6={subnet}, \
-                 as `cli docker-opts` writes it"
-            )
+            let cure = Runtime::of_bridge(bridge).add_ipv6(subnet);
+            format!("containers have no IPv6, because {bridge} has no address in {subnet}: {cure}")
         }))
     }
 
@@ -134,6 +136,10 @@ impl Reporter {
         }
         let shut = shut_devices(&self.netlink, &self.me).await;
         complaints.extend(shut.iter().chain(&connections()).map(in_words));
+        let mut encryption = Vec::from_iter(encryption::state(&self.me).await);
+        if let Some(ipv6) = &self.ipv6 {
+            encryption.extend(encryption::state(ipv6).await);
+        }
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         NodeReport {
             subnet: self.me.subnet,
@@ -147,6 +153,8 @@ impl Reporter {
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
             complaints,
+            warnings: recent_warnings::now(),
+            encryption,
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::DaemonError;
 use super::stack::Stack;
@@ -15,15 +15,17 @@ use crate::datapath::status::Source;
 use crate::lease::peers::ThisHost;
 use crate::masq::FirewallConfig;
 use crate::masq::basis::{Basis, BasisChoice};
+use crate::net::bridge::Bridge;
 use crate::net::firewall::Firewall;
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::netconf::NetworkConfig;
 use crate::probe::{ProbeContext, SharedSenders};
+use crate::repeated_warning::log_only;
+use crate::runtime::Runtime;
 use crate::shortcut::{self, Half, Reach};
-use crate::types::{DatapathChoice, DeviceName, Subnet};
+use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
 use crate::wire::env::Previous;
-use crate::wire::lease::VXLAN;
 
 /// What holds for every family.
 pub(super) struct SettingUp<'a> {
@@ -39,7 +41,7 @@ impl SettingUp<'_> {
         &self,
         us: ThisHost,
         mut datapath: Box<dyn DataPath>,
-        surroundings: HostWatch,
+        mut surroundings: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, left } = *self;
@@ -68,21 +70,37 @@ impl SettingUp<'_> {
         // The bridge plugin turns it on with the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
             let parameter = sysctl::forwarding(family);
-            warn!(
-                "containers cannot reach other hosts by {family}, because {parameter} is 0: start dockerd, which turns it on, or run \
-                 `sysctl -w {parameter}=1`, which lasts until the next boot"
-            );
+            log_only(&format!(
+                "containers cannot reach other hosts by {family}, because {parameter} is 0: start the container runtime, which turns it on, \
+                 or run `sysctl -w {parameter}=1`, which lasts until the next boot"
+            ));
         }
         let external = &surroundings.endpoint().external;
-        let hides_probes = us.backend != VXLAN && network.backend.wrapping(family).port() != 0;
         let context = ProbeContext {
             heard: SharedSenders::default(),
             wanted,
             uplink: external.name.clone(),
-            knocks_from: hides_probes.then_some(external.address),
+            address: external.address,
+            is_one_flow: network.backend.is_one_flow(),
+            routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
             targets: known_targets,
         };
         Ok((Stack::new(datapath, surroundings, us, targets, grounds), context))
+    }
+
+    /// Says how containers move to the subnet `own`, if the host had another one `before`.
+    pub(super) async fn tell_of_new_subnet(&self, netlink: &Netlink, own: Subnet, before: Option<Subnet>) {
+        let Some(before) = before.filter(|before| *before != own) else { return };
+        let bridges = netlink.of(own.family()).bridges().await.unwrap_or_default();
+        let runtime = match Bridge::of_containers(&bridges, before) {
+            Some(bridge) => Runtime::of_bridge(&bridge.name),
+            None if self.config.cni_conf.is_some() => Runtime::Cni,
+            None => Runtime::Unknown,
+        };
+        log_only(&format!(
+            "this host's subnet is {own} now, and was {before}: {}, so that containers move to the new one",
+            runtime.new_subnet()
+        ));
     }
 
     /// Keeps the shortcut from now on if it is asked for, or removes what an earlier run has left of it. Returns `source` with what there

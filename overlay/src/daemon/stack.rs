@@ -15,7 +15,7 @@ use crate::lease::peers::{Skipped, ThisHost};
 use crate::lease::table::{LeaseTable, News};
 use crate::masq::basis::BasisChoice;
 use crate::mesh::ProbeTarget;
-use crate::repeated_warning::{RepeatedWarning, Trouble, log_warn};
+use crate::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
 use crate::types::{Family, Peer, Subnet};
 use crate::vitals;
 use crate::wire::lease::{Lease, LeaseName};
@@ -46,7 +46,7 @@ pub(super) struct Stack {
     /// The leases that this host's own networks keep out, for `cli health`: others do not see these.
     apart: BTreeMap<Skipped, Trouble>,
     /// What this host reaches past the overlay, in other hosts' subnets.
-    detours: BTreeMap<String, Trouble>,
+    detours: Troubles,
     /// The failure of the last attempts to program the device.
     failing: RepeatedWarning,
     /// Whether all that is wanted is in place, and packets can pass.
@@ -70,7 +70,7 @@ impl Stack {
             targets,
             grounds,
             apart: BTreeMap::new(),
-            detours: BTreeMap::new(),
+            detours: Troubles::default(),
             failing: RepeatedWarning::default(),
             is_ready: false,
         }
@@ -148,7 +148,7 @@ impl Stack {
         let known: BTreeSet<&Skipped> = before.left_out().collect();
         for skip in now.left_out().filter(|skip| !known.contains(skip)) {
             let line = format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
-            log_warn(&line);
+            log_only(&line);
         }
         peer_log::tell(&before.peers, &now.peers);
         vitals::leases(self.table.leases().len());
@@ -162,20 +162,9 @@ impl Stack {
     /// Says which parts of the other hosts' subnets the host's own routes lead past the overlay.
     fn tell_of_detours(&mut self) {
         let detours = self.surroundings.networks().detours(&self.table.verdict().peers);
-        let lines: BTreeSet<String> = detours
-            .map(|route| {
-                format!(
-                    "containers in {route}, cannot be reached from here: delete that route if they should be"
-                )
-            })
-            .collect();
-        self.detours.retain(|line, _| lines.contains(line));
-        for line in lines {
-            self.detours.entry(line).or_insert_with_key(|line| {
-                log_warn(line);
-                Trouble::new(line)
-            });
-        }
+        self.detours.set(detours.map(|route| {
+            format!("containers in {route}, cannot be reached from here: delete that route if they should be")
+        }));
     }
 
     fn mesh_targets(&self) -> Vec<ProbeTarget> {

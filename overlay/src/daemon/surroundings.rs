@@ -10,15 +10,17 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::DaemonError;
+use crate::backend::Backend;
 use crate::backend::claim::of_other_networks;
 use crate::config::Config;
 use crate::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
 use crate::iface::{Interface, public_ip_flag};
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use crate::recent_warnings::{log_lasting, withdraw};
 use crate::registry::{Registry, addresses};
 use crate::repeated_warning::RepeatedWarning;
-use crate::types::{Family, Peer, Subnet, Vni};
+use crate::types::{Family, Peer, Routing, Subnet, Vni};
 use crate::vitals;
 use crate::wire::env::Previous;
 
@@ -37,6 +39,7 @@ pub(super) struct HostWatch {
     /// The overlay network, once the config is known.
     network: Subnet,
     vni: Vni,
+    routing: Routing,
     store: Vec<Reached>,
     /// The addresses at which the store has answered.
     members: BTreeSet<IpAddr>,
@@ -47,6 +50,8 @@ pub(super) struct HostWatch {
     cut_off: RepeatedWarning,
     /// What our own subnet hides from the host.
     hidden: RepeatedWarning,
+    /// What the log has said that the overlay network overlaps, as far as it still does.
+    overlaps: Vec<String>,
 }
 
 impl HostWatch {
@@ -81,12 +86,12 @@ impl HostWatch {
             info!("Defaulting external address to interface address ({public_ip})");
         }
         if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) && *public_ip != external.address {
-            warn!(
+            log_lasting(&format!(
                 "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
                  drop them: give -iface {public_ip}, or leave out -iface",
                 public_ip_flag(underlay),
                 external.address
-            );
+            ));
         }
         if family == Family::V6 {
             netlink.keep_router_advertisements(Some(&external.name)).await;
@@ -97,12 +102,14 @@ impl HostWatch {
             watch: Watch::new(endpoint.clone()),
             network: Subnet::all(family),
             vni: Vni::DEFAULT,
+            routing: Routing::Tunnel,
             store: Vec::new(),
             members: BTreeSet::new(),
             networks: HostNetworks::default(),
             were_good: None,
             cut_off: RepeatedWarning::default(),
             hidden: RepeatedWarning::default(),
+            overlaps: Vec::new(),
         };
         Ok((surroundings, endpoint))
     }
@@ -178,17 +185,17 @@ impl HostWatch {
         HostNetworks::new(network, host.networks).hidden_by_own(own).cloned()
     }
 
-    /// Finds what the host reaches inside the overlay `network`, which has this VNI; the store has just answered.
+    /// Finds what the host reaches inside the overlay `network`, which has this backend; the store has just answered.
     ///
     /// # Errors
     /// When the host has another address by now: waiting for the store may have taken long.
     pub(super) async fn survey(
         &mut self,
         network: Subnet,
-        vni: Vni,
+        backend: &dyn Backend,
         registry: &Registry,
     ) -> Result<&HostNetworks, DaemonError> {
-        (self.network, self.vni) = (network, vni);
+        (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
         let host = self.host().await?;
         let endpoint = choose(&self.wishes, &host)?;
         if endpoint != *self.watch.in_use() {
@@ -213,31 +220,11 @@ impl HostWatch {
     }
 
     /// Warns of what the overlay network overlaps outside our own subnet, where containers' networks are.
-    pub(super) fn warn_of_overlaps(&self, own: Subnet) {
-        const NAMED: usize = 3;
-        for covering in self.networks.covering() {
-            warn!(
-                "the overlay network {} lies inside {covering}: machines there that have the address of a container cannot be \
-                 reached. Write a Network that no host uses to the network config",
-                self.network
-            );
-        }
-        let others: Vec<String> = self
-            .networks
-            .taken()
-            .filter(|r| !own.contains_subnet(r.network) && !self.networks.covering().contains(r))
-            .map(ToString::to_string)
-            .collect();
-        if others.is_empty() {
-            return;
-        }
-        let more = if others.len() > NAMED { ", and others" } else { "" };
-        warn!(
-            "the overlay network {} overlaps {}{more}: no subnets are leased there. Write a Network that no host uses to the \
-             network config",
-            self.network,
-            others[..others.len().min(NAMED)].join("; ")
-        );
+    pub(super) fn warn_of_overlaps(&mut self, own: Subnet) {
+        let now = self.networks.overlaps(self.network, own);
+        self.overlaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
+        now.iter().filter(|line| !self.overlaps.contains(line)).for_each(|line| log_lasting(line));
+        self.overlaps = now;
     }
 
     /// How the host reaches a member of the store.
@@ -288,6 +275,9 @@ impl HostWatch {
         let verdict = self.watch.judge(&self.wishes, &host, Instant::now());
         if let Err(error) = self.find_networks(host).await {
             warn!("{error}");
+        }
+        if !self.overlaps.is_empty() {
+            self.warn_of_overlaps(own);
         }
         match self.networks.hidden_by_own(own) {
             // Unless nothing would be left to lease.
@@ -375,7 +365,11 @@ impl HostWatch {
                 peers.filter(|peer| *peer != Subnet::host(peer.base())).map(reached(ReachedBy::OverlayPeer)),
             );
         }
-        let reached = host.networks.into_iter().chain(self.store.iter().cloned()).chain(others);
+        // Where the operator routes the overlay, routes into it are what it needs.
+        let is_foreign =
+            |r: &Reached| self.routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+        let reached =
+            host.networks.into_iter().filter(is_foreign).chain(self.store.iter().cloned()).chain(others);
         self.networks = HostNetworks::new(self.network, reached);
         Ok(())
     }

@@ -55,8 +55,10 @@ impl Here {
         }
         Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
-            // Another host's container answers a probe, which nobody needs.
-            protocol if protocol == icmp(packet.family) && [from, to].contains(&own) => return None,
+            // Another host's container answers a probe, or its stand-in connects to this host itself. No container needs that to pass.
+            protocol if [icmp(packet.family), TCP].contains(&protocol) && [from, to].contains(&own) => {
+                return None;
+            }
             TCP => Stage::Tcp,
             _ if from == own || to == own => Stage::Echoes,
             _ if self.subnet.contains(to) && self.station != Some(to) => Stage::Container(to),
@@ -118,6 +120,16 @@ mod tests {
         };
         let drops = drops(&here, events);
         drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
+    }
+
+    #[test]
+    fn tcp_to_the_host_itself_is_not_between_containers() {
+        let tcp = |to: IpAddr| {
+            let mut event = event(1, Some(([PEER, to], [50_000, 8473])), "any", true);
+            event.packet.iter_mut().for_each(|packet| packet.protocol = TCP);
+            found(&[event]).len()
+        };
+        assert_eq!((tcp([172, 17, 5, 0].into()), tcp(STATION)), (0, 1));
     }
 
     #[test]

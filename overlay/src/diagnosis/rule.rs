@@ -5,12 +5,16 @@ use std::net::IpAddr;
 
 use super::drops::Stage;
 use crate::masq::docker_table::DOCKER_TABLE;
-use crate::masq::{FirewallConfig, nftables};
+use crate::masq::{FirewallConfig, nftables, tunnel_only};
 use crate::mesh::{Fault, PORT, UNTIL_BOOT};
+use crate::networks::is_overlay_device;
 use crate::types::{Family, Wrapping};
 
 /// The cure where our own rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
+
+/// The cure where our own filter keeps packets from going unencrypted, which nobody is to open.
+const PAST_THE_TUNNEL: &str = "take away the route that leads them past the encrypted tunnel: `ip rule` and `ip route show table all` show it";
 
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,6 +93,9 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     let is_dockers = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
         || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
+    if tunnel_only::is_ours(table, chain) {
+        return PAST_THE_TUNNEL.to_owned();
+    }
     if is_dockers && !wanted.docker {
         return WITH_DOCKER.to_owned();
     }
@@ -118,12 +125,15 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
         }
         (Some(FirewallManager::Ufw), _, Wrapping::Udp(port)) => {
             let way = if *stage == Stage::Leaving { "out" } else { "in" };
-            format!("ufw prepend allow {way} {port}/udp")
+            rule.ufw("", &format!("{way} {port}/udp"))
         }
-        (Some(FirewallManager::Ufw), ..) => {
-            let device = wanted.device;
-            format!("ufw route prepend allow in on {device} && ufw route prepend allow out on {device}")
+        (Some(FirewallManager::Ufw), ..)
+            if wanted.uplink.is_none() && is_overlay_device(wanted.device.as_str()) =>
+        {
+            ["in", "out"].map(|way| rule.ufw(" route", &format!("{way} on {}", wanted.device))).join(" && ")
         }
+        // Packets come through an interface that has others too.
+        (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
         (None, "nft", wrapping) => {
             let packets = match wrapping {
                 Wrapping::Udp(port) => format!("udp dport {port}"),
@@ -168,6 +178,16 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
 }
 
 impl Rule {
+    /// The commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
+    fn ufw(&self, kind: &str, packets: &str) -> String {
+        let prepend = format!("ufw{kind} prepend allow {packets}");
+        if !self.chain.contains("-user-") {
+            return prepend;
+        }
+        // ufw prepends nothing if the user has a rule for the same packets, whatever it does with them. A plain `allow` replaces that one.
+        format!("ufw{kind} allow {packets} && ufw{kind} delete allow {packets} && {prepend}")
+    }
+
     /// Who keeps it: whoever has made the chain, or a chain that is asked before.
     fn keeper(&self) -> Option<FirewallManager> {
         if self.program == "nft" {
@@ -285,10 +305,22 @@ mod tests {
     }
 
     #[test]
+    fn the_filter_of_an_encrypted_network_is_never_to_be_opened() {
+        assert_eq!(
+            said(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[Stage::Containers])[1],
+            PAST_THE_TUNNEL
+        );
+    }
+
+    #[test]
     fn programs_that_keep_rules_are_told() {
         let ufw =
             Rule { before: vec!["-j ufw-before-input".to_owned()], ..filter("INPUT", 0, "policy DROP") };
         assert_eq!(said(&ufw, &[Stage::Arriving])[1], "run: ufw prepend allow in 8472/udp");
+        assert_eq!(
+            said(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
+            "run: ufw allow in 8472/udp && ufw delete allow in 8472/udp && ufw prepend allow in 8472/udp"
+        );
         let firewalld = Rule { program: "nft", table: "firewalld".to_owned(), ..filter("x", 1, "drop") };
         assert_eq!(
             said(&firewalld, &[Stage::Containers])[1],

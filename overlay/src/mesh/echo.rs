@@ -9,7 +9,8 @@
 
 /// Length of an echo datagram.
 pub const ECHO_BYTES: usize = 24;
-const MAGIC: [u8; 4] = *b"WEFT";
+/// What it begins with.
+pub const MAGIC: [u8; 4] = *b"WEFT";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {

@@ -4,15 +4,20 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Wrapping;
+use crate::types::{Routing, Wrapping};
 
 /// A host, as far as containers' packets pass through it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostState {
     /// The UDP port of the tunnel, or 0.
     pub port: u16,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ip_in_ip: bool,
+    #[serde(default)]
+    pub routing: Routing,
+    /// Whether it answers the [port test](super::port_test); `None` if its backend needs none, and from an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answers_port_test: Option<bool>,
     /// The VXLAN network identifier; `None` from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni: Option<u32>,
@@ -52,6 +57,12 @@ pub struct Encryption {
     pub peers: usize,
     /// How long ago it has done so with each of them at least, in seconds.
     pub oldest_handshake_s: u64,
+    /// Seconds between the keepalives that it sends to all peers; 0 for none.
+    #[serde(default)]
+    pub keepalive_s: u16,
+    /// Whether the packet filter is in place that lets the overlay's addresses pass through the tunnel only. Earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_tunnel_only: Option<bool>,
 }
 
 /// Why there is no stand-in for a container on a host.
@@ -105,6 +116,15 @@ pub struct PathDetails {
     /// Whether the peer answers a ping on the underlay. Asked only when it does not answer through the tunnel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers_ping: Option<bool>,
+    /// Whether the peer is reached without a router. Asked only when it does not answer, and the backend's routes depend on that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_in_lan: Option<bool>,
+    /// Whether the peer has answered the [port test](super::port_test); `None` if it was not seen to take part in the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_port_open: Option<bool>,
+    /// Whether WireGuard has counted packets to and from the peer during the probes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_encrypted: bool,
     /// The way between containers, if there is a stand-in on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<Crossing>,

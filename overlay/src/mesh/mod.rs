@@ -8,6 +8,9 @@
 //!
 //! With [`ProbeRequest::containers`] each daemon is also a container of its host for a moment ([`station`]), and the probes
 //! between these take the way of containers' packets. Where the host has the shortcut, further ones test that ([`train`]).
+//! Where probes could open a firewall for each other, the [`port_test`] shows whether each host can begin.
+//!
+//! A daemon that takes long says so at [`started_key`], and `cli` waits for it.
 //!
 //! A request can also be for one daemon only ([`ProbeRequest::only`]): it sends no probes, and its report says that it lives.
 
@@ -15,6 +18,7 @@ pub mod crossing;
 mod echo;
 pub mod heard;
 mod host;
+pub mod port_test;
 mod round;
 pub mod station;
 pub mod train;
@@ -24,13 +28,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::echo::{ECHO_BYTES, Echo};
+pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
 pub use self::host::{
     Crossing, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
 };
 pub use self::round::{ProbeRound, ProbeTarget};
 use crate::types::Subnet;
-use crate::wire::lease::subnet_key;
+use crate::wire::lease::{parse_subnet_key, subnet_key};
 
 /// The version of requests, reports and datagrams.
 pub const VERSION: u32 = 1;
@@ -42,6 +46,7 @@ pub const TTL_S: u64 = 60;
 pub const MAX_DURATION: Duration = Duration::from_secs(50);
 /// The most probes a request may ask for, to each peer.
 pub const MAX_COUNT: u32 = 100;
+const STARTED: &str = "started-";
 
 /// What `cli ping-mesh` asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,6 +193,16 @@ pub fn result_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{}", results_dir(prefix, id), subnet_key(subnet))
 }
 
+/// The key by which a daemon says that its report will come. Earlier releases of `cli` pass over it.
+pub fn started_key(prefix: &str, id: &str, subnet: Subnet) -> String {
+    format!("{}/{STARTED}{}", results_dir(prefix, id), subnet_key(subnet))
+}
+
+/// The subnet in such a key.
+pub fn parse_started_key(key: &str) -> Option<Subnet> {
+    parse_subnet_key(key.rsplit('/').next()?.strip_prefix(STARTED)?)
+}
+
 /// The number in a request's key (full, or its last part); `None` unless it is 16 lower-case hex digits.
 pub fn parse_id(key: &str) -> Option<u64> {
     let name = key.rsplit('/').next()?;
@@ -256,6 +271,8 @@ mod tests {
             result_key("/p", "00ff00ff00ff00ff", subnet),
             "/p/mesh/results/00ff00ff00ff00ff/172.17.71.0-24"
         );
+        let started = started_key("/p", "00ff00ff00ff00ff", subnet);
+        assert_eq!((parse_started_key(&started), parse_subnet_key(&started)), (Some(subnet), None));
         assert_eq!(parse_id("/p/mesh/requests/00ff00ff00ff00ff"), Some(0x00ff_00ff_00ff_00ff));
         for bad in ["", "00FF00FF00FF00FF", "0ff", "+0ff00ff00ff00ff", "00ff00ff00ff00ff0"] {
             assert_eq!(parse_id(bad), None, "{bad}");

@@ -12,7 +12,8 @@ use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
-use tracing::warn;
+
+use crate::recent_warnings::log_lasting;
 
 use super::decode::interface;
 
@@ -26,10 +27,10 @@ pub async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     let (connection, _handle, mut messages) = match rtnetlink::new_multicast_connection(&groups) {
         Ok(parts) => parts,
         Err(error) => {
-            return warn!(
+            return log_lasting(&format!(
                 "changes of {} are noticed only every 10 s, because the kernel does not report them: {error}",
                 devices.join(" and ")
-            );
+            ));
         }
     };
     let is_ours =

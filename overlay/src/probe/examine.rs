@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::forwarding::{detour, hidden, not_forwarding, shut_devices};
+use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
 use super::outside::Outside;
 use super::stand_in::{self, StandIn};
 use super::way::Prober;
@@ -34,7 +34,7 @@ use crate::net::sysctl;
 use crate::net::trace::{TraceScope, Tracing};
 use crate::net::trace_events::{RuleId, TraceEvent};
 use crate::repeated_warning::standing;
-use crate::types::{Family, Subnet, VtepMac};
+use crate::types::{Family, Routing, Subnet, VtepMac};
 
 /// How long answers may take.
 const PATIENCE: Duration = Duration::from_millis(300);
@@ -116,6 +116,10 @@ impl Prober {
                 drops_echoes: false,
             };
         }
+        let route = if lost.echoes { self.found_in_the_underlay(peers).await } else { None };
+        if let Some(certain) = route.as_ref().filter(|route| !route.is_guess) {
+            return Findings { faults: vec![certain.clone()], drops_echoes: false };
+        }
         let stage = match (lost.echoes, lost.containers) {
             (true, _) => Stage::Arriving,
             (false, true) => Stage::Containers,
@@ -123,7 +127,8 @@ impl Prober {
         };
         let faults = match self.found_in_counters(stage, &counted, saved).await {
             Some((fault, drops_echoes)) => return Findings { faults: vec![fault], drops_echoes },
-            None => self.guesses(&lost, peers).await,
+            // Such as a device that the kernel does not let overlayd make. These say themselves what to do.
+            None => route.map_or_else(|| complaints(true), |route| vec![route]),
         };
         Findings { faults, drops_echoes: false }
     }
@@ -131,7 +136,8 @@ impl Prober {
     /// Waits while the peers probe, and gives their kernels something to trace where the tunnel hides probes.
     async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
         for _ in 0..KNOCKS {
-            if let Some(own) = self.surroundings.knocks_from
+            let own = self.surroundings.address;
+            if self.surroundings.is_one_flow
                 && let Err(error) =
                     underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
             {
@@ -262,30 +268,23 @@ impl Prober {
         if !shut.is_empty() {
             return Some(shut);
         }
-        for peer in peers {
-            let fault = match detour(&netlink, &self.surroundings.wanted, peer.subnet).await {
-                None if lost.echoes => {
-                    let hidden = hidden(&netlink, peer.public_ip, &self.surroundings.uplink).await;
-                    hidden.filter(|fault| !fault.is_guess)
-                }
-                fault => fault,
-            };
-            if let Some(fault) = fault {
+        // The operator's routes may lead anywhere.
+        for peer in peers.iter().filter(|_| self.surroundings.routing != Routing::Operator) {
+            if let Some(fault) = detour(&netlink, &self.surroundings.wanted, peer.subnet).await {
                 return Some(vec![fault]);
             }
         }
         None
     }
 
-    /// What may be the reason where nothing certain is found.
-    async fn guesses(&self, lost: &Lost, peers: &[ProbeTarget]) -> Vec<Fault> {
-        if let (true, Some(peer), Ok(netlink)) = (lost.echoes, peers.first(), self.me.netlink())
-            && let Some(route) = hidden(&netlink, peer.public_ip, &self.surroundings.uplink).await
-        {
-            return vec![route];
+    /// A way to one of these peers that does not lead through the interface which overlayd uses; a certain fault before a guess.
+    async fn found_in_the_underlay(&self, peers: &[ProbeTarget]) -> Option<Fault> {
+        let netlink = self.me.netlink().ok()?;
+        let mut found = Vec::new();
+        for peer in peers {
+            found.extend(other_interface(&netlink, peer.public_ip, &self.surroundings).await);
         }
-        // Such as a device that the kernel does not let overlayd make. These say themselves what to do.
-        complaints(true)
+        found.into_iter().min_by_key(|fault| fault.is_guess)
     }
 
     /// The rules that have dropped what comes first on the way of a packet, given the containers that were `tried` without a stand-in. Also

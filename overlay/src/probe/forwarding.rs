@@ -1,16 +1,18 @@
 //! What on this host keeps containers' packets from being forwarded, besides packet filters.
 
+use std::fs::read_to_string;
 use std::net::IpAddr;
 
 use tracing::debug;
 
-use super::Identity;
+use super::{Identity, ProbeContext};
+use crate::diagnosis::interface::OtherInterface;
 use crate::masq::FirewallConfig;
 use crate::mesh::{Fault, UNTIL_BOOT};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
-use crate::networks::{Reached, is_runtime_bridge};
+use crate::networks::{ReachedBy, is_runtime_bridge};
 use crate::types::{Family, Subnet};
 
 /// What there is to say where the kernel forwards nothing.
@@ -62,28 +64,35 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
     faults
 }
 
-/// Whether the kernel sends the tunnel's packets to another host elsewhere than through `uplink`. It certainly should not where a network of
-/// this host has that host's address, as `docker compose` may make one. Otherwise it may be meant to.
-pub(super) async fn hidden(netlink: &Netlink, peer: IpAddr, uplink: &str) -> Option<Fault> {
+/// Whether the kernel's way to another host leads elsewhere than through the interface that overlayd uses.
+pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &ProbeContext) -> Option<Fault> {
+    let netlink = netlink.of(Family::of(peer));
     let index = netlink.interface_towards(peer).await.ok()??;
-    let host = netlink.of(Family::of(peer)).host_state(None, None).await.ok()?;
-    let interface = host.interfaces.iter().find(|interface| interface.index == index)?;
-    let name = &interface.name;
-    let covers = |reached: &&Reached| reached.interface == *name && reached.network.contains(peer);
-    let network = host.networks.iter().find(covers);
-    let (what, cure) = match network {
-        Some(Reached { network, .. }) => (
-            format!(
-                "the host's own network {network} at {name} hides {peer}: nothing is sent there through {uplink}"
-            ),
-            format!("give {name} another network, which contains no host"),
-        ),
-        None => (
-            format!("packets to the host {peer} go through {name} and not through {uplink}"),
-            format!("see what `ip route get {peer}` shows"),
-        ),
+    let host = netlink.host_state(None, None).await.ok()?;
+    let name = &host.interfaces.iter().find(|it| it.index == index && it.name != own.uplink)?.name;
+    let network_of = |interface: &str| {
+        let mut networks = host.networks.iter().filter(|it| matches!(it.by, ReachedBy::Address { .. }));
+        networks.find(|it| it.interface == interface && it.network.contains(peer)).map(|it| it.network)
     };
-    (name != uplink).then_some(Fault { what, cure, is_guess: network.is_none(), ..Fault::default() })
+    let is_bridge = netlink.bridges().await.ok()?.iter().any(|bridge| bridge.index == index);
+    let is_neighbour = netlink.neighbours(name).await.ok()?.iter().any(|(_, ip)| *ip == peer);
+    let found = OtherInterface {
+        peer,
+        name,
+        network: network_of(name),
+        is_bridge_without_peer: is_bridge && !is_neighbour,
+        uplink: &own.uplink,
+        address: own.address,
+        is_in_uplinks_network: network_of(&own.uplink).is_some(),
+        is_strict: peer.is_ipv4() && has_strict_rp_filter(&own.uplink),
+    };
+    Some(found.fault())
+}
+
+/// Whether the kernel drops what arrives at `device` if the answer would leave elsewhere. The higher of two values counts.
+fn has_strict_rp_filter(device: &str) -> bool {
+    let read = |name| read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
+    read("all").max(read(device)).trim() == "1"
 }
 
 /// Whether the kernel sends packets to another host's `subnet` elsewhere than overlayd's routes do. Rules and tables of other programs

@@ -232,6 +232,11 @@ impl StandIn {
         &self.bridge.name
     }
 
+    /// Whether an echo of the request `id` has come from this address.
+    pub(super) fn has_heard(&self, id: u64, from: IpAddr) -> bool {
+        self.with(|state| state.heard.of(id, from) > 0)
+    }
+
     /// Tells the bridge that it is there, as containers do.
     pub(super) fn announce(&self) {
         self.send(&self.station.announcement());

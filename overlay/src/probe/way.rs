@@ -1,23 +1,24 @@
 //! Probes the way of containers' packets, and finds out what on this host is in it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::debug;
 
+use super::encryption::{self, Sessions};
 use super::examine::Findings;
-use super::stand_in::StandIns;
+use super::port_test::{self, Listeners, Tester};
+use super::stand_in::{StandIn, StandIns};
 use super::watch::choose;
 use super::{Identity, ProbeContext, underlay};
 use crate::datapath::status::Source;
 use crate::mesh::station::Station;
-use crate::mesh::{Encryption, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
-use crate::net::wireguard;
-use crate::types::{DeviceName, Subnet, Wrapping};
+use crate::mesh::{Crossing, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
+use crate::types::{Family, Routing, Subnet, Wrapping};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
 const CROSSING: Duration = Duration::from_millis(1300);
@@ -33,13 +34,31 @@ pub struct Prober {
     /// Tells of the shortcut.
     pub(super) status: Arc<dyn Source>,
     pub(super) stand_ins: StandIns,
+    listeners: Listeners,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
 }
 
+/// What the port test has shown, by the bases of the peers' subnets.
+#[derive(Default)]
+struct Ports {
+    /// Whether this host has answered; `None` if the backend needs no test.
+    is_answering: Option<bool>,
+    is_open: BTreeMap<IpAddr, bool>,
+    /// The peers whose datagrams have not arrived here.
+    unheard: BTreeSet<IpAddr>,
+}
+
+impl Ports {
+    fn has_failed(&self, peer: IpAddr) -> bool {
+        self.is_open.get(&peer) == Some(&false) || self.unheard.contains(&peer)
+    }
+}
+
 impl Prober {
     pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
-        Self { me, surroundings, status, stand_ins: StandIns::default(), examining: Mutex::default() }
+        let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
+        Self { me, surroundings, status, stand_ins, listeners, examining: Mutex::default() }
     }
 
     /// The other hosts, as far as they are known.
@@ -47,18 +66,23 @@ impl Prober {
         self.surroundings.targets.borrow().clone().unwrap_or_default()
     }
 
-    /// This host, before anything is found to be wrong.
-    fn state(&self, unprobed: Option<Unprobed>) -> HostState {
+    /// This host, with what was found to be wrong.
+    async fn state(&self, unprobed: Option<Unprobed>, ports: &Ports, findings: Findings) -> HostState {
+        let Findings { faults, drops_echoes } = findings;
         HostState {
             port: self.me.wrapping.port(),
             is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,
+            routing: self.surroundings.routing,
+            answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),
             mtu: self.me.mtu.get(),
-            encryption: self.me.is_encrypted.then(|| encryption(self.me.device)),
+            encryption: encryption::state(&self.me).await,
+            cuts_off: unprobed.is_some()
+                && !drops_echoes
+                && faults.iter().any(|fault| !fault.concerns_some && !fault.is_guess),
             unprobed,
-            drops_echoes: false,
-            cuts_off: false,
-            faults: Vec::new(),
+            drops_echoes,
+            faults,
         }
     }
 
@@ -70,81 +94,147 @@ impl Prober {
         targets: &[ProbeTarget],
         echoes: impl Future<Output = Vec<Probe>>,
     ) -> (Vec<Probe>, HostState) {
-        let begin = Instant::now();
-        let mtu = self.me.mtu.get();
+        let (time, before) = (request.duration().max(CROSSING), Sessions::read(&self.me));
+        let end = Instant::now() + time;
+        let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
+        let station = |peer: &&ProbeTarget| Some((peer.subnet, Station::of(peer.subnet)?.ip));
+        let stations: BTreeMap<Subnet, IpAddr> = peers.iter().filter_map(station).collect();
+        let heard = |peer: IpAddr| self.surroundings.heard.with(|senders| senders.of(id, peer));
+        let stand_in: OnceLock<Arc<StandIn>> = OnceLock::new();
+        // A peer listens for the port test before it sends anything.
+        let is_listening = |peer: IpAddr| {
+            let station =
+                stations.range(..=Subnet::host(peer)).next_back().filter(|(of, _)| of.base() == peer);
+            heard(peer) > 0
+                || stand_in.get().zip(station).is_some_and(|(own, (_, ip))| own.has_heard(id, *ip))
+        };
         let crossings = async {
-            let time = request.duration().max(CROSSING);
-            let stand_in = self.stand_ins.get(&self.me, time + DELAY).await?;
-            let targets = targets.iter().filter(|target| target.skip.is_none());
-            let station = |target: &ProbeTarget| Some((target.subnet, Station::of(target.subnet)?.ip));
-            let stations: BTreeMap<Subnet, IpAddr> = targets.filter_map(station).collect();
-            let send = |to, id, length| stand_in.send_echo(to, id, length);
-            let (mut crossings, has_shortcut) =
-                tokio::join!(stand_in.probe(id, mtu, &stations, time, send), self.stand_in_has_shortcut());
-            if has_shortcut {
-                self.probe_shortcut(&stand_in, id, &stations, &mut crossings).await;
-            }
-            stand_in.count_heard(id, &stations, &mut crossings, (begin + time).into_std()).await;
-            Ok(crossings)
+            let own = self.stand_ins.get(&self.me, time + DELAY).await?;
+            Ok::<_, Unprobed>(self.cross(stand_in.get_or_init(|| own), id, &stations, time, end).await)
         };
         // Also where all is well: rules may be against single containers, which the other probes do not meet.
         let some = choose(targets);
-        let (mut probes, crossings, mut findings) =
-            tokio::join!(echoes, crossings, self.examine(&some, false));
+        let (ports, mut probes, crossings, mut findings) = tokio::join!(
+            biased;
+            self.test_ports(id, &peers, &before, end, is_listening),
+            echoes,
+            crossings,
+            self.examine(&some, false)
+        );
+        drop(stand_in);
+        let after = Sessions::read(&self.me);
         let (crossings, unprobed) = match crossings {
             Ok(crossings) => (crossings, None),
             Err(unprobed) => (BTreeMap::new(), Some(unprobed)),
         };
-        let mut host = self.state(unprobed);
 
-        let heard =
-            |probe: &Probe| self.surroundings.heard.with(|senders| senders.of(id, probe.subnet.base()));
-        let is_lost = |probe: &Probe| match crossings.get(&probe.subnet) {
-            Some(crossing) => crossing.longest == 0 || crossing.heard == 0,
-            // A filter may let answers in and no echoes.
-            None => probe.sent == 0 || probe.received == 0 || heard(probe) == 0,
+        let is_lost = |probe: &Probe| {
+            let peer = probe.subnet.base();
+            // Keepalives hold a closed port open.
+            after.keepalive_s() == 0 && ports.has_failed(peer)
+                || match crossings.get(&probe.subnet) {
+                    Some(crossing) => crossing.longest == 0 || crossing.heard == 0,
+                    // A filter may let answers in and no echoes.
+                    None => probe.sent == 0 || probe.received == 0 || heard(peer) == 0,
+                }
         };
         let fate = |target: &&ProbeTarget| {
             let place = probes.binary_search_by_key(&target.subnet, |probe| probe.subnet);
             place.map_or((false, 0), |place| (!is_lost(&probes[place]), probes[place].received))
         };
-        let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
         peers.sort_by_key(fate);
         let peers: Vec<ProbeTarget> = peers.into_iter().take(EXAMINED).cloned().collect();
         if peers.first().is_some_and(|first| !fate(&first).0) {
             // The other end sees the same, and both are to look at the same time.
-            sleep_until(begin + request.duration().max(CROSSING)).await;
+            sleep_until(end).await;
             findings = self.examine(&peers, true).await;
         }
-        let Findings { faults, drops_echoes } = findings;
-        host.cuts_off = host.unprobed.is_some()
-            && !drops_echoes
-            && faults.iter().any(|fault| !fault.concerns_some && !fault.is_guess);
-        (host.faults, host.drops_echoes) = (faults, drops_echoes);
-        let silent = probes.iter().filter(|probe| probe.sent > 0 && probe.received == 0);
-        let silent: BTreeSet<IpAddr> = silent.map(|probe| probe.public_ip).collect();
-        let answering = if silent.is_empty() {
-            None
-        } else {
-            let pinged = underlay::ping(&silent, rand::random()).await;
-            pinged.inspect_err(|error| debug!("ping: {error}")).ok()
-        };
         for probe in &mut probes {
-            let asked = answering.as_ref().filter(|_| silent.contains(&probe.public_ip));
             probe.way = Some(PathDetails {
-                heard: heard(probe),
-                answers_ping: asked.map(|answering| answering.contains(&probe.public_ip)),
+                heard: heard(probe.subnet.base()),
+                is_port_open: ports.is_open.get(&probe.subnet.base()).copied(),
+                is_encrypted: after.has_carried(&before, probe.subnet),
                 containers: crossings.get(&probe.subnet).copied(),
+                ..PathDetails::default()
             });
         }
-        (probes, host)
+        self.examine_underlay(&mut probes).await;
+        (probes, self.state(unprobed, &ports, findings).await)
     }
-}
 
-/// What the device says of its keys, which the probes have just used.
-fn encryption(device: DeviceName) -> Encryption {
-    let state = wireguard::read(device.as_str());
-    let state = state.inspect_err(|error| debug!("{device}: {error}")).unwrap_or_default();
-    let ages: Vec<u64> = state.peers.values().filter_map(|peer| Some(peer.handshake?.as_secs())).collect();
-    Encryption { peers: ages.len(), oldest_handshake_s: ages.into_iter().max().unwrap_or_default() }
+    /// Probes from the stand-in to those of the peers for `time`, and waits for their probes until `end`.
+    async fn cross(
+        &self,
+        stand_in: &StandIn,
+        id: u64,
+        stations: &BTreeMap<Subnet, IpAddr>,
+        time: Duration,
+        end: Instant,
+    ) -> BTreeMap<Subnet, Crossing> {
+        let send = |to, id, length| stand_in.send_echo(to, id, length);
+        let (mut crossings, has_shortcut) = tokio::join!(
+            stand_in.probe(id, self.me.mtu.get(), stations, time, send),
+            self.stand_in_has_shortcut()
+        );
+        if has_shortcut {
+            self.probe_shortcut(stand_in, id, stations, &mut crossings).await;
+        }
+        stand_in.count_heard(id, stations, &mut crossings, end.into_std()).await;
+        crossings
+    }
+
+    /// Takes part in the port test until `end`, if the backend needs one.
+    async fn test_ports(
+        &self,
+        id: u64,
+        peers: &[&ProbeTarget],
+        sessions: &Sessions,
+        end: Instant,
+        is_listening: impl Fn(IpAddr) -> bool,
+    ) -> Ports {
+        if !self.surroundings.is_one_flow {
+            return Ports::default();
+        }
+        let tunnel = SocketAddr::new(self.surroundings.address, self.me.wrapping.port());
+        let (me, family) = (Tester { id, base: self.me.subnet.base(), tunnel }, Family::of(tunnel.ip()));
+        // The prober of the other family tests those that the tunnel reaches by that.
+        let tested = peers.iter().filter(|peer| {
+            Family::of(peer.public_ip) == family
+                && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
+        });
+        let hosts: BTreeMap<IpAddr, IpAddr> =
+            tested.map(|peer| (peer.subnet.base(), peer.public_ip)).collect();
+        let all = peers.iter().map(|peer| peer.subnet.base()).collect();
+        let listening = self.listeners.listen(me, self.me.public_ip, all);
+        let listening = listening.inspect_err(|error| debug!("answering the port test: {error}")).ok();
+        let is_open = port_test::ask(me, &hosts, end, is_listening).await;
+        let is_open = is_open.inspect_err(|error| debug!("port test: {error}")).unwrap_or_default();
+        let mut ports = Ports { is_answering: Some(listening.is_some()), is_open, unheard: BTreeSet::new() };
+        if let Some(mut unheard) = listening {
+            let is_tested = |peer: &IpAddr| hosts.contains_key(peer);
+            let _ = timeout_at(end, unheard.wait_for(|unheard| !unheard.iter().any(is_tested))).await;
+            ports.unheard = unheard.borrow().iter().copied().filter(is_tested).collect();
+        }
+        ports
+    }
+
+    /// Adds how the underlay reaches the peers that have not answered.
+    async fn examine_underlay(&self, probes: &mut [Probe]) {
+        let is_silent = |probe: &Probe| probe.sent > 0 && probe.received == 0;
+        let silent: BTreeSet<IpAddr> =
+            probes.iter().filter(|probe| is_silent(probe)).map(|probe| probe.public_ip).collect();
+        if silent.is_empty() {
+            return;
+        }
+        let answering = underlay::ping(&silent, rand::random()).await;
+        let answering = answering.inspect_err(|error| debug!("ping: {error}")).ok();
+        let netlink = self.me.netlink().ok().filter(|_| self.surroundings.routing != Routing::Tunnel);
+        for probe in probes.iter_mut().filter(|probe| is_silent(probe)) {
+            let way = probe.way.get_or_insert_default();
+            way.answers_ping = answering.as_ref().map(|answering| answering.contains(&probe.public_ip));
+            if let Some(netlink) = &netlink {
+                way.is_in_lan = netlink.is_next_to(probe.public_ip).await.ok().map(|device| device.is_some());
+            }
+        }
+    }
 }

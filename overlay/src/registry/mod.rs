@@ -34,7 +34,7 @@ pub use self::search::{FoundNetwork, find};
 use crate::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use crate::lease::{LeaseRequest, Reply};
 use crate::netconf::NetworkConfig;
-use crate::repeated_warning::{RepeatedWarning, log_info, log_warn};
+use crate::repeated_warning::{RepeatedWarning, log_info, log_only};
 use crate::types::Subnet;
 use crate::vitals::{heard, measured};
 use crate::wire::config_keys::unknown_keys;
@@ -111,7 +111,7 @@ impl Registry {
         };
         let Some(text) = node.value else { return Err(RegistryError::Directory(key)) };
         for unknown in unknown_keys(&text) {
-            log_warn(&unknown.to_string());
+            log_only(&unknown.to_string());
         }
         let config =
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
@@ -358,7 +358,7 @@ pub async fn addresses(endpoints: &[String]) -> BTreeSet<IpAddr> {
 }
 
 fn warn_of_invalid(key: &InvalidKey) {
-    log_warn(&format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
+    log_only(&format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
 }
 
 fn written(outcome: Result<Node, ClientError>) -> Reply {

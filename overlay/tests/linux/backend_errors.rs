@@ -30,7 +30,7 @@ fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
     let why =
         "containers in 172.17.50.0/24 cannot be reached: their host 10.50.0.9 is not in the LAN of eth0";
     eventually(why, SOON, || daemon.log().contains(why).then_some(()));
-    assert!(daemon.log().contains(r#"Set the Backend to {"Type": "vxlan", "DirectRouting": true}"#));
+    assert!(daemon.log().contains("set the Backend's Type to vxlan and DirectRouting to true"));
     assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
     drop(daemon);
 

@@ -99,7 +99,9 @@ fn each_backend_takes_the_place_of_the_one_before() {
     let _daemon = hosts.ready(0, &["--ip-masq"]);
     let routes = eventually("the routes of before are gone", SOON, || {
         let routes = hosts.ip(0, &["route", "show", "table", "all"]);
-        (!routes.contains("proto 70") && !routes.contains("172.17.")).then_some(routes)
+        // But for the address at which probes are answered.
+        let is_left = |route: &str| route.contains("proto 70") && !route.starts_with("local 172.20.");
+        (!routes.lines().any(is_left) && !routes.contains("172.17.")).then_some(routes)
     });
     assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
 }

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::info;
 
 use self::key::{OwnKey, key_file};
 use self::peers::{Hosts, Mode};
@@ -33,6 +33,7 @@ use crate::datapath::status::{PeerReport, Report, Source};
 use crate::net::netlink::Netlink;
 use crate::net::wireguard::{self, DeviceChange};
 use crate::plan::{Change, KindSpec, LinkSpec};
+use crate::recent_warnings::log_lasting;
 use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey, Wrapping};
 use crate::wire::gojson;
 use crate::wire::lease::WIREGUARD;
@@ -165,6 +166,10 @@ impl Backend for WireGuard {
 
     fn below_mtu_option(&self, _: Family) -> Option<u16> {
         Some(OVERHEAD.1)
+    }
+
+    fn is_one_flow(&self) -> bool {
+        true
     }
 
     fn takes_all(&self) -> bool {
@@ -313,8 +318,8 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     let started = tokio::process::Command::new("wireguard-go").arg(&link.name).output().await;
     match started {
         Ok(output) if output.status.success() => {
-            warn!(
-                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time"
+            log_lasting(
+                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time",
             );
             Ok(())
         }

@@ -1,0 +1,98 @@
+//! What there is to say of a mesh besides its problems: what was seen encrypted, and what could not be tested. Pure.
+
+use std::collections::BTreeMap;
+
+use overlay::mesh::HostState;
+
+use super::{
+    matrix::{Mesh, MeshNode},
+    words::{NOT_ENCRYPTED, some},
+};
+
+impl Mesh {
+    /// A line for each.
+    pub(super) fn notes(&self) -> Vec<String> {
+        [self.encryption(), self.untested_ports(), self.unprobed()].concat()
+    }
+
+    fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
+        let names: Vec<&str> =
+            self.nodes.iter().filter(|node| which(node)).map(|node| node.name.as_str()).collect();
+        (!names.is_empty()).then(|| some(&names))
+    }
+
+    /// On how many paths packets were seen encrypted, and why not on the others.
+    fn encryption(&self) -> Vec<String> {
+        let keys = |node: &MeshNode| node.host.as_ref()?.encryption;
+        let oldest = self.nodes.iter().filter_map(keys).map(|keys| keys.oldest_handshake_s).max();
+        if oldest.is_none() && !self.needs.is_encrypted {
+            return Vec::new();
+        }
+        let (seen, (_, all)) = (self.encrypted.len(), self.reached());
+        let mut lines = vec![match oldest.filter(|_| seen > 0) {
+            Some(oldest) => format!(
+                "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {NOT_ENCRYPTED}"
+            ),
+            None => "encryption was seen on no path".to_owned(),
+        }];
+        if let Some(names) = self.names(|node| node.host.is_some() && keys(node).is_none()) {
+            let cure = if self.needs.is_encrypted {
+                ", although the network config asks for it: restart overlayd there"
+            } else {
+                ""
+            };
+            lines.push(format!("no packets are encrypted at {names}{cure}"));
+        }
+        let unfiltered =
+            [(Some(false), "`cli health` says why"), (None, "overlayd there is of an earlier release")];
+        for (filter, why) in unfiltered {
+            let names = self.names(|node| keys(node).is_some_and(|keys| keys.is_tunnel_only == filter));
+            lines.extend(
+                names.map(|names| format!("no packet filter keeps packets in the tunnel at {names}: {why}")),
+            );
+        }
+        lines
+    }
+
+    /// Where the probes may have opened a stateful firewall for each other.
+    fn untested_ports(&self) -> Vec<String> {
+        let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
+        if hosts.clone().any(|host| host.is_ip_in_ip) {
+            let line = "not tested whether each host can begin: a stateful firewall lets IP protocol 4 in while the host sends some itself";
+            return vec![line.to_owned()];
+        }
+        if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
+            return Vec::new();
+        }
+        let is_untested = |node: &MeshNode| {
+            let needs_test = |host: &HostState| match host.answers_port_test {
+                Some(answers) => !answers,
+                None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
+            };
+            node.host.as_ref().is_none_or(needs_test)
+        };
+        let line = |names| {
+            format!(
+                "not tested whether the tunnel's port lets in what others begin at {names}: that takes an overlayd of this release with \
+                 CAP_NET_RAW"
+            )
+        };
+        self.names(is_untested).map(line).into_iter().collect()
+    }
+
+    /// Why containers' packets were not probed where they were not, one line for each reason.
+    fn unprobed(&self) -> Vec<String> {
+        let mut notes: BTreeMap<(&str, String), Vec<&str>> = BTreeMap::new();
+        let nodes = self.nodes.iter().map(|node| ("", node));
+        let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
+        for (family, node) in nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none()) {
+            if let Some(why) = node.unprobed() {
+                notes.entry((family, why)).or_default().push(&node.name);
+            }
+        }
+        let line = |((family, why), names): ((&str, String), Vec<&str>)| {
+            format!("no container's {family}packets probed at {}: {why}", some(&names))
+        };
+        notes.into_iter().map(line).collect()
+    }
+}

@@ -1,0 +1,64 @@
+//! What the WireGuard device shows of the packets that it has encrypted.
+
+use std::collections::BTreeMap;
+
+use tracing::debug;
+
+use super::Identity;
+use crate::mesh::Encryption;
+use crate::net::firewall::tunnel_only::{self, FilterState};
+use crate::net::wireguard::{self, PeerState};
+use crate::types::{Family, Subnet};
+
+/// The device's peers at one moment, by their subnets of one family. There are none where the backend does not encrypt.
+#[derive(Default)]
+pub(super) struct Sessions(BTreeMap<Subnet, PeerState>);
+
+impl Sessions {
+    pub(super) fn read(me: &Identity) -> Self {
+        if !me.is_encrypted {
+            return Self::default();
+        }
+        let state = wireguard::read(me.device.as_str());
+        let state = state.inspect_err(|error| debug!("{}: {error}", me.device)).unwrap_or_default();
+        let by_subnet = state
+            .peers
+            .values()
+            .flat_map(|peer| peer.allowed.iter().map(move |subnet| (*subnet, peer.clone())));
+        Self(by_subnet.filter(|(subnet, _)| subnet.family() == me.subnet.family()).collect())
+    }
+
+    /// Whether the device has both sent to and received from the host of `subnet` since `before`.
+    pub(super) fn has_carried(&self, before: &Self, subnet: Subnet) -> bool {
+        self.0.get(&subnet).zip(before.0.get(&subnet)).is_some_and(|(now, then)| {
+            now.handshake.is_some()
+                && now.sent_bytes > then.sent_bytes
+                && now.received_bytes > then.received_bytes
+        })
+    }
+
+    /// The family of the packets in which it sends to that host. One device may carry both families.
+    pub(super) fn underlay(&self, subnet: Subnet) -> Option<Family> {
+        Some(Family::of(self.0.get(&subnet)?.endpoint?.ip()))
+    }
+
+    /// Seconds between keepalives; 0 unless it sends them to every peer.
+    pub(super) fn keepalive_s(&self) -> u16 {
+        self.0.values().map(|peer| peer.keepalive_s).min().unwrap_or_default()
+    }
+}
+
+/// The host's keys and its filter as they are now; `None` where the backend does not encrypt.
+pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
+    if !me.is_encrypted {
+        return None;
+    }
+    let sessions = Sessions::read(me);
+    let ages: Vec<u64> = sessions.0.values().filter_map(|peer| Some(peer.handshake?.as_secs())).collect();
+    Some(Encryption {
+        peers: ages.len(),
+        oldest_handshake_s: ages.into_iter().max().unwrap_or_default(),
+        keepalive_s: sessions.keepalive_s(),
+        is_tunnel_only: Some(matches!(tunnel_only::state(me.network).await, FilterState::InPlace { .. })),
+    })
+}

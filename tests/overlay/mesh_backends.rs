@@ -1,0 +1,219 @@
+//! Backends by faults: `cli ping-mesh` names the cause in the backend's own terms, the cure that it prints is carried out, and the mesh is
+//! complete afterwards.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
+use weft_tests::nodes::CONFIG_KEY;
+use weft_tests::scene::SOON;
+use weft_tests::wait::wait_for;
+
+use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
+
+/// The second host's address behind a router, and the one that NAT gives it.
+const FAR: &str = "10.78.0.13";
+const TRANSLATED: &str = "192.168.31.200";
+
+fn config(backend: &str) -> String {
+    CONFIG.replace("vxlan", backend)
+}
+
+/// Waits until the mesh is broken and the command says all of these words. Returns its output.
+fn broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
+    wait_for("the cause to be named", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        let text = out.exits(1)?;
+        ensure!(words.iter().all(|words| text.contains(words)), "{out}\nwithout {words:#?}");
+        Ok(text.to_owned())
+    })
+}
+
+/// Carries out the cures in an output: commands for hosts, and a new network config with a restart of overlayd.
+fn follow(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
+    for host in &pair.fabric.hosts {
+        let sign = format!("run on {}: ", host.address);
+        text.lines().filter_map(|line| line.split_once(&sign)).try_for_each(|(_, line)| shell(host, line))?;
+    }
+    if let Some((_, line)) = text.lines().find_map(|line| line.split_once("after you run: cli set ")) {
+        let (key, value) = line.split_once(' ').context("no value")?;
+        pair.cli(&["set", key, value.trim_matches('\'')])?.ok()?;
+        pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
+    }
+    Ok(())
+}
+
+/// Waits until the mesh is complete, and the containers reach each other. Returns the command's output.
+fn complete(pair: &ContainerPair<'_>) -> Result<String> {
+    let text = wait_for("a complete mesh", SOON, || Ok(pair.cli(&["ping-mesh"])?.ok()?.to_owned()))?;
+    for (from, to) in [(0, 1), (1, 0)] {
+        wait_for("an echo between containers", SOON, || {
+            ping(&pair.boxes[from].ns, pair.boxes[to].address, 56)
+        })?;
+    }
+    Ok(text)
+}
+
+/// Both hosts get an ordinary firewall, which lets in answers only. What they have sent before, and the probes, hold it open.
+fn mend_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::start(&fabric, &config(backend), &[])?;
+    complete(&pair)?;
+    for host in &fabric.hosts {
+        shell(
+            host,
+            "iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT; iptables -P INPUT DROP",
+        )?;
+    }
+    let cures =
+        [A, B].map(|host| format!("run on {host}: iptables -I INPUT -p udp --dport {port} -j ACCEPT"));
+    let text = broken(&pair, &[&cures[0], &cures[1], "0 of 2 paths"])?;
+    ensure!(!text.contains("Keepalive") && (port == 8472 || !text.contains("8472")), "{text}");
+    follow(&mut pair, &text)?;
+    complete(&pair).map(drop)
+}
+
+#[test]
+fn vxlan_behind_stateful_firewalls() -> Result<()> {
+    mend_stateful_firewalls("vxlan", 8472)
+}
+
+#[test]
+fn wireguard_behind_stateful_firewalls() -> Result<()> {
+    mend_stateful_firewalls("wireguard", 51820)
+}
+
+#[test]
+fn udp_behind_stateful_firewalls() -> Result<()> {
+    mend_stateful_firewalls("udp", 8285)
+}
+
+/// Moves the second host into a LAN of its own behind the router.
+fn behind_the_router(fabric: &Fabric) -> Result<()> {
+    let Host { ns, port, .. } = &fabric.hosts[1];
+    fabric.outside.ip(&format!("link set {port} nomaster"))?;
+    fabric.outside.ip(&format!("address add 10.78.0.1/24 dev {port}"))?;
+    fabric.outside.sysctl("net/ipv4/ip_forward", "1")?;
+    ns.ip("-4 address flush dev eth0")?;
+    ns.ip(&format!("address add {FAR}/24 dev eth0"))?;
+    ns.ip("route replace default via 10.78.0.1").map(drop)
+}
+
+#[test]
+fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    behind_the_router(&fabric)?;
+    fabric.outside.ip(&format!("address add {TRANSLATED}/24 dev br0"))?;
+    fabric.outside.nft(&format!(
+        "table ip nat {{
+            chain out {{ type nat hook postrouting priority 100; ip saddr {FAR} ip daddr != {ROUTER} snat to {TRANSLATED}; }}
+            chain in {{ type filter hook input priority 0; ip daddr {TRANSLATED} drop; }}
+        }}\n"
+    ))?;
+    let mut pair =
+        ContainerPair::start(&fabric, &config("wireguard"), &[&format!("-public-ip={TRANSLATED}")])?;
+    let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} lets in only answers");
+    let words = [closed.as_str(), r#""PersistentKeepaliveInterval":25"#, "1 of 2 paths\n"];
+    broken(&pair, &words)?;
+    // What the first probes have opened does not mislead the next.
+    let text = broken(&pair, &words)?;
+    follow(&mut pair, &text)?;
+    complete(&pair).map(drop)
+}
+
+#[test]
+fn host_gw_across_a_router_gets_a_tunnel() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    behind_the_router(&fabric)?;
+    let mut pair = ContainerPair::start(&fabric, &config("host-gw"), &[])?;
+    let text = broken(&pair, &[&format!("{FAR} is not in the LAN of {A}, and the backend has no tunnel")])?;
+    ensure!(!text.contains("firewall"), "{text}");
+    pair.says_in_health("DirectRouting")?;
+    follow(&mut pair, &text)?;
+    complete(&pair).map(drop)
+}
+
+#[test]
+fn alloc_gets_its_routes_and_nobody_complains_of_them() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::start(&fabric, &config("alloc"), &[])?;
+    let text = broken(
+        &pair,
+        &[&format!("run on {A}: ip route replace "), &format!("run on {B}: ip route replace ")],
+    )?;
+    follow(&mut pair, &text)?;
+    complete(&pair)?;
+    // As in a cloud, whose router has the routes.
+    fabric.outside.sysctl("net/ipv4/ip_forward", "1")?;
+    for (node, other) in [(0, 1), (1, 0)].map(|(a, b)| (&pair.nodes[a], &pair.nodes[b])) {
+        fabric.outside.ip(&format!("route add {}/24 via {}", node.env.base, node.host.address))?;
+        other.host.ns.ip(&format!("route replace {}/24 via {ROUTER}", node.env.base))?;
+    }
+    pair.nodes[0].stop()?;
+    pair.nodes[0].start()?;
+    complete(&pair)?;
+    pair.says_in_health("hosts: 2 of 2 report, no problems\n")?;
+    let log = pair.nodes[0].process()?.log();
+    ensure!(!log.contains("overlaps"), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_vpn_gets_iface_and_a_second_card_rp_filter() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let host = &fabric.hosts[1];
+    shell(
+        host,
+        "ip link add tun0 up type veth peer name far; ip link set far up; ip address add 10.8.0.6/24 dev tun0",
+    )?;
+    let mut pair = ContainerPair::start(&fabric, CONFIG, &["-iface=tun0"])?;
+    let text = broken(
+        &pair,
+        &[&format!("uses the address 10.8.0.6 of tun0, but this host reaches {A} through eth0")],
+    )?;
+    let flag = text.split("restart overlayd with ").nth(1).and_then(|rest| rest.split(' ').next());
+    pair.nodes[1].stop()?;
+    pair.nodes[1].start_with(&[flag.with_context(|| text.clone())?])?;
+    complete(&pair)?;
+
+    // Packets leave by a second card in the same LAN, and arrive at the first.
+    for (name, value) in [("rp_filter", "1"), ("arp_ignore", "1"), ("arp_announce", "2")] {
+        host.ns.sysctl(&format!("net/ipv4/conf/all/{name}"), value)?;
+    }
+    fabric.outside.ip(&format!("link add second type veth peer name eth1 netns {}", host.ns.name()))?;
+    fabric.outside.ip("link set second master br0 up")?;
+    shell(
+        host,
+        &format!("ip link set eth1 up; ip address add 192.168.31.165/24 dev eth1; ip route add {A} dev eth1"),
+    )?;
+    let text = broken(&pair, &[&format!("run on {B}: sysctl -w net.ipv4.conf.eth0.rp_filter=2")])?;
+    follow(&mut pair, &text)?;
+    complete(&pair).map(drop)
+}
+
+#[test]
+fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
+    let is_encrypted = |pair: &ContainerPair<'_>| -> Result<bool> {
+        let health: Value = serde_json::from_str(pair.cli(&["health", "-o", "json"])?.ok()?)?;
+        health["overlay"]["encrypted"].as_bool().with_context(|| health.to_string())
+    };
+    pair.cli(&["set", CONFIG_KEY, &config("wireguard")])?.ok()?;
+    let text = complete(&pair)?;
+    ensure!(
+        text.contains("encryption was seen on no path") && text.contains("restart overlayd there"),
+        "{text}"
+    );
+    pair.says_in_health("they do not encrypt")?;
+    ensure!(!is_encrypted(&pair)?);
+
+    pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
+    let text = complete(&pair)?;
+    ensure!(
+        text.contains("seen encrypted on 2 of 2 paths") && text.contains("not covered: published ports"),
+        "{text}"
+    );
+    pair.says_in_health("encryption: seen on 2 of 2 paths; not covered: published ports")?;
+    ensure!(is_encrypted(&pair)?);
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! Two hosts with containers, and what `cli ping-mesh` says of them.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Container, Fabric, Host, ROUTER, ping};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::programs;
+use weft_tests::scene::SOON;
+use weft_tests::wait::wait_for;
+
+pub(crate) const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+pub(crate) const A: &str = "192.168.31.63";
+pub(crate) const B: &str = "192.168.31.65";
+
+/// Two hosts with a container each, which reach each other.
+pub(crate) struct ContainerPair<'f> {
+    pub(crate) fabric: &'f Fabric,
+    pub(crate) nodes: Vec<Node<'f>>,
+    pub(crate) boxes: Vec<Container>,
+    pub(crate) overlay: Overlay<'f>,
+}
+
+impl<'f> ContainerPair<'f> {
+    /// `flags` are for the second host's overlayd.
+    pub(crate) fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
+        Self::of(fabric, CONFIG, flags)
+    }
+
+    /// The same in a network with this config.
+    pub(crate) fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
+        let pair = Self::start(fabric, config, flags)?;
+        pair.whole()?;
+        Ok(pair)
+    }
+
+    /// The same, whether they reach each other or not.
+    pub(crate) fn start(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
+        let overlay = Overlay::new(fabric, config)?;
+        let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
+        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+        Ok(Self { fabric, nodes, boxes, overlay })
+    }
+
+    /// `cli` on a machine outside.
+    pub(crate) fn command(&self, args: &[&str]) -> Result<Command> {
+        let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
+        command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        Ok(command)
+    }
+
+    pub(crate) fn cli(&self, args: &[&str]) -> Result<Output> {
+        command::run(&mut self.command(args)?)
+    }
+
+    /// Waits until the containers reach each other and the command says so.
+    pub(crate) fn whole(&self) -> Result<()> {
+        wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
+        wait_for("a whole mesh", SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            ensure!(out.ok()?.ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n"), "{out}");
+            ensure!(out.stdout.lines().count() == 4, "more than the matrix and the verdict: {out}");
+            Ok(())
+        })
+    }
+
+    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, W
+    /// for its first address, and S6 for the second IPv6 subnet.
+    pub(crate) fn told(&self, lines: &[&str]) -> Result<Output> {
+        let env = &self.nodes[1].env;
+        let subnet = format!("{}/24", env.base);
+        let first = env.bip.trim_end_matches("/24");
+        let ipv6 = env.ipv6_bip.as_deref().unwrap_or_default().replace("1/64", "/64");
+        let expected: Vec<String> = lines
+            .iter()
+            .map(|line| {
+                line.replace("<S>", &subnet).replace("<S6>", &ipv6).replace("<W>", first).replace('"', "")
+            })
+            .collect();
+        let mut last = None;
+        // What has just been changed may still be seen by the daemons, and connections may still be known.
+        wait_for(&format!("the lines {expected:#?}"), SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
+            ensure!(said == expected, "{out}\ninstead of\n{}", expected.join("\n"));
+            last = Some(out);
+            Ok(())
+        })?;
+        last.context("no output")
+    }
+
+    /// Waits until a line of the command has these words, and none speaks of a firewall or of an error's number.
+    pub(crate) fn says(&self, code: i32, words: &str) -> Result<()> {
+        let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
+        wait_for("the cause to be named", SOON, || {
+            let out = self.cli(&["ping-mesh"])?;
+            ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
+            ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
+            Ok(())
+        })
+    }
+
+    pub(crate) fn says_in_health(&self, words: &str) -> Result<()> {
+        wait_for("the cause in cli health", SOON, || {
+            let out = self.cli(&["health"])?;
+            ensure!(out.stdout.contains(words), "{out}\ninstead of\n{words}");
+            Ok(())
+        })
+    }
+
+    /// Runs the command that an output shows for the second host, after which all must be well.
+    pub(crate) fn mend(&self, out: &Output) -> Result<()> {
+        self.run_shown(out)?;
+        self.whole()
+    }
+
+    pub(crate) fn run_shown(&self, out: &Output) -> Result<()> {
+        let sign = format!("run on {B}: ");
+        let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
+        shell(&self.fabric.hosts[1], line)
+    }
+}
+
+/// Runs a line as somebody would who has copied it.
+pub(crate) fn shell(host: &Host, line: &str) -> Result<()> {
+    let mut shell = host.ns.command("/bin/sh")?;
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    command::run(shell.args(["-ec", line]).env("PATH", path))?.ok().map(drop)
+}
