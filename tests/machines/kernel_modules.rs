@@ -66,7 +66,16 @@ network ipip '"Backend":{"Type":"ipip"}'
 containers; flows ipip ${ipv4}2; remove_containers
 kill $a $b; wait $a $b
 
+# Without the module the workers carry the packets, as they do in some networks before Linux 6.0.
+modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/etc/modprobe.d/no-vxlan.conf
 start_both '"Backend":{"Type":"vxlan"}'; leased
+ip -n a -d link show flannel.1 | grep 'tun type tap'
+containers; flows 'to the workers' ${ipv4}2; remove_containers
+kill $a $b; wait $a $b
+rm /etc/modprobe.d/no-vxlan.conf
+
+start_both '"Backend":{"Type":"vxlan"}'; leased
+ip -n a -d link show flannel.1 | grep 'vxlan external'
 containers; flows VXLAN ${ipv4}2; ipsec
 "#;
 
@@ -81,7 +90,7 @@ fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
     ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
-    for way in ["WireGuard", "ipip", "VXLAN"] {
+    for way in ["WireGuard", "ipip", "to the workers", "VXLAN"] {
         ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
     }
     ensure!(shown.contains("with IPsec, sent unencrypted: 0\n"), "{shown}");

@@ -10,8 +10,8 @@ use crate::command;
 use crate::prepared;
 use crate::programs;
 
-/// A machine boots in ten seconds, and in a minute where everything else is busy.
-const LIMIT: Duration = Duration::from_secs(600);
+/// A machine that has two minutes of work takes six where everything else is busy.
+const LIMIT: Duration = Duration::from_secs(1000);
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh

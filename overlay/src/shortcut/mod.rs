@@ -12,7 +12,7 @@ mod places;
 mod switch;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 
 use overlay_bpf::vxlan::End;
@@ -88,11 +88,9 @@ async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChan
         Reach::Uplink { end, peers } => (Some(end), peers),
     };
     let loaded = tokio::task::spawn_blocking(move || Programs::load(&peers)).await;
-    let programs =
-        loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied => format!("it needs Linux 5.10, and root or CAP_BPF: {error}"),
-            _ => format!("it needs Linux 5.10: {error}"),
-        })?;
+    let programs = loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+        format!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
+    })?;
     let changes =
         WiringChanges::open().map_err(|error| format!("the kernel does not report new ports: {error}"))?;
     Ok((Arc::new(programs), tunnel, changes))

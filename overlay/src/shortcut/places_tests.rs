@@ -1,3 +1,5 @@
+//! Where the programs belong, for hosts with made-up devices.
+
 use super::*;
 use crate::net::traffic_control::Slot;
 use crate::types::Vni;

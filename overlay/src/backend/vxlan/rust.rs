@@ -31,7 +31,6 @@ use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::repeated_warning::{log_warn, should_log};
-use crate::shortcut::Reach;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use crate::vitals;
 use crate::wire::handover::Handover;
@@ -302,10 +301,6 @@ impl Drop for RustVxlan {
 impl DataPath for RustVxlan {
     fn device(&self) -> &str {
         self.device.name()
-    }
-
-    fn reach(&self) -> Reach {
-        Reach::Nowhere("overlayd carries the packets itself")
     }
 
     fn mtu(&self) -> Mtu {
