@@ -141,7 +141,7 @@ impl KernelVxlan {
         let tunnel =
             Tunnel::load(job, external.address, &vxlan.peers).map_err(|error| match error.kind() {
                 std::io::ErrorKind::PermissionDenied => {
-                    format!("BPF: {error}; run overlayd as root or with CAP_BPF")
+                    format!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
                 }
                 _ => format!("BPF: {error}"),
             })?;
