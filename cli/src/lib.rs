@@ -16,10 +16,12 @@ mod exit;
 mod flannel_plugin;
 mod give_keys;
 mod health;
+mod host_names;
 mod keys;
 mod login;
 mod migrate;
 mod output;
+mod own_cluster;
 mod ping_mesh;
 mod pki;
 mod replace;
@@ -84,7 +86,12 @@ fn run(words: &[OsString], users: Api) -> ExitCode {
         return v3::etcdctl(&words);
     }
     let done = match Cli::try_parse_from(&words) {
-        Ok(cli) => dispatch(cli.command),
+        Ok(mut cli) => {
+            if let Command::Health(args) = &mut cli.command {
+                args.as_etcdctl = command == "cluster-health";
+            }
+            dispatch(cli.command)
+        }
         Err(error) => return usage(error, &words),
     };
     done.unwrap_or_else(|error| {

@@ -43,6 +43,8 @@ network() { # BACKEND KEYS
     echo "$1: $(ip -n a -o link show type $1)"
 }
 
+# What a killed wireguard-go leaves. Nobody listens there.
+mkdir -p /run/wireguard; : >/run/wireguard/flannel-wg.sock
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
 # One takes a new key while the other sends. WireGuard holds 128 packets meanwhile, which is a minute of these.
@@ -64,7 +66,16 @@ network ipip '"Backend":{"Type":"ipip"}'
 containers; flows ipip ${ipv4}2; remove_containers
 kill $a $b; wait $a $b
 
+# Without the module the workers carry the packets, as they do in some networks before Linux 6.0.
+modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/etc/modprobe.d/no-vxlan.conf
 start_both '"Backend":{"Type":"vxlan"}'; leased
+ip -n a -d link show flannel.1 | grep 'tun type tap'
+containers; flows 'to the workers' ${ipv4}2; remove_containers
+kill $a $b; wait $a $b
+rm /etc/modprobe.d/no-vxlan.conf
+
+start_both '"Backend":{"Type":"vxlan"}'; leased
+ip -n a -d link show flannel.1 | grep 'vxlan external'
 containers; flows VXLAN ${ipv4}2; ipsec
 "#;
 
@@ -76,13 +87,10 @@ fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
     )?;
     ensure!(shown.contains("\nexit status 0\n"), "{shown}");
     let (wireguard, ipip) = shown.split_once("\nwireguard: ").unwrap_or_default();
-    ensure!(
-        wireguard.contains("packets between the hosts are encrypted, with keys that are at most "),
-        "{shown}"
-    );
+    ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
-    for way in ["WireGuard", "ipip", "VXLAN"] {
+    for way in ["WireGuard", "ipip", "to the workers", "VXLAN"] {
         ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
     }
     ensure!(shown.contains("with IPsec, sent unencrypted: 0\n"), "{shown}");

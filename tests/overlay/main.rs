@@ -1,6 +1,7 @@
 //! The program `overlayd` from outside: hosts and containers in network namespaces, with a real store.
 
 mod cni;
+mod cni_commands;
 mod datapath;
 mod datapath_life;
 mod datapath_mixed;
@@ -10,9 +11,12 @@ mod firewall;
 mod health;
 mod leases;
 mod mesh;
+mod mesh_backends;
 mod mesh_faults;
+mod mesh_pair;
 mod mirror;
 mod networks;
+mod node_certificates;
 mod operating_the_shortcut;
 mod own_networks;
 mod real_etcd;

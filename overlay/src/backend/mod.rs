@@ -42,7 +42,8 @@ use crate::datapath::status::Source;
 use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::shortcut::Reach;
-use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Subnet, TypeError, Vni, Wrapping};
+use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Routing, Subnet, TypeError, Vni, Wrapping};
+use crate::wire::config_keys::likely_backend;
 use crate::wire::gojson;
 
 /// A backend with its options in the network config.
@@ -58,6 +59,16 @@ pub trait Backend: fmt::Debug + Send + Sync {
     /// In what other hosts' packets of this family arrive.
     fn wrapping(&self, _family: Family) -> Wrapping {
         Wrapping::Bare
+    }
+
+    /// Whether its UDP packets leave from the port that they go to, so that firewalls take both directions for one flow.
+    fn is_one_flow(&self) -> bool {
+        false
+    }
+
+    /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets go beside a tunnel.
+    fn routing(&self) -> Routing {
+        Routing::Tunnel
     }
 
     /// By how many bytes the MTU for containers' packets of this family is less than `Backend.MTU`; `None` if it has no such option.
@@ -205,11 +216,17 @@ pub enum BackendError {
     )]
     Unsupported(String),
     /// A backend that flannel does not have either.
-    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to \"vxlan\"")]
+    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to {advice}", advice = advice(.0))]
     Unknown(String),
     /// One of its options is wrong.
     #[error("error decoding {backend} backend config: {why}")]
     Options { backend: &'static str, why: String },
+}
+
+/// What to write instead of an unknown `Backend.Type`.
+fn advice(given: &str) -> String {
+    let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
+    likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
 }
 
 /// Those of flannel that are for one cloud, or need programs of the user's.

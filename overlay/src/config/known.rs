@@ -85,6 +85,12 @@ pub const FLAGS: &[Flag] = &[
         "file, as /etc/cni/net.d/10-weft.conflist, that tells containerd, podman and other runtimes with CNI the subnet; default is none",
     ),
     flag(
+        "cni-state-dir",
+        Kind::Value,
+        "",
+        "directory, as /var/lib/weft/cni, for the subnet of an overlayd that is not root; `cli cni-list` then writes -cni-conf; default is none",
+    ),
+    flag(
         "subnet-lease-renew-margin",
         Kind::Value,
         "60",
@@ -134,6 +140,12 @@ pub const FLAGS: &[Flag] = &[
     flag("log-level", Kind::Value, "info", "error, warn, info, debug or trace"),
     flag("log-format", Kind::Value, "text", "text or json"),
     flag("v", Kind::Value, "0", "flanneld's verbosity: 1 to 3 mean -log-level debug, more means trace"),
+    flag(
+        "filter-only",
+        Kind::Bool,
+        "false",
+        "set the packet filter of an encrypted network as it was saved (-saved-subnet-file) and exit; for the boot",
+    ),
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 

@@ -62,6 +62,8 @@ pub struct Config {
     pub saved_subnet_file: Option<PathBuf>,
     /// Where the CNI configuration goes, if container runtimes are to have one.
     pub cni_conf: Option<PathBuf>,
+    /// Where overlayd's own CNI list is, if root writes `cni_conf`.
+    pub cni_state_dir: Option<PathBuf>,
     /// How long before expiry the lease is renewed.
     pub renew_margin: Duration,
     /// Where the health server listens, if it does.
@@ -111,6 +113,8 @@ pub enum LogFormat {
 /// What the command line asks for.
 pub enum Command {
     Run(Box<Config>),
+    /// `-filter-only`.
+    SetFilter(Box<Config>),
     Version,
     Help,
 }
@@ -176,7 +180,8 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
-    check(&parsed).map(|config| Command::Run(Box::new(config)))
+    let command = if parsed.bool("filter-only") { Command::SetFilter } else { Command::Run };
+    check(&parsed).map(|config| command(Box::new(config)))
 }
 
 fn check(parsed: &Parsed) -> Result<Config, UsageError> {
@@ -242,6 +247,7 @@ fn check(parsed: &Parsed) -> Result<Config, UsageError> {
             .value("saved-subnet-file")
             .map(|file| saved_subnet_file(file, Path::new(text(parsed, "subnet-file")))),
         cni_conf: cni_conf(parsed)?,
+        cni_state_dir: parsed.value("cni-state-dir").map(PathBuf::from),
         renew_margin: Duration::from_secs(margin_min * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
@@ -379,7 +385,7 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 
 /// Every setting, as the log shows it at the start: all but the password.
 fn settings(parsed: &Parsed) -> String {
-    let shown = FLAGS.iter().filter(|flag| flag.name != "etcd-password" && flag.name != "version");
+    let shown = FLAGS.iter().filter(|flag| !["etcd-password", "filter-only", "version"].contains(&flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),

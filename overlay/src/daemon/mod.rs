@@ -1,6 +1,6 @@
 //! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure.
 //!
-//! 1. choose the external interface and address
+//! 1. set the filter of a network that was encrypted when overlayd ran last; choose the external interface and address
 //! 2. resume our own data path, if an earlier run used it
 //! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was, if the lease is still
 //!    valid
@@ -28,6 +28,7 @@ mod second_stack;
 mod setting_up;
 mod stack;
 mod surroundings;
+mod tunnel_filter;
 mod upkeep;
 
 use std::path::Path;
@@ -52,6 +53,8 @@ use self::second_stack::Ipv6Host;
 use self::setting_up::SettingUp;
 use self::stack::Stack;
 use self::surroundings::HostWatch;
+use self::tunnel_filter::TunnelFilter;
+pub use self::tunnel_filter::set_saved_filter;
 use self::upkeep::Upkeep;
 use crate::backend::claim::VniClaim;
 use crate::backend::vxlan::rust::HostOptions;
@@ -72,8 +75,9 @@ use crate::netconf::NetworkConfig;
 use crate::networks::HostNetworks;
 use crate::node_report::{ENDED, STOPPED};
 use crate::probe::{self, Identity, ProbeContext, Prober};
+use crate::recent_warnings;
 use crate::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
-use crate::repeated_warning::RepeatedWarning;
+use crate::repeated_warning::{RepeatedWarning, log_only};
 use crate::service_manager::tell;
 use crate::twin::{self, Claim, TwinError};
 use crate::types::{Family, HostId};
@@ -140,6 +144,7 @@ async fn start_anew_when_moved(config: &Config, waiting: &[Waiting; 2]) -> Resul
     loop {
         // Dropped, and with it every task, when a signal cancels this.
         let mut tasks = JoinSet::new();
+        recent_warnings::withdraw_lasting();
         let outcome = Box::pin(start(config, waiting, has_moved, &mut mac, &mut tasks)).await;
         // Waits until their sockets are closed, because the next start needs the ports.
         tasks.shutdown().await;
@@ -170,6 +175,8 @@ async fn start(
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
+    let filter = TunnelFilter::resume(config).await?;
+    tasks.spawn(filter.clone().keep(config.iptables_resync, config.endpoints.clone()));
     // The config says for certain which families the network has.
     let likely = saved_subnet::last_family(config);
     let other = if likely == Family::V4 { Family::V6 } else { Family::V4 };
@@ -195,6 +202,10 @@ async fn start(
     if let Some(network) = Previous::parse(&left).network {
         surroundings.withdraw(network).await;
     }
+    if Previous::of(Family::V6, &left).subnet.is_some() {
+        // Containers may start, and turn on forwarding, before the store answers.
+        netlink.keep_router_advertisements(None).await;
+    }
     let (ready, is_ready) = watch::channel(false);
     let (carries, carrying) = watch::channel(None);
     if let Some(address) = config.healthz {
@@ -210,6 +221,7 @@ async fn start(
         if let Some(saved) = &saved {
             saved_subnet::restore(config, saved, &surroundings, &netlink).await;
         }
+        cni::restore(config);
         let routes = surroundings.uncover(&config.endpoints).await;
         let patience = if routes.is_empty() { Duration::ZERO } else { WITHOUT_ROUTES };
         if let Ok(found) = timeout(patience, &mut waiting).await {
@@ -231,7 +243,7 @@ async fn start(
         (surroundings, endpoint) = HostWatch::new(&netlink, config, family).await?;
     }
     let Endpoint { external, public_ip } = endpoint;
-    let host = surroundings.survey(network.network, backend.vni(), &registry).await?.clone();
+    let host = surroundings.survey(network.network, &*backend, &registry).await?.clone();
     let mut ipv6_host = if let Some(ipv6) = network.ipv6 {
         let left_there = (ipv6_local, ipv6_resumed);
         Some(Ipv6Host::find(&netlink, config, ipv6, &left, &registry, &*backend, left_there).await?)
@@ -253,6 +265,7 @@ async fn start(
         .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
     let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
     let _vni = VniClaim::take(backend.vni(), registry.prefix()).await?;
+    filter.configure(&network).await;
     let previous = Previous::of(family, &left);
     let mut host_setup = HostSetup {
         place: Place {
@@ -331,11 +344,7 @@ async fn start(
     for other in Family::ALL.into_iter().filter(|other| !families.contains(&Some(*other))) {
         leftovers::remove(&netlink, other, &left, backend.vni(), network.nftables).await?;
     }
-    if let Some(before) = previous.subnet.filter(|before| *before != own) {
-        warn!(
-            "this host's subnet is {own} now, and was {before}: restart Docker, so that containers move to the new one"
-        );
-    }
+    setting_up.tell_of_new_subnet(&netlink, own, previous.subnet).await;
     let mut mtu = stack.datapath.mtu();
     let mut source = stack.datapath.source();
     let (mut stacks, mut probed) = (vec![stack], vec![probed]);
@@ -351,6 +360,9 @@ async fn start(
         source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
         stacks.push(stack);
     }
+    for context in &probed {
+        tasks.spawn(filter.clone().follow(context.wanted.subnet, context.targets.clone()));
+    }
     let source = setting_up.shortcut(&stacks, source, tasks)?;
     carries.send_replace(Some(Arc::clone(&source)));
 
@@ -359,7 +371,8 @@ async fn start(
         .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
     info!(file = %config.subnet_file.display(), "Wrote subnet file to {}", config.subnet_file.display());
     let ipv6 = ipv6.map(|(_, subnet)| subnet);
-    let bridge = cni::offer(config, CniNetwork { subnet: own, ipv6, mtu, vni: backend.vni() }, tasks)?;
+    let offered = CniNetwork { subnet: own, ipv6, mtu, vni: backend.vni() };
+    let bridge = cni::offer(config, offered, backend.is_encrypted(), tasks)?;
 
     // Dropped with everything else, and its socket with it.
     let _status = status.map(|status| status.serve(Arc::clone(&source)));
@@ -379,6 +392,7 @@ async fn start(
         bridge: bridge.clone(),
     };
     let me = identity(&stacks[0], &probed[0]);
+    let ipv6 = stacks.iter().zip(&probed).nth(1).map(|(stack, context)| identity(stack, context));
     let mut probers = Vec::new();
     for (stack, context) in stacks.iter().zip(probed) {
         let me = identity(stack, &context);
@@ -496,10 +510,10 @@ async fn network_config(
         }
         Err(error @ RegistryError::Config { .. }) => {
             let Some(config) = read_config(&last_good) else { return Err(error) };
-            warn!(
+            log_only(&format!(
                 "the network config is invalid, and the last valid one stays in use, with the Network {}: correct {error}",
                 config.network
-            );
+            ));
             config
         }
         Err(error) => return Err(error),
