@@ -30,7 +30,6 @@ use weft_tests::{programs, wait};
 
 use crate::entries;
 use crate::report::{BenchMachine, BenchReport};
-use crate::store::LoadedApi;
 
 /// Hosts lease for themselves above the leases that are made up here.
 const CONFIG: &str =
@@ -44,6 +43,15 @@ const ABOUT_ROUTES: u32 = 1 << 6;
 const ROOM: usize = 64 << 20;
 /// How long a daemon is left alone between two measurements.
 const PAUSE: Duration = Duration::from_millis(1500);
+
+/// The API that has the leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum LoadedApi {
+    /// Keys by HTTP/1.1.
+    V2,
+    /// Keys by gRPC.
+    V3,
+}
 
 /// What to measure.
 #[derive(Debug, Args)]

@@ -11,6 +11,7 @@
 //! `cargo bench -p weft-bench -- store`. It is a bench and not a program, because `cargo install --git` wants all programs
 //! in one package.
 
+mod api_server;
 mod by_hand;
 mod datapath;
 mod entries;

@@ -31,6 +31,10 @@ pub(crate) enum LoadOperation {
     QuorumGet,
     /// Set a key, until a watch of the same client has told it so (v3 only).
     Watch,
+    /// Replace an object unless it has changed (Kubernetes only).
+    Update,
+    /// Read a page of a list (Kubernetes only).
+    List,
 }
 
 /// The result of one measurement.
@@ -155,8 +159,8 @@ async fn connection(
 fn request(operation: LoadOperation, connection: usize, key: usize, target: SocketAddr) -> Vec<u8> {
     let path = format!("/v2/keys/bench/{connection}/{key}");
     let text = match operation {
-        // `store::run` refuses to watch here.
-        LoadOperation::Put | LoadOperation::Watch => {
+        // `store::run` refuses what only other APIs have.
+        LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => {
             let body = format!("value={}", "v".repeat(VALUE_BYTES));
             let length = body.len();
             format!(
@@ -165,7 +169,9 @@ fn request(operation: LoadOperation, connection: usize, key: usize, target: Sock
             )
         }
         LoadOperation::Get => format!("GET {path} HTTP/1.1\r\nHost: {target}\r\n\r\n"),
-        LoadOperation::QuorumGet => format!("GET {path}?quorum=true HTTP/1.1\r\nHost: {target}\r\n\r\n"),
+        LoadOperation::QuorumGet | LoadOperation::List => {
+            format!("GET {path}?quorum=true HTTP/1.1\r\nHost: {target}\r\n\r\n")
+        }
     };
     text.into_bytes()
 }

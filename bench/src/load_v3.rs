@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
 use crate::load::{KEYS, LoadOperation, LoadResult, REQUEST_LIMIT, VALUE_BYTES, summary};
-use crate::watcher::BenchWatcher;
+use crate::watcher::{BenchWatcher, PREFIX_BYTES};
 
 /// Clients on one connection, where there are more than 64.
 const SHARING: usize = 10;
-/// Answers are small; this leaves the server no reason to wait.
-const WINDOW_BYTES: u32 = 1 << 20;
+/// This leaves the server no reason to wait.
+const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Writes every key that [`run`] reads with the same number of clients.
 ///
@@ -103,15 +103,10 @@ where
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let sharing = if clients > 64 { SHARING } else { 1 };
-        let (mut connections, mut tasks) = (JoinSet::new(), JoinSet::new());
+        let mut tasks = JoinSet::new();
         for first in (0..clients).step_by(sharing) {
             let target = targets[first / sharing % targets.len()];
-            let stream = TcpStream::connect(target).await?;
-            stream.set_nodelay(true)?;
-            let mut builder = h2::client::Builder::new();
-            builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-            let (sender, connection) = builder.handshake::<_, Bytes>(stream).await?;
-            connections.spawn(connection);
+            let sender = connect(target).await?;
             for n in first..clients.min(first + sharing) {
                 let running = client(n, sender.clone());
                 tasks.spawn(async move { running.await.with_context(|| format!("load on {target}")) });
@@ -125,10 +120,21 @@ where
     })
 }
 
+/// Opens a connection, which lasts as long as the runtime.
+pub(crate) async fn connect(target: SocketAddr) -> Result<SendRequest<Bytes>> {
+    let stream = TcpStream::connect(target).await?;
+    stream.set_nodelay(true)?;
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+    let (sender, connection) = builder.handshake::<_, Bytes>(stream).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
 fn path(operation: LoadOperation) -> &'static str {
     match operation {
-        LoadOperation::Put | LoadOperation::Watch => "/etcdserverpb.KV/Put",
-        LoadOperation::Get | LoadOperation::QuorumGet => "/etcdserverpb.KV/Range",
+        LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => "/etcdserverpb.KV/Put",
+        LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List => "/etcdserverpb.KV/Range",
     }
 }
 
@@ -147,11 +153,11 @@ fn requests(operation: LoadOperation, client: usize) -> Vec<Bytes> {
     let request = |key| {
         let key = Bytes::from(format!("bench/{client}/{key}"));
         match operation {
-            LoadOperation::Put | LoadOperation::Watch => {
+            LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => {
                 let value = vec![b'v'; VALUE_BYTES].into();
                 frame(&PutRequest { key, value, ..PutRequest::default() })
             }
-            LoadOperation::Get | LoadOperation::QuorumGet => {
+            LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List => {
                 let serializable = operation == LoadOperation::Get;
                 frame(&RangeRequest { key, serializable, ..RangeRequest::default() })
             }
@@ -168,8 +174,29 @@ pub(crate) fn post(path: &str) -> http::Result<Request<()>> {
         .body(())
 }
 
-/// Sends a request and reads its answer, which must be a success.
+/// Makes a call and decodes its answer.
+pub(crate) async fn call<A: Message + Default>(
+    connection: &SendRequest<Bytes>,
+    path: &str,
+    request: &impl Message,
+) -> Result<A> {
+    let mut pieces = Vec::new();
+    exchange(connection, path, frame(request), |piece| pieces.push(piece)).await?;
+    Ok(A::decode(Bytes::from(pieces.concat()).slice(PREFIX_BYTES..))?)
+}
+
+/// Sends a request, of whose answer only the success matters.
 async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
+    exchange(connection, path, frame, drop).await
+}
+
+/// Sends a request and hands over the pieces of its answer, which must be a success.
+async fn exchange(
+    connection: &SendRequest<Bytes>,
+    path: &str,
+    frame: Bytes,
+    mut take: impl FnMut(Bytes),
+) -> Result<()> {
     let mut connection = connection.clone().ready().await?;
     let (answer, mut stream) = connection.send_request(post(path)?, false)?;
     stream.send_data(frame, true)?;
@@ -186,6 +213,7 @@ async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Resul
         let data = data?;
         bytes += data.len();
         body.flow_control().release_capacity(data.len())?;
+        take(data);
     }
     if let Some(trailers) = body.trailers().await? {
         ended = status(&trailers);

@@ -14,18 +14,26 @@ use serde_json::json;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::{command, programs};
 
+use crate::api_server::{self, OBJECT_BYTES, OBJECTS, PAGE};
 use crate::load::{self, KEYS, LoadOperation, LoadResult, VALUE_BYTES};
 use crate::load_v3;
 use crate::report::{BenchMachine, BenchReport, median};
 
 const WARM_UP: Duration = Duration::from_millis(500);
 const STOP_LIMIT: Duration = Duration::from_secs(30);
-const OPERATIONS: [(LoadOperation, &str); 4] = [
+const OPERATIONS: [(LoadOperation, &str); 6] = [
     (LoadOperation::Put, "put"),
     (LoadOperation::Get, "get"),
     (LoadOperation::QuorumGet, "quorum get"),
     (LoadOperation::Watch, "put to watch"),
+    (LoadOperation::Update, "guarded update"),
+    (LoadOperation::List, "page of a list"),
 ];
+
+const PEAK: &str = "at its peak";
+const END: &str = "at the end of the load";
+const IDLE: &str = "after the clients have gone";
+const MOMENTS: [&str; 3] = [PEAK, END, IDLE];
 
 /// What to measure.
 #[derive(Debug, Args)]
@@ -37,8 +45,8 @@ pub(crate) struct StoreBenchArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     /// The API to load.
-    #[arg(long, value_enum, default_value_t = LoadedApi::V2)]
-    api: LoadedApi,
+    #[arg(long, value_enum, default_value_t = StoreLoad::V2)]
+    api: StoreLoad,
     /// The rival's etcd; Debian's unless given.
     #[arg(long, value_name = "PROGRAM", value_parser = program, conflicts_with = "rival")]
     etcd: Option<PathBuf>,
@@ -54,15 +62,20 @@ pub(crate) struct StoreBenchArgs {
     /// Measure on slow disks, where each sync takes so many milliseconds more. Needs strace.
     #[arg(long, value_name = "MILLISECONDS", value_parser = clap::value_parser!(u32).range(1..=1000))]
     sync_ms: Option<u32>,
+    /// Also measure the memory so many seconds after the clients have gone.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
+    idle: Option<u64>,
 }
 
-/// The API that is loaded.
+/// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum LoadedApi {
+enum StoreLoad {
     /// Keys by HTTP/1.1.
     V2,
     /// Keys by gRPC.
     V3,
+    /// What Kubernetes' API servers do by gRPC.
+    Kubernetes,
 }
 
 /// Writes the keys for so many clients.
@@ -70,11 +83,35 @@ type Fill = fn(&[SocketAddr], usize) -> Result<()>;
 /// Measures an operation of so many clients, after a warm-up.
 type MeasureLoad = fn(&[SocketAddr], LoadOperation, usize, Duration, Duration) -> Result<LoadResult>;
 
-impl LoadedApi {
+impl StoreLoad {
     fn load(self) -> (Fill, MeasureLoad) {
         match self {
-            LoadedApi::V2 => (load::fill, load::run),
-            LoadedApi::V3 => (load_v3::fill, load_v3::run),
+            StoreLoad::V2 => (load::fill, load::run),
+            StoreLoad::V3 => (load_v3::fill, load_v3::run),
+            StoreLoad::Kubernetes => (api_server::fill, api_server::run),
+        }
+    }
+
+    fn has(self, operation: LoadOperation) -> bool {
+        match operation {
+            LoadOperation::Put | LoadOperation::Get | LoadOperation::QuorumGet => {
+                self != StoreLoad::Kubernetes
+            }
+            LoadOperation::Watch => self == StoreLoad::V3,
+            LoadOperation::Update | LoadOperation::List => self == StoreLoad::Kubernetes,
+        }
+    }
+
+    fn method(self) -> String {
+        match self {
+            StoreLoad::V2 | StoreLoad::V3 => format!(
+                "connections are dealt out to all members, the leader first (so 1 connection is to the leader); \
+                 {KEYS} keys per connection, values of {VALUE_BYTES} bytes, closed loop"
+            ),
+            StoreLoad::Kubernetes => format!(
+                "the clients share one connection to each member, which also watches all {OBJECTS} objects of \
+                 {OBJECT_BYTES} bytes with their previous values; pages of {PAGE}, closed loop"
+            ),
         }
     }
 }
@@ -94,7 +131,7 @@ impl StoreBenchArgs {
 
     fn operations(&self) -> impl Iterator<Item = (LoadOperation, &'static str)> + '_ {
         OPERATIONS.into_iter().filter(|(it, _)| match self.only.as_slice() {
-            [] => self.api == LoadedApi::V3 || *it != LoadOperation::Watch,
+            [] => self.api.has(*it),
             only => only.contains(it),
         })
     }
@@ -149,11 +186,13 @@ struct StoreMeasurement {
     cpu_us: f64,
 }
 
-/// Resident memory of one member at the end of a round.
+/// Resident memory of one member in a round.
 #[derive(Debug)]
 struct Resident {
     round: u32,
     side: &'static str,
+    /// One of [`MOMENTS`].
+    when: &'static str,
     kib: f64,
 }
 
@@ -162,8 +201,8 @@ struct Resident {
 /// # Errors
 /// When a program is missing, a cluster does not start, or a request fails.
 pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
-    let is_possible = args.api == LoadedApi::V3 || !args.only.contains(&LoadOperation::Watch);
-    ensure!(is_possible, "--only watch needs --api v3");
+    let is_possible = args.only.iter().all(|operation| args.api.has(*operation));
+    ensure!(is_possible, "--only: watch needs --api v3; update and list are all that --api kubernetes has");
     let sides = args.sides();
     let mut measured = Vec::new();
     let mut resident = Vec::new();
@@ -189,10 +228,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
                 args.rounds, args.seconds
             ),
             rival,
-            format!(
-                "connections are dealt out to all members, the leader first (so 1 connection is to the leader); \
-                 {KEYS} keys per connection, values of {VALUE_BYTES} bytes, closed loop"
-            ),
+            args.api.method(),
             args.sync_ms.map_or_else(
                 || "cpu is the processor time of all three members for each request".to_owned(),
                 |ms| format!("each sync takes {ms} ms more; cpu says nothing, as strace takes part"),
@@ -244,9 +280,20 @@ fn one_turn(
             });
         }
     }
-    for member in &mut cluster.members {
-        let kib = f64::from(u32::try_from(member.process()?.resident_kib()?)?);
-        resident.push(Resident { round, side: side.name, kib });
+    let mut note_memory = |when| {
+        cluster.members.iter_mut().try_for_each(|member| {
+            let process = member.process()?;
+            let kib = if when == PEAK { process.peak_kib()? } else { process.resident_kib()? };
+            resident.push(Resident { round, side: side.name, when, kib: u32::try_from(kib)?.into() });
+            anyhow::Ok(())
+        })
+    };
+    note_memory(END)?;
+    note_memory(PEAK)?;
+    if let Some(seconds) = args.idle {
+        #[expect(clippy::disallowed_methods, reason = "the time is what is measured")]
+        std::thread::sleep(Duration::from_secs(seconds));
+        note_memory(IDLE)?;
     }
     if side.server == Server::Weft {
         // Not killed: a build that records a profile writes it when it ends (`bench/tune`).
@@ -304,16 +351,18 @@ fn rows(
             ]);
         }
     }
-    let of = |side: &ComparedCluster| {
-        median(resident.iter().filter(|r| r.side == side.name).map(|r| r.kib)) / 1024.0
-    };
-    let (mine, theirs) = (of(ours), of(rival));
-    rows.push(vec![
-        "resident memory of a member".to_owned(),
-        format!("{mine:.1} MiB"),
-        format!("{theirs:.1} MiB"),
-        format!("{:.2}", mine / theirs),
-    ]);
+    for when in MOMENTS.into_iter().filter(|when| resident.iter().any(|r| r.when == *when)) {
+        let of = |side: &ComparedCluster| {
+            median(resident.iter().filter(|r| r.side == side.name && r.when == when).map(|r| r.kib)) / 1024.0
+        };
+        let (mine, theirs) = (of(ours), of(rival));
+        rows.push(vec![
+            format!("resident memory of a member {when}"),
+            format!("{mine:.1} MiB"),
+            format!("{theirs:.1} MiB"),
+            format!("{:.2}", mine / theirs),
+        ]);
+    }
     rows
 }
 
@@ -325,8 +374,9 @@ fn rounds(measured: &[StoreMeasurement], resident: &[Resident]) -> serde_json::V
             "cpu_us": m.cpu_us,
         })
     });
-    let resident =
-        resident.iter().map(|r| json!({"round": r.round, "server": r.side, "resident_kib": r.kib}));
+    let resident = resident
+        .iter()
+        .map(|r| json!({"round": r.round, "server": r.side, "when": r.when, "resident_kib": r.kib}));
     json!({ "load": measured.collect::<Vec<_>>(), "memory": resident.collect::<Vec<_>>() })
 }
 

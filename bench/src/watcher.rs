@@ -11,7 +11,7 @@ use prost::Message;
 use crate::load_v3::{frame, post};
 
 /// A byte that says whether a message is compressed, and its length.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// One watch, alone on its stream.
 pub(crate) struct BenchWatcher {
@@ -31,13 +31,17 @@ impl BenchWatcher {
         key: String,
         range_end: String,
     ) -> Result<BenchWatcher> {
+        let (key, range_end) = (key.into(), range_end.into());
+        Self::create(connection, WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }).await
+    }
+
+    /// The same for any watch.
+    pub(crate) async fn create(
+        connection: &SendRequest<Bytes>,
+        create: WatchCreateRequest,
+    ) -> Result<BenchWatcher> {
         let mut connection = connection.clone().ready().await?;
         let (answer, mut requests) = connection.send_request(post("/etcdserverpb.Watch/Watch")?, false)?;
-        let create = WatchCreateRequest {
-            key: key.into(),
-            range_end: range_end.into(),
-            ..WatchCreateRequest::default()
-        };
         requests.send_data(
             frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }),
             false,
@@ -59,13 +63,15 @@ impl BenchWatcher {
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<WatchResponse> {
+    /// Waits for the next answer.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
         loop {
             if let Some(&[_, a, b, c, d]) = self.read.first_chunk::<PREFIX_BYTES>() {
                 let length = usize::try_from(u32::from_be_bytes([a, b, c, d]))?;
                 if self.read.len() >= PREFIX_BYTES + length {
                     self.read.advance(PREFIX_BYTES);
-                    return WatchResponse::decode(self.read.split_to(length)).context("an answer to a watch");
+                    return WatchResponse::decode(self.read.split_to(length).freeze())
+                        .context("an answer to a watch");
                 }
             }
             let Some(data) = self.answers.data().await else { bail!("the watch has ended") };

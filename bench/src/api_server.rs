@@ -1,0 +1,225 @@
+//! The load of Kubernetes' API servers: one beside each member, with one connection. They update objects under a guard while each
+//! watches all of them, and list them in pages.
+
+#![expect(clippy::disallowed_methods, reason = "measures real time")]
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::request_op::Request;
+use etcd_proto::etcdserverpb::response_op::Response;
+use etcd_proto::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
+};
+use h2::client::SendRequest;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::load::{LoadOperation, LoadResult, REQUEST_LIMIT, summary};
+use crate::load_v3::{call, connect};
+use crate::watcher::BenchWatcher;
+
+pub(crate) const OBJECTS: usize = 5000;
+pub(crate) const OBJECT_BYTES: usize = 2000;
+/// What kubectl and the controllers ask for.
+pub(crate) const PAGE: i64 = 500;
+const PREFIX: &str = "/registry/pods/";
+const PREFIX_END: &str = "/registry/pods0";
+const FILLING_CLIENTS: usize = 64;
+
+type Connection = SendRequest<Bytes>;
+
+/// An object, and the revision at which its client has seen it last; 0 before it exists.
+struct Object {
+    key: Bytes,
+    revision: i64,
+}
+
+/// The objects that are client `n`'s to update.
+fn objects(n: usize, clients: usize) -> Vec<Object> {
+    let object = |at| Object { key: format!("{PREFIX}namespace-{}/pod-{at}", at % 50).into(), revision: 0 };
+    (n..OBJECTS).step_by(clients).map(object).collect()
+}
+
+/// Writes all objects.
+///
+/// # Errors
+/// When a connection breaks or a write is refused.
+pub(crate) fn fill(targets: &[SocketAddr], _clients: usize) -> Result<()> {
+    with_connections(targets, async |connections| {
+        let mut tasks = JoinSet::new();
+        for (n, connection) in (0..FILLING_CLIENTS).zip(connections.into_iter().cycle()) {
+            tasks.spawn(async move {
+                for mut object in objects(n, FILLING_CLIENTS) {
+                    update(&connection, &mut object).await?;
+                }
+                anyhow::Ok(())
+            });
+        }
+        tasks.join_all().await.into_iter().collect()
+    })
+}
+
+/// Runs `operation` for `length` after `warm_up`. The time that the watches need to catch up afterwards counts too.
+///
+/// # Errors
+/// When a connection breaks, an answer is not a success, or a list or a watch leaves something out.
+pub(crate) fn run(
+    targets: &[SocketAddr],
+    operation: LoadOperation,
+    clients: usize,
+    warm_up: Duration,
+    length: Duration,
+) -> Result<LoadResult> {
+    let measure = async |connections: Vec<Connection>| {
+        let mut watches = Vec::new();
+        for connection in &connections {
+            watches.push(follow(connection).await?);
+        }
+        let mut tasks = JoinSet::new();
+        // Each client learns its objects' revisions first, so that no measured update fails.
+        for (n, connection) in (0..clients).zip(connections.into_iter().cycle()) {
+            tasks.spawn(async move {
+                let mut objects = objects(n, clients);
+                for object in objects.iter_mut().filter(|_| operation == LoadOperation::Update) {
+                    ensure!(!try_update(&connection, object).await?, "an object is missing");
+                }
+                Ok((connection, objects))
+            });
+        }
+        let ready = tasks.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
+        let (begin, mut tasks) = (Instant::now() + warm_up, JoinSet::new());
+        for (connection, objects) in ready {
+            tasks.spawn(client(connection, operation, objects, begin, begin + length));
+        }
+        let (mut latencies, mut last) = (Vec::new(), 0);
+        for done in tasks.join_all().await {
+            let (own, revision) = done?;
+            latencies.extend(own);
+            last = last.max(revision);
+        }
+        let ended = Instant::now();
+        for mut told in watches {
+            told.wait_for(|revision| *revision >= last).await.context("a watch has failed")?;
+        }
+        summary(latencies, length + ended.elapsed())
+    };
+    let limit = warm_up + length + 3 * REQUEST_LIMIT;
+    with_connections(targets, async |all| timeout(limit, measure(all)).await.context("no answer")?)
+}
+
+fn with_connections<T>(
+    targets: &[SocketAddr],
+    work: impl AsyncFnOnce(Vec<Connection>) -> Result<T>,
+) -> Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut connections = Vec::new();
+        for target in targets {
+            connections.push(connect(*target).await?);
+        }
+        work(connections).await
+    })
+}
+
+/// Returns the latencies between `begin` and `end` in microseconds, and the last revision that this client has written.
+async fn client(
+    connection: Connection,
+    operation: LoadOperation,
+    mut objects: Vec<Object>,
+    begin: Instant,
+    end: Instant,
+) -> Result<(Vec<u32>, i64)> {
+    let (mut latencies, mut written, mut next_page) = (Vec::new(), 0, None);
+    for at in (0..objects.len()).cycle() {
+        let sent = Instant::now();
+        if sent >= end {
+            break;
+        }
+        if operation == LoadOperation::Update {
+            update(&connection, &mut objects[at]).await?;
+            written = objects[at].revision;
+        } else {
+            next_page = page(&connection, next_page).await?;
+        }
+        let now = Instant::now();
+        if now >= begin && now < end {
+            latencies.push(u32::try_from((now - sent).as_micros()).unwrap_or(u32::MAX));
+        }
+    }
+    Ok((latencies, written))
+}
+
+/// Watches all objects as a watch cache does, with their previous values. Tells the last revision that has come.
+async fn follow(connection: &Connection) -> Result<watch::Receiver<i64>> {
+    let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
+    let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
+    let mut watcher = BenchWatcher::create(connection, create).await?;
+    let (tell, told) = watch::channel(0);
+    tokio::spawn(async move {
+        while let Ok(answer) = watcher.next().await {
+            for event in answer.events {
+                let (before, revision) = (*tell.borrow(), event.kv.map_or(0, |kv| kv.mod_revision));
+                if event.prev_kv.is_none() || before != 0 && revision != before + 1 {
+                    return;
+                }
+                tell.send_replace(revision);
+            }
+        }
+    });
+    Ok(told)
+}
+
+async fn update(connection: &Connection, object: &mut Object) -> Result<()> {
+    while !try_update(connection, object).await? {}
+    Ok(())
+}
+
+/// Writes the object if it has not changed, and reads it otherwise. Returns whether it was written.
+async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool> {
+    let key = || object.key.clone();
+    let guard = Compare {
+        key: key(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(object.revision)),
+        ..Compare::default()
+    };
+    // A repeated byte would be nothing to a log that compresses.
+    let value = noise(object.revision).into();
+    let put = Request::RequestPut(PutRequest { key: key(), value, ..PutRequest::default() });
+    let get = Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() });
+    let [success, failure] = [put, get].map(|request| vec![RequestOp { request: Some(request) }]);
+    let request = TxnRequest { compare: vec![guard], success, failure };
+    let answer: TxnResponse = call(connection, "/etcdserverpb.KV/Txn", &request).await?;
+    object.revision = match answer.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(Response::ResponsePut(_)) => answer.header.context("no header")?.revision,
+        Some(Response::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
+        _ => bail!("an update was answered with {answer:?}"),
+    };
+    Ok(answer.succeeded)
+}
+
+fn noise(seed: i64) -> Vec<u8> {
+    let next = |state: &i64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    let mut bytes = Vec::with_capacity(OBJECT_BYTES);
+    for word in std::iter::successors(Some(seed), next).take(OBJECT_BYTES / 8) {
+        bytes.extend(word.to_le_bytes());
+    }
+    bytes
+}
+
+/// Reads a page, the first one unless `request` is given. Returns the request for the next one, at the same revision.
+async fn page(connection: &Connection, request: Option<RangeRequest>) -> Result<Option<RangeRequest>> {
+    let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
+    let request = request.unwrap_or(RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() });
+    let answer: RangeResponse = call(connection, "/etcdserverpb.KV/Range", &request).await?;
+    ensure!(i64::try_from(answer.kvs.len()) == Ok(PAGE), "a page has {} objects", answer.kvs.len());
+    let Some(last) = answer.kvs.last().filter(|_| answer.more) else { return Ok(None) };
+    let key = [&last.key[..], &[0]].concat().into();
+    let revision =
+        if request.revision == 0 { answer.header.context("no header")?.revision } else { request.revision };
+    Ok(Some(RangeRequest { key, revision, ..request }))
+}
