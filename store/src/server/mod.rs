@@ -23,10 +23,12 @@
 //! | [`names`] | compares peer URLs by their resolved addresses |
 //! | `socket` | TCP ports and Unix sockets for clients, behind one type |
 //! | `limits`, `news` | every limit on clients, as constants; whether a line of the log says something new |
+//! | `allocator` | gives freed memory back to the system |
 //! | [`clock`], `host`, `host_memory` | clocks; which addresses belong to one host; how much memory there is |
 //!
 //! A module imports only those below it in this table.
 
+mod allocator;
 pub mod clients;
 pub mod clock;
 pub mod data_dir;

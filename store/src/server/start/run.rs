@@ -36,6 +36,7 @@ use crate::replica::apply::Applying;
 use crate::replica::backlog::MAX_UNAPPLIED;
 use crate::replica::duties::EXPIRE_MOST;
 use crate::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
+use crate::server::allocator;
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::{ApiContext, CLUSTER_VERSION, V3Limits};
 use crate::server::clients::browser::Browsers;
@@ -105,8 +106,10 @@ pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result
         joined = join(&config, peer_client_tls.clone()) => joined?,
         signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
     };
+    allocator::set_for_start();
     let OpenedDataDir { identity, machine, mut log, state, archive, home, fresh, is_new, space, _lock } =
         data_dir::open(&config, joined)?;
+    allocator::set_for_serving().context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
     let (me, start) = (identity.member_id, machine.applied);
