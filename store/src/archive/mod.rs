@@ -8,7 +8,7 @@
 //! Revisions only grow, so what is appended is sorted by itself. All that memory holds is where each record is, 16 bytes for
 //! one. [`frame`] has the format.
 //!
-//! The raft log is the truth. A batch is written every few seconds, all of it or nothing, and is durable only after
+//! The raft log is the truth. A batch is written every few seconds or megabytes, all of it or nothing, and is durable only after
 //! [`DiskArchive::sync`], which comes before entries are dropped from the log. A start finds some state since then, and
 //! applies the log's entries after it.
 //!
@@ -22,6 +22,7 @@ mod clean;
 pub mod files;
 pub mod fill;
 mod frame;
+mod locations;
 mod open;
 mod segment;
 
@@ -39,8 +40,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use self::frame::{FrameBuffer, FrameKind, FrameReader, HEAD_BYTES, MAGIC};
+use self::locations::RecordLocation;
 pub use self::open::{ArchiveTail, OpenedArchive};
-use self::segment::{RecordLocation, Segment, SegmentContent, holder};
+use self::segment::{Segment, SegmentContent, covering, holder};
 use crate::damage::ADVICE;
 use crate::log::disk::{Disk, OsDisk, is_full};
 use crate::mvcc::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision};
@@ -434,7 +436,7 @@ fn read<D: Disk>(
     segment: &Segment<D::File>,
     offset: u64,
 ) -> Result<(Revision, KeyRecord), Error> {
-    let frame = reader.frame(offset).map_err(fail(&segment.path))?;
+    let frame = reader.frame(offset).map_err(|error| fail(&segment.path)(error))?;
     let record =
         frame.filter(|frame| frame.kind == FrameKind::Record).and_then(|frame| stored::decode(frame.body));
     record.ok_or_else(|| damaged(&segment.path, format!("the record at byte {offset} is damaged")))
@@ -442,8 +444,8 @@ fn read<D: Disk>(
 
 impl<D: Disk> Archive for SegmentsView<D> {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
-        let Some(holder) = holder(&self.segments, at) else { return Ok(None) };
-        let segment = &self.segments[holder];
+        let Some(number) = covering(&self.segments, at) else { return Ok(None) };
+        let segment = &self.segments[number];
         let Some((offset, extent)) = segment.place(at) else { return Ok(None) };
         let ahead = usize::try_from(extent.min(GUESS_BYTES)).unwrap_or(HEAD_BYTES);
         let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, ahead);
@@ -455,9 +457,7 @@ impl<D: Disk> Archive for SegmentsView<D> {
         from: Revision,
         take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError> {
-        let first =
-            self.segments.iter().rposition(|segment| segment.first().is_some_and(|first| first <= from));
-        for segment in &self.segments[first.unwrap_or(0)..] {
+        for segment in &self.segments[covering(&self.segments, from).unwrap_or(0)..] {
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, AHEAD_BYTES);
             for entry in segment.live(from) {
                 let (at, record) = read(&mut reader, segment, entry.offset.into())?;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use super::frame::{FrameKind, FrameReader, MAGIC};
-use super::segment::{RecordLocation, Segment, SegmentContent};
+use super::locations::RecordLocation;
+use super::segment::{Segment, SegmentContent};
 use super::{
     AHEAD_BYTES, DiskArchive, Durability, Error, NEW, WriterState, change, damaged, fail, files, read,
 };

@@ -4,26 +4,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::locations::{Locations, RecordLocation};
 use crate::mvcc::records::Revision;
 use crate::mvcc::stored::KeyspaceSummary;
-
-/// Where a record is.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RecordLocation {
-    main: i64,
-    sub: u32,
-    pub(super) offset: u32,
-}
-
-impl RecordLocation {
-    pub(super) fn new(at: Revision, offset: u32) -> RecordLocation {
-        RecordLocation { main: at.main, sub: at.sub, offset }
-    }
-
-    pub(super) fn at(self) -> Revision {
-        Revision { main: self.main, sub: self.sub }
-    }
-}
 
 /// A file of records, in the order of their revisions. `F` is the open file.
 pub(super) struct Segment<F> {
@@ -35,7 +18,7 @@ pub(super) struct Segment<F> {
     pub(super) length: u64,
     /// The last summary in it.
     pub(super) summary: KeyspaceSummary,
-    entries: Arc<Vec<RecordLocation>>,
+    entries: Arc<Locations>,
     /// A bit for each entry: whether the record is gone.
     gone: Arc<Vec<u64>>,
     /// Bytes of the records that are not.
@@ -92,19 +75,20 @@ impl<F> Segment<F> {
         }
         if !written.entries.is_empty() {
             let entries = Arc::make_mut(&mut self.entries);
-            entries.extend(written.entries);
+            entries.extend(&written.entries);
             let words = entries.len().div_ceil(64);
             Arc::make_mut(&mut self.gone).resize(words, 0);
         }
     }
 
     pub(super) fn first(&self) -> Option<Revision> {
-        self.entries.first().map(|entry| entry.at())
+        self.entries.get(0).map(|entry| entry.at())
     }
 
     /// The number of the record of a revision, gone or not.
     fn find(&self, at: Revision) -> Option<usize> {
-        self.entries.binary_search_by_key(&at, |entry| entry.at()).ok()
+        let number = self.entries.count_before(at);
+        self.entries.get(number).filter(|entry| entry.at() == at).map(|_| number)
     }
 
     fn is_gone(&self, number: usize) -> bool {
@@ -134,15 +118,20 @@ impl<F> Segment<F> {
 
     /// The records from a revision on that are not gone.
     pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = RecordLocation> {
-        let first = self.entries.partition_point(|entry| entry.at() < from);
+        let first = self.entries.count_before(from);
         let live = (first..self.entries.len()).filter(|number| !self.is_gone(*number));
         live.map(|number| self.entries[number])
     }
 }
 
+/// The last segment that begins at or before a revision: no other can have its record.
+pub(super) fn covering<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
+    segments.iter().rposition(|segment| segment.first().is_some_and(|first| first <= at))
+}
+
 /// The segment that has the record of a revision, if any.
 pub(super) fn holder<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
-    let number = segments.iter().rposition(|segment| segment.first().is_some_and(|first| first <= at))?;
+    let number = covering(segments, at)?;
     segments[number].find(at).map(|_| number)
 }
 

@@ -13,13 +13,22 @@ use crate::tree::hash::Hasher;
 /// A key; leases share it.
 pub type KeyBytes = Arc<[u8]>;
 
-/// A change of a key.
+/// A change of a key. There is one for each revision, so its fields are flat: a [`Revision`] would bring padding of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KeyVersion {
-    pub(super) at: Revision,
+struct KeyVersion {
+    main: i64,
+    sub: u32,
     /// The hash of the record.
-    pub(super) hash: u64,
+    hash: u64,
     is_delete: bool,
+}
+
+const _: () = assert!(size_of::<KeyVersion>() == 24);
+
+impl KeyVersion {
+    fn at(self) -> Revision {
+        Revision { main: self.main, sub: self.sub }
+    }
 }
 
 /// A key that exists, as it is now.
@@ -45,21 +54,27 @@ pub struct KeyHistory {
 impl KeyHistory {
     /// The last put, unless the key was deleted after it.
     pub(super) fn latest(&self) -> Option<Latest> {
-        let KeyVersion { at, hash, is_delete } = *self.versions.last()?;
+        let KeyVersion { main, sub, hash, is_delete } = *self.versions.last()?;
+        let at = Revision { main, sub };
         let latest = Latest { at, hash, created: self.created, version: self.puts, lease: self.lease };
         (!is_delete).then_some(latest)
     }
 
     /// The put that can be read at `revision`.
     pub(super) fn at(&self, revision: i64) -> Option<Revision> {
-        let version = self.versions.iter().rev().find(|version| version.at.main <= revision)?;
-        (!version.is_delete).then_some(version.at)
+        let version = self.versions.iter().rev().find(|version| version.main <= revision)?;
+        (!version.is_delete).then_some(version.at())
     }
 
     fn push(&mut self, at: Revision, record: &KeyRecord) {
-        let version = KeyVersion { at, hash: hash(record), is_delete: record.is_delete };
+        let version =
+            KeyVersion { main: at.main, sub: at.sub, hash: hash(record), is_delete: record.is_delete };
         // In order, unless the records of a snapshot come in another.
-        let place = self.versions.partition_point(|before| before.at < at);
+        let place = self.versions.partition_point(|before| before.at() < at);
+        if self.versions.len() == self.versions.capacity() {
+            // Doubling would leave a quarter of all this memory unused.
+            self.versions.reserve_exact(self.versions.len() / 4 + 2);
+        }
         self.versions.insert(place, version);
         if place + 1 == self.versions.len() && !record.is_delete {
             (self.created, self.puts, self.lease) =
@@ -70,8 +85,8 @@ impl KeyHistory {
     /// How many of the oldest changes cannot be read after a compaction at `compacted`. All of that revision can: a watch may
     /// begin there.
     fn unreadable(&self, compacted: i64) -> usize {
-        let before = self.versions.partition_point(|version| version.at.main < compacted);
-        let is_covered = self.versions.get(before).is_some_and(|next| next.at.main == compacted);
+        let before = self.versions.partition_point(|version| version.main < compacted);
+        let is_covered = self.versions.get(before).is_some_and(|next| next.main == compacted);
         let last = before.checked_sub(1).map(|last| self.versions[last]);
         before - usize::from(!is_covered && last.is_some_and(|last| !last.is_delete))
     }
@@ -83,7 +98,7 @@ impl KeyHistory {
             return;
         }
         for version in self.versions.drain(..until) {
-            removed(version.at);
+            removed(version.at());
         }
         self.versions.shrink_to_fit();
     }
@@ -255,9 +270,9 @@ impl KeyIndex {
     pub(super) fn hash_between(&self, compacted: i64, until: i64) -> u64 {
         let mut sum = 0u64;
         for history in self.keys.values() {
-            let passed = history.versions.partition_point(|version| version.at.main <= compacted);
+            let passed = history.versions.partition_point(|version| version.main <= compacted);
             let kept = passed.checked_sub(1).map(|at| history.versions[at]).filter(|kept| !kept.is_delete);
-            let later = history.versions[passed..].iter().take_while(|version| version.at.main <= until);
+            let later = history.versions[passed..].iter().take_while(|version| version.main <= until);
             for version in kept.iter().chain(later) {
                 sum = sum.wrapping_add(version.hash);
             }
@@ -275,7 +290,7 @@ impl KeyIndex {
         let keys = self.pruning.is_some().then(|| self.keys.values());
         let unreadable = move |history: &KeyHistory| {
             let versions = &history.versions[..history.unreadable(compacted)];
-            versions.iter().map(|version| version.at).collect::<SmallVec<[Revision; 4]>>()
+            versions.iter().map(|version| version.at()).collect::<SmallVec<[Revision; 4]>>()
         };
         keys.into_iter().flatten().flat_map(unreadable)
     }

@@ -14,6 +14,9 @@ use std::sync::Arc;
 
 use etcd_proto::mvccpb::KeyValue;
 
+/// What a record takes in memory beside its key and value.
+const RECORD_OVERHEAD_BYTES: usize = 256;
+
 /// A revision, and which of its changes: a transaction may make several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
@@ -191,6 +194,11 @@ impl Records {
     /// Bytes of keys and values that are not in the archive yet.
     pub fn unwritten_bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// About how much memory the records take that [`Records::take_unwritten`] has not returned yet.
+    pub fn recent_memory(&self) -> usize {
+        self.bytes.saturating_sub(self.writing_bytes) + self.recent.len() * RECORD_OVERHEAD_BYTES
     }
 
     /// Takes what the archive lacks. It can still be read here until [`Records::forget_written`]; if writing fails, the next call

@@ -8,8 +8,10 @@ use crate::voters::Voters;
 
 /// Changed paths after which they are written to the image at once. With twice as many, applying waits for that.
 const MAX_DIRTY_PATHS: usize = 100_000;
-/// The same for bytes of the v3 keyspace that are not on disk yet.
-const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
+/// Memory of new v3 records at which they are written at once. From then on the kernel's page cache holds them.
+const MAX_RECENT_MEMORY: usize = 4 << 20;
+/// Bytes of the v3 keyspace that are not on disk yet, at which applying waits.
+const MAX_UNWRITTEN_BYTES: usize = 128 << 20;
 
 /// A committed entry that cannot be applied. The member must stop, because skipping the entry would
 /// make its state differ from that of the others.
@@ -51,9 +53,15 @@ impl Due {
 
 /// Whether the image on disk should get what has changed.
 pub fn image_due(machine: &Machine) -> Due {
-    let at = |value: usize, limit: usize| Due::at(value as u64, limit as u64, 2 * limit as u64);
-    let paths = at(machine.tree.dirty_len(), MAX_DIRTY_PATHS);
-    paths.max(at(machine.keyspace.records().unwritten_bytes(), MAX_UNWRITTEN_BYTES))
+    let paths = Due::at(machine.tree.dirty_len() as u64, MAX_DIRTY_PATHS as u64, 2 * MAX_DIRTY_PATHS as u64);
+    let records = machine.keyspace.records();
+    if records.unwritten_bytes() >= MAX_UNWRITTEN_BYTES {
+        Due::Now
+    } else if records.recent_memory() >= MAX_RECENT_MEMORY {
+        paths.max(Due::Soon)
+    } else {
+        paths
+    }
 }
 
 /// Applies entries, and decides when a checkpoint is due.
@@ -143,6 +151,26 @@ mod tests {
         assert_eq!(until_checkpoint(applying(), 10), 500);
         let large = until_checkpoint(applying(), 1 << 20);
         assert_eq!(large, CHECKPOINT_BYTES.div_ceil(entry_bytes(&command(1 << 20))));
+    }
+
+    #[test]
+    fn small_v3_records_are_written_before_they_take_much_memory() {
+        use etcd_proto::etcdserverpb::PutRequest;
+
+        use crate::mvcc::request::{V3Op, V3Request};
+        use crate::wire::command::{Command, CommandWithId, RequestId};
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let put = V3Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let command = Command::V3(Box::new(V3Request::own(0, put)));
+        let data = CommandWithId { id: RequestId { member: 2, number: 1 }, command }.encode();
+        let is_due = (0..20_000).any(|_| {
+            machine.apply(Position { index: machine.applied.index + 1, term: 1 }, &data).unwrap();
+            image_due(&machine) == Due::Soon
+        });
+        assert!(is_due);
+        machine.keyspace.records_mut().take_unwritten();
+        assert_eq!(image_due(&machine), Due::No, "what is being written is not due again");
     }
 
     #[test]
