@@ -23,6 +23,9 @@ const RETRY: Duration = Duration::from_millis(300);
 pub trait Asker {
     /// Whether the client has gone, so that the read is not needed any more.
     fn is_gone(&self) -> bool;
+
+    /// The leader is about to be asked. One that stands for several reads must take no more of them from now on.
+    fn close(&self) {}
 }
 
 #[derive(Debug)]
@@ -69,6 +72,7 @@ impl<R: Asker> QuorumReads<R> {
         if ask {
             self.sequence += 1;
             let askers = std::mem::take(&mut self.waiting);
+            askers.iter().for_each(R::close);
             self.asked = Some(ReadIndexRequest { sequence: self.sequence, at: now, askers });
             core.read_index(context(self.member, self.sequence));
         }

@@ -61,6 +61,14 @@ impl Asker for NumberedReader {
     fn is_gone(&self) -> bool {
         self.0 % 2 == 1
     }
+
+    fn close(&self) {
+        CLOSED_READERS.with_borrow_mut(|closed| closed.push(self.0));
+    }
+}
+
+thread_local! {
+    static CLOSED_READERS: std::cell::RefCell<Vec<u32>> = const { std::cell::RefCell::new(Vec::new()) };
 }
 
 #[derive(Default)]
@@ -508,6 +516,7 @@ fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
     stage.later(1);
     let again = stage.sent(MessageType::MsgReadIndex);
     assert_eq!(again[0].entries[0].data, first[0].entries[0].data);
+    assert_eq!(CLOSED_READERS.take(), [2], "a group is open until the leader is asked for it");
     stage.step(MessageType::MsgReadIndexResp, |message| {
         message.index = 3;
         message.entries = first[0].entries.clone();

@@ -1,16 +1,18 @@
 //! What the client port asks of the member: replicate a command, make a read linearizable, read a key.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::clock::now;
 use super::host_memory;
 use super::limits::{MAX_PROPOSAL_BYTES, MAX_PROPOSALS};
+use super::shared::read_group::{ReadGroup, ReadTicket};
 use super::shared::{ProposalResult, SharedState};
 use crate::machine::{CommandAnswer, MemberChange, MemberRefusal};
 use crate::mvcc;
@@ -32,6 +34,8 @@ pub struct MemberHandle {
     shared: Arc<SharedState>,
     inputs: SyncSender<Input>,
     next: Arc<AtomicU64>,
+    /// The newest group of reads. The raft thread owns it, so its reads end with that thread.
+    reads: Arc<Mutex<Weak<ReadGroup>>>,
     timeout: Duration,
     election: Duration,
 }
@@ -50,7 +54,14 @@ impl MemberHandle {
         election: Duration,
     ) -> MemberHandle {
         let next = Arc::new(AtomicU64::new(u64::from(start) << 32));
-        MemberHandle { shared, inputs, next, timeout: request_timeout(election), election }
+        MemberHandle {
+            shared,
+            inputs,
+            next,
+            reads: Arc::default(),
+            timeout: request_timeout(election),
+            election,
+        }
     }
 
     pub fn shared(&self) -> &Arc<SharedState> {
@@ -187,10 +198,10 @@ impl MemberHandle {
     /// Code 300 if no quorum answered within `limit` or the request timeout.
     pub async fn linearize(&self, limit: Option<Duration>) -> Result<(), ApiError> {
         let begun = now();
-        let (sender, receiver) = oneshot::channel();
         let metrics = &self.shared.metrics;
-        self.input(Input::Read(sender)).inspect_err(|_| metrics.failed_reads.inc())?;
-        match tokio::time::timeout(limit.unwrap_or(self.timeout), receiver).await {
+        let mut ticket = self.join_reads().inspect_err(|_| metrics.failed_reads.inc())?;
+        let served = async { ticket.wait_for(|is_served| *is_served).await.map(drop) };
+        match tokio::time::timeout(limit.unwrap_or(self.timeout), served).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
             Err(_) => {
@@ -198,6 +209,20 @@ impl MemberHandle {
                 Err(self.timed_out(begun))
             }
         }
+    }
+
+    /// Joins the reads for which the leader has not been asked yet, or is the first of them.
+    fn join_reads(&self) -> Result<ReadTicket, ApiError> {
+        let mut newest = self.reads.lock();
+        if let Some(ticket) = newest.upgrade().and_then(|group| group.join()) {
+            return Ok(ticket);
+        }
+        let (group, ticket) = ReadGroup::begin();
+        let begun = Arc::downgrade(&group);
+        // Under the lock: nobody may join a group that the raft thread has no room for.
+        self.input(Input::Read(group))?;
+        *newest = begun;
+        Ok(ticket)
     }
 
     /// Has this member, which leads, hand leadership over to member `to`. Returns whether that one leads within an election.
@@ -362,6 +387,25 @@ mod tests {
         assert_eq!(refusal(put(), Some("")).as_deref(), Some(CORRUPT));
         assert_eq!(refusal(mvcc::request::V3Op::RenewLease(1), Some("")), None);
         assert_eq!(refusal(put(), None), None, "the store itself goes on");
+    }
+
+    #[test]
+    fn reads_wake_the_raft_thread_once_until_it_asks_the_leader() {
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
+        let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+        let (inputs, queue) = std::sync::mpsc::sync_channel(16);
+        let handle = MemberHandle::new(shared, inputs, 1, Duration::from_secs(1));
+        let early = [handle.join_reads().unwrap(), handle.clone().join_reads().unwrap()];
+        let Ok(Input::Read(group)) = queue.try_recv() else { panic!("no read") };
+        assert!(queue.try_recv().is_err());
+        crate::replica::Asker::close(&group);
+        let late = handle.join_reads().unwrap();
+        group.serve();
+        assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
+        drop(queue);
+        assert!(late.has_changed().is_err(), "it ends with the raft thread");
     }
 
     #[test]

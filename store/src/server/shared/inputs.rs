@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use raft::eraftpb::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::OwnedSemaphorePermit;
 
+use super::read_group::ReadGroup;
 use crate::archive::DiskArchive;
 use crate::machine::Machine;
 use crate::replica::Proposal;
@@ -14,8 +15,8 @@ pub const INPUT_QUEUE: usize = 16 * 1024;
 /// A message to the raft thread.
 pub enum Input {
     Propose(Proposal),
-    /// Answer when a read of the applied state is linearizable.
-    Read(oneshot::Sender<()>),
+    /// Serve these when reads of the applied state are linearizable.
+    Read(Arc<ReadGroup>),
     /// A message from another member.
     Peer(Box<Delivery>),
     /// A snapshot from the leader.

@@ -1,11 +1,13 @@
 //! The state that the threads of a member share with the client port.
 //!
 //! [`disk_status`] is the disk alarm, [`event_queue`] has the events for watches of the v2 API, [`watch_inbox`] has those of
-//! the v3 API, [`stats`] and [`watch_totals`] count, and [`inputs`] are the messages to the raft thread.
+//! the v3 API, [`stats`] and [`watch_totals`] count, and [`inputs`] are the messages to the raft thread, among them each
+//! [`read_group`].
 
 pub mod disk_status;
 pub mod event_queue;
 pub mod inputs;
+pub mod read_group;
 pub mod stats;
 pub mod watch_inbox;
 pub mod watch_totals;

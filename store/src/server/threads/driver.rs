@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLockReadGuard;
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::log::LogStore;
 use crate::machine::{CommandAnswer, Machine};
@@ -20,12 +20,13 @@ use crate::mvcc::request::V3Answer;
 use crate::mvcc::stored::LeaseTimes;
 use crate::node::{Core, CoreError, Leadership};
 use crate::replica::{
-    ApplyTask, Asker, MissingSecret, Now, Promise, Renewal, Replica, ReplicaSettings, StateBusy,
-    Surroundings, TooManyWait,
+    ApplyTask, MissingSecret, Now, Promise, Renewal, Replica, ReplicaSettings, StateBusy, Surroundings,
+    TooManyWait,
 };
 use crate::server::clock::{now, now_ns, steady_ns, time_until};
 use crate::server::peers::{PeerTable, Peers};
 use crate::server::shared::inputs::{Input, ReceivedState};
+use crate::server::shared::read_group::ReadGroup;
 use crate::server::shared::{MemberView, ProposalResult, SharedState};
 use crate::users::token::SECRET_BYTES;
 use crate::voters::RoleChange;
@@ -34,15 +35,9 @@ use crate::wire::command::Command;
 /// Inputs taken before raft is asked what follows.
 const MAX_BATCH: usize = 1024;
 
-impl Asker for oneshot::Sender<()> {
-    fn is_gone(&self) -> bool {
-        self.is_closed()
-    }
-}
-
 /// Everything the raft thread owns.
 pub struct Driver<L: LogStore> {
-    replica: Replica<L, oneshot::Sender<()>>,
+    replica: Replica<L, Arc<ReadGroup>>,
     inputs: Receiver<Input>,
     peers: Peers,
     shared: Arc<SharedState>,
@@ -257,7 +252,7 @@ impl<L: LogStore> Driver<L> {
     fn take(&mut self, input: Input) {
         match input {
             Input::Propose(proposal) => self.replica.propose(proposal),
-            Input::Read(sender) => self.replica.read(sender),
+            Input::Read(group) => self.replica.read(group),
             Input::Peer(delivery) => {
                 self.taken.extend(delivery.room);
                 self.replica.step(delivery.message, time());
@@ -325,8 +320,8 @@ impl<L: LogStore> Driver<L> {
     /// What is durable is applied, and the log can only go as far as raft knows that.
     fn show_applied(&mut self) {
         let applied = self.shared.applied.load(Ordering::SeqCst);
-        for sender in self.replica.note_applied(applied) {
-            let _ = sender.send(());
+        for group in self.replica.note_applied(applied) {
+            group.serve();
         }
     }
 
