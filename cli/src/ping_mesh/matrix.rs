@@ -135,7 +135,15 @@ impl Mesh {
                 if let Some(PathResult::Reached { sent, received, rtt }) = *path
                     && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
                 {
-                    *path = Some(PathResult::Cut { sent, received, rtt, fault: PathFault::Ipv6 });
+                    // Where one device carries both families, its port is closed for both.
+                    let shared = node.host.as_ref().map(|host| PathFault::OnlyAnswers { port: host.port });
+                    let fault = by_ipv6.and_then(PathResult::fault).filter(|fault| Some(*fault) == shared);
+                    *path = Some(PathResult::Cut {
+                        sent,
+                        received,
+                        rtt,
+                        fault: fault.unwrap_or(PathFault::Ipv6),
+                    });
                 }
             }
             // People know a host by one name.

@@ -16,7 +16,6 @@ use std::io;
 use std::sync::Arc;
 
 use overlay_bpf::vxlan::End;
-use tracing::warn;
 
 use self::keeper::Keeper;
 use self::places::Places;
@@ -28,6 +27,7 @@ use crate::net::netlink::Netlink;
 use crate::net::notifications::WiringChanges;
 use crate::net::traffic_control::{Side, Slot};
 use crate::net::wiring::Wired;
+use crate::recent_warnings::log_lasting;
 use crate::types::{Subnet, Vni};
 
 /// How far a data path lets the shortcut take packets.
@@ -70,9 +70,9 @@ pub fn start(
                 keeper.run(changes).await;
             }
             Err(why) => {
-                warn!(
+                log_lasting(&format!(
                     "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
-                );
+                ));
                 switch.turn_off(&why);
                 remove(netlink, vni).await;
             }

@@ -35,6 +35,7 @@ use crate::file;
 use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
+use crate::recent_warnings::log_lasting;
 use crate::service_manager;
 use crate::types::{
     DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac, Wrapping,
@@ -174,7 +175,7 @@ pub async fn open(
 ) -> Result<Box<dyn DataPath>, DeviceError> {
     let (netlink, external, config) = (place.netlink.clone(), &place.external, &vxlan.config);
     for flag in &local.options.without_effect {
-        warn!("the flag -{flag} has no effect any more: remove it");
+        log_lasting(&format!("the flag -{flag} has no effect any more: remove it"));
     }
     // Programs of releases that put some at the uplinks.
     service_manager::close("weft");
@@ -193,7 +194,7 @@ pub async fn open(
         free_port(&netlink, config.vni, Family::of(external.address), is_guided).await?;
     }
     if let Some(Err(why)) = programs {
-        warn!("overlayd carries the packets itself, which takes more processor time: {why}");
+        log_lasting(&format!("overlayd carries the packets itself, which takes more processor time: {why}"));
         let vxlan = RustVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
         info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
         return Ok(Box::new(vxlan));

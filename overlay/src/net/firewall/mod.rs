@@ -24,6 +24,7 @@ use crate::masq::iptables::{ChainRules, IptablesCall, RuleListing, fix};
 use crate::masq::nftables;
 use crate::masq::{FirewallConfig, chains};
 use crate::networks::is_overlay_device;
+use crate::recent_warnings::log_lasting;
 use crate::repeated_warning::{RepeatedWarning, log_info, should_log};
 use crate::types::{Family, Subnet, Vni};
 use crate::vitals;
@@ -73,11 +74,10 @@ impl Firewall {
             (Some(tool), other) => (tool, other),
             (None, Some(other)) => (other, None),
             (None, None) => {
-                warn!(
-                    ip_masq = wanted.ip_masq,
+                log_lasting(&format!(
                     "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
                      install one of them"
-                );
+                ));
                 return None;
             }
         };
