@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay::{types::Subnet, wire::lease::Lease};
 
-use crate::cluster::Host;
+use crate::hosts::Host;
 
 /// The names of the hosts that have one, by their subnets.
 pub(crate) type HostNames = BTreeMap<Subnet, String>;

@@ -17,6 +17,7 @@ mod flannel_plugin;
 mod give_keys;
 mod health;
 mod host_names;
+mod hosts;
 mod keys;
 mod login;
 mod migrate;

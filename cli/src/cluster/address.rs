@@ -16,7 +16,7 @@ use futures_util::future::try_join_all;
 use overlay::types::{Subnet, not_of_a_host};
 
 use super::{
-    checks::{self, Finding, Seen},
+    checks::{self, Finding, InspectedHost},
     connection::Connection,
     hosts::Host,
     ports, tunnel,
@@ -30,7 +30,7 @@ const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flanne
 type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
 
 /// The address in a destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
-fn typed(seen: &Seen) -> Option<Ipv4Addr> {
+fn typed(seen: &InspectedHost) -> Option<Ipv4Addr> {
     let host = seen.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
     host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
 }
@@ -50,7 +50,7 @@ fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
 
 /// Finds the new hosts that are behind NAT. That the typed address is not a host's own does not show it: in a cloud the operator comes from
 /// outside, while the hosts mostly reach each other inside.
-pub(super) async fn find_nat(mut hosts: Vec<(&mut Seen, &mut Connection)>) -> Result<()> {
+pub(super) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection)>) -> Result<()> {
     for at in 0..hosts.len() {
         let seen = &*hosts[at].0;
         let others =
@@ -84,8 +84,8 @@ pub(super) async fn find_nat(mut hosts: Vec<(&mut Seen, &mut Connection)>) -> Re
 ///
 /// # Errors
 /// A host that has lost its address, or for which none is clearly the right one.
-pub(super) fn choose(listed: &[Host], seen: &[Seen]) -> Result<Vec<Chosen>, Finding> {
-    let listed_as = |seen: &Seen| listed.iter().find(|host| host.name == seen.facts.name);
+pub(super) fn choose(listed: &[Host], seen: &[InspectedHost]) -> Result<Vec<Chosen>, Finding> {
+    let listed_as = |seen: &InspectedHost| listed.iter().find(|host| host.name == seen.facts.name);
     if let Some(lost) = seen.iter().find_map(|seen| checks::has_address(listed_as(seen)?, seen)) {
         return Err(lost);
     }
@@ -110,7 +110,7 @@ pub(super) fn choose(listed: &[Host], seen: &[Seen]) -> Result<Vec<Chosen>, Find
     };
     let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
     let mut chosen: Vec<Chosen> = Vec::new();
-    for ((addresses, public), Seen { facts, .. }) in narrowed.iter().zip(seen) {
+    for ((addresses, public), InspectedHost { facts, .. }) in narrowed.iter().zip(seen) {
         let address = match addresses[..] {
             [only] => Some(only.ip),
             _ => common.and_then(|network| in_network(addresses, network)),
@@ -138,7 +138,7 @@ fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
 }
 
 /// The addresses that a new host may get. `of_cluster` is the network that the cluster's hosts share.
-fn candidates(seen: &Seen, of_cluster: Option<Subnet>) -> Vec<&Address> {
+fn candidates(seen: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
     let facts = &seen.facts;
     let preferred = if seen.nat.is_some() {
         facts.default_address.and_then(|ip| own(facts, ip))
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     /// A host with an interface for each address, and the default route at the first.
-    fn seen(name: &str, ssh: &str, cidrs: &[&str]) -> Seen {
+    fn seen(name: &str, ssh: &str, cidrs: &[&str]) -> InspectedHost {
         let address = |(at, cidr): (usize, &&str)| {
             let (ip, len) = cidr.split_once('/').unwrap();
             let ip: Ipv4Addr = ip.parse().unwrap();
@@ -193,10 +193,10 @@ mod tests {
         let addresses: Vec<Address> = cidrs.iter().enumerate().map(address).collect();
         let default_address = Some(addresses[0].ip);
         let facts = Facts { name: name.to_owned(), addresses, default_address, ..Facts::default() };
-        Seen { ssh: ssh.to_owned(), facts, ..Seen::default() }
+        InspectedHost { ssh: ssh.to_owned(), facts, ..InspectedHost::default() }
     }
 
-    fn chosen(list: &str, seen: &[Seen]) -> String {
+    fn chosen(list: &str, seen: &[InspectedHost]) -> String {
         let in_words =
             |(own, public): Chosen| public.map_or(own.to_string(), |public| format!("{own}={public}"));
         match choose(&crate::cluster::hosts::parse(list).unwrap(), seen) {

@@ -13,7 +13,6 @@ use super::{
     tunnel,
     wire::{Facts, Firewall, Installed},
 };
-use crate::output::quoted;
 
 /// The store wants this much room, in MiB.
 const ROOM_MIB: u64 = 768;
@@ -28,9 +27,9 @@ const SLOW_ROOT: Duration = Duration::from_secs(5);
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// The checks that find problems, for `--ignore`.
-pub(super) const NAMES: [&str; 16] = [
+pub(super) const NAMES: [&str; 17] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel", "docker",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights",
 ];
 
 /// What a check has found.
@@ -58,7 +57,7 @@ impl Finding {
 
 /// A host that was looked at.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct InspectedHost {
     /// What `ssh` was given.
     pub(super) ssh: String,
     pub(super) facts: Facts,
@@ -74,7 +73,7 @@ pub(super) struct Seen {
     pub(super) nat: Option<Ipv4Addr>,
 }
 
-impl Seen {
+impl InspectedHost {
     /// Whether it gets the programs: it lacks some, or they are from another time, and no package's.
     pub(super) fn lacks_programs(&self) -> bool {
         let Installed { version, files, package, .. } = &self.facts.weft;
@@ -89,34 +88,36 @@ impl Seen {
         pems.filter_map(|pem| Some(certificate(pem, now)?.days_left)).min()
     }
 
-    /// Takes a host that is not in the list of the cluster's hosts for one without a cluster, whatever it has from another time. `authorities`
-    /// are the cluster's CAs, with earlier ones.
-    ///
-    /// # Errors
-    /// It is in another cluster.
-    pub(super) fn forget_former(&mut self, authorities: &str, now: OffsetDateTime) -> Result<(), Finding> {
-        let weft = &self.facts.weft;
-        if !weft.files.contains_key(files::HOSTS) {
-            return Ok(());
-        }
-        let own = weft.files.get(&files::certificate("overlay")[0]).and_then(|pem| certificate(pem, now));
-        let is_foreign =
-            own.is_some_and(|own| !certificates(authorities, now).iter().any(|ca| own.signed_by(ca)));
+    pub(super) fn file(&self, path: &str) -> Option<&str> {
+        self.facts.weft.files.get(path).map(String::as_str)
+    }
+
+    pub(super) fn runs(&self, service: &str) -> bool {
+        self.facts.weft.running.iter().any(|running| running == service)
+    }
+
+    /// Whether it has a member's data, or keeps that where it is not seen.
+    pub(super) fn has_data(&self) -> bool {
+        let folder =
+            self.file(files::STORE_ENV).and_then(|settings| files::variable(settings, "ETCD_DATA_DIR"));
+        self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
+    }
+
+    /// Takes it for a host without a cluster, whatever it has from another time.
+    pub(super) fn forget_cluster(&mut self) {
         self.is_former = true;
         self.facts.taken.clear();
         let Installed { version, sums, package, .. } = std::mem::take(&mut self.facts.weft);
         self.facts.weft = Installed { version, sums, package, ..Installed::default() };
-        let text = "it is in another cluster: take it out there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
-        if is_foreign { Err(Finding::problem("taken", &self.facts.name, text)) } else { Ok(()) }
     }
 }
 
 /// The first certificate in a file.
-pub(super) fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
+fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
     certificates(pem, now).into_iter().next()
 }
 
-fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
+pub(super) fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
     let items = inspect::parse("", pem.as_bytes(), now).unwrap_or_default();
     let certificate = |item| match item {
         Item::Certificate(certificate) => Some(*certificate),
@@ -125,44 +126,8 @@ fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
     items.into_iter().filter_map(certificate).collect()
 }
 
-/// Checks that these are different hosts, with names that can stand in settings.
-pub(super) fn identities(seen: &[Seen]) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for (at, Seen { ssh, facts, .. }) in seen.iter().enumerate() {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if facts.name.is_empty() || !facts.name.chars().all(is_plain) || facts.name == "localhost" {
-            let text = format!(
-                "its name is {}, by which nobody can tell it from others: hostnamectl set-hostname web1",
-                quoted(&facts.name)
-            );
-            found.push(Finding::problem("clones", ssh, text));
-        }
-        for other in &seen[..at] {
-            let has_same_id = facts.machine_id == other.facts.machine_id && !facts.machine_id.is_empty();
-            if has_same_id && facts.name == other.facts.name {
-                let text = format!("this is the same host as {}: name it once", other.ssh);
-                found.push(Finding::problem("clones", ssh, text));
-            } else if has_same_id {
-                let text = format!(
-                    "it is a copy of {}, and DHCP may give both one address. Run there: rm -f /etc/machine-id /var/lib/dbus/machine-id; \
-                     systemd-machine-id-setup; reboot",
-                    other.facts.name
-                );
-                found.push(Finding::problem("clones", &facts.name, text));
-            } else if facts.name == other.facts.name {
-                let text = format!(
-                    "{} has the name {}, too. Give this one another: hostnamectl set-hostname NAME",
-                    other.ssh, facts.name
-                );
-                found.push(Finding::problem("clones", ssh, text));
-            }
-        }
-    }
-    found
-}
-
 /// Checks that a host has the address by which the others are to reach it.
-pub(super) fn has_address(host: &Host, seen: &Seen) -> Option<Finding> {
+pub(super) fn has_address(host: &Host, seen: &InspectedHost) -> Option<Finding> {
     if seen.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
     }
@@ -177,10 +142,10 @@ pub(super) fn has_address(host: &Host, seen: &Seen) -> Option<Finding> {
 }
 
 /// Checks each host by itself, and the clocks against each other.
-pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
+pub(super) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut found = Vec::new();
     for (host, seen) in hosts {
-        let Seen { facts, root_after, .. } = seen;
+        let InspectedHost { facts, root_after, .. } = seen;
         let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
         if facts.systemd.is_none() {
             problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
@@ -258,7 +223,7 @@ pub(super) fn hosts(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
 }
 
 /// Compares each clock with the one in the middle. That of this machine counts as well, because it dates the certificates.
-fn clocks(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
+fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut all: Vec<i64> = hosts.iter().map(|(_, seen)| seen.ahead_ms).chain([0]).collect();
     all.sort_unstable();
     // Of two in the middle it is the one that is nearer to this machine's. A single host differs from no other.
@@ -291,7 +256,7 @@ fn clocks(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
 }
 
 /// Checks that a host's containers can get its subnet.
-fn runtimes(host: &Host, seen: &Seen) -> Vec<Finding> {
+fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
     let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &seen.facts;
     let note = |text: &str| Finding::note("docker", &host.name, text);
     let docker = match docker {
@@ -329,7 +294,7 @@ fn runtimes(host: &Host, seen: &Seen) -> Vec<Finding> {
 ///
 /// # Errors
 /// Who uses it, if it was asked for, or if there is none.
-pub(super) fn network(hosts: &[(&Host, &Seen)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
+pub(super) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
     let user = |network: Subnet| {
         hosts.iter().find_map(|(host, seen)| {
             let taken =
@@ -381,14 +346,14 @@ pub(super) fn other_network(
 }
 
 /// Names hosts that cannot encrypt containers' packets.
-pub(super) fn encryption(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
+pub(super) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let without = hosts.iter().filter(|(_, seen)| !seen.facts.has_wireguard);
     let text = "its kernel has no WireGuard, which --encrypt needs: apt-get install wireguard-go";
     without.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
 }
 
 /// Names hosts that no other one reaches by IPv6.
-pub(super) fn ipv6(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
+pub(super) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let without =
         hosts.iter().filter(|(host, seen)| !seen.facts.has_ipv6 || tunnel::lacks_ipv6(host, &seen.facts));
     let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
@@ -397,7 +362,7 @@ pub(super) fn ipv6(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
 
 /// Checks that the hosts may get programs of this version, or the new ones among them, if this is no upgrade. A member needs the release of
 /// the others, and none goes back to an older one.
-pub(super) fn versions(hosts: &[(&Host, &Seen)], own: &str, is_upgrade: bool) -> Vec<Finding> {
+pub(super) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
     let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
     let found = hosts.iter().filter(|(_, seen)| !seen.lacks_programs()).filter_map(|(host, seen)| {
         let version = seen.facts.weft.version.as_deref()?.trim_start_matches("cli ");
@@ -417,17 +382,8 @@ pub(super) fn versions(hosts: &[(&Host, &Seen)], own: &str, is_upgrade: bool) ->
     found.collect()
 }
 
-/// Names hosts that are not in the cluster of the others, or not yet.
-pub(super) fn outsiders(hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
-    let (inside, outside): (Vec<_>, Vec<_>) =
-        hosts.iter().partition(|(_, seen)| seen.facts.weft.files.contains_key(files::HOSTS));
-    let text = "it is not in the cluster, or not finished: run `cli cluster up` first";
-    let outside = outside.into_iter().filter(|_| !inside.is_empty());
-    outside.map(|(host, _)| Finding::problem("login", &host.name, text)).collect()
-}
-
 /// Checks that these hosts' programs belong to nobody else.
-pub(super) fn packages(old: &[(&Host, &Seen)]) -> Vec<Finding> {
+pub(super) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let found = old.iter().filter_map(|(host, seen)| {
         let package = seen.facts.weft.package.as_ref()?;
         let text = format!(
@@ -438,36 +394,13 @@ pub(super) fn packages(old: &[(&Host, &Seen)]) -> Vec<Finding> {
     found.collect()
 }
 
-/// Checks that every member of the store works that is not `old` and about to be restarted: the store stops if one more is away.
-pub(super) fn members(all: &[Host], old: &[&Host], serving: &[Ipv4Addr]) -> Vec<Finding> {
-    let is_away = |host: &&Host| host.is_store && !serving.contains(&host.address) && !old.contains(host);
-    let text = "its member of the store does not work, and the store may stop if another one fails or is restarted. Run there: journalctl -u store";
-    all.iter().filter(is_away).map(|host| Finding::problem("store", &host.name, text)).collect()
-}
-
-/// Names the hosts that are not reached, and that another CA would lock out.
-pub(super) fn locked_out(all: &[Host], reached: &[(&Host, &Seen)]) -> Vec<Finding> {
-    let is_away = |host: &&Host| !reached.iter().any(|(reached, _)| reached == host);
-    let text = "it is not reached, and would be locked out by another CA. If it is gone for good, run `cli cluster remove` first";
-    all.iter().filter(is_away).map(|host| Finding::problem("login", &host.name, text)).collect()
-}
-
-/// Says that a host which is to leave is not lost: one of the others still reaches it.
-pub(super) fn still_there(host: &Host, by: &str) -> Finding {
-    let text = format!(
-        "{by} reaches it, so it is not lost. Try: ssh {}. If nobody can log in any more, turn it off first",
-        host.ssh
-    );
-    Finding::problem("leaving", &host.name, text)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
     use crate::cluster::wire::{Address, Docker, Port};
 
-    fn seen(name: &str, addresses: &[(&str, &str)]) -> Seen {
+    fn seen(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
         let address = |(interface, cidr): &(&str, &str)| {
             let (ip, len) = cidr.split_once('/').unwrap();
             let ip: Ipv4Addr = ip.parse().unwrap();
@@ -494,7 +427,7 @@ mod tests {
             }),
             ..Facts::default()
         };
-        Seen { ssh: format!("root@{name}"), facts, ..Seen::default() }
+        InspectedHost { ssh: format!("root@{name}"), facts, ..InspectedHost::default() }
     }
 
     fn host(name: &str, last: u8) -> Host {
@@ -509,19 +442,6 @@ mod tests {
 
     fn words(found: &[Finding]) -> Vec<String> {
         found.iter().map(|finding| format!("{} {}: {}", finding.check, finding.host, finding.text)).collect()
-    }
-
-    #[test]
-    fn hosts_are_told_apart() {
-        let mut web2 = seen("web2", &[]);
-        assert_eq!(identities(&[seen("web1", &[]), web2.clone()]), []);
-        web2.facts.machine_id = "web1".to_owned();
-        let copies = identities(&[seen("web1", &[]), web2.clone()]);
-        assert!(words(&copies)[0].starts_with("clones web2: it is a copy of web1"));
-        web2.facts.name = "web1".to_owned();
-        let same = identities(&[seen("web1", &[]), web2]);
-        assert_eq!(words(&same), ["clones root@web2: this is the same host as root@web1: name it once"]);
-        assert!(words(&identities(&[seen("a=b,c", &[])]))[0].contains("its name is \"a=b,c\""));
     }
 
     #[test]
@@ -555,9 +475,12 @@ mod tests {
     fn the_clock_of_this_machine_counts() {
         let found = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
             let of = |(at, minutes): (u8, &i64)| {
-                (host(&format!("web{at}"), at), Seen { ahead_ms: minutes * 60_000, ..Seen::default() })
+                (
+                    host(&format!("web{at}"), at),
+                    InspectedHost { ahead_ms: minutes * 60_000, ..InspectedHost::default() },
+                )
             };
-            let all: Vec<(Host, Seen)> = (1..).zip(minutes_ahead).map(of).collect();
+            let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(of).collect();
             let all: Vec<_> = all.iter().map(|(host, seen)| (host, seen)).collect();
             clocks(&all).into_iter().map(|finding| (finding.host, finding.is_problem)).collect()
         };
@@ -624,7 +547,7 @@ mod tests {
     #[test]
     fn who_cannot_encrypt_is_named() {
         let (one, two, a) = (host("web1", 1), host("web2", 2), seen("web1", &[]));
-        let found = words(&encryption(&[(&one, &a), (&two, &Seen::default())]));
+        let found = words(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
         assert_eq!(found.len(), 1);
         assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
         assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
@@ -637,7 +560,7 @@ mod tests {
         let mut found = |version: &str, is_upgrade| {
             a.facts.weft.version = Some(format!("cli {version}"));
             a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
-            words(&versions(&[(&one, &a), (&two, &Seen::default())], "0.9.0", is_upgrade))
+            words(&versions(&[(&one, &a), (&two, &InspectedHost::default())], "0.9.0", is_upgrade))
         };
         assert!(found("0.10.0", true)[0].starts_with("version web1: it has Weft 0.10.0, and this is 0.9.0"));
         assert!(found("0.8.9", false)[0].ends_with("run `cli cluster upgrade` first"));
@@ -645,26 +568,12 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_leaves_packages_alone_and_the_store_a_majority() {
+    fn an_upgrade_leaves_packages_alone() {
         let all = [host("web1", 1), host("web2", 2), host("web3", 3)];
         let (mut packaged, bare) = (seen("web1", &[]), seen("web2", &[]));
         packaged.facts.weft.package = Some("weft".to_owned());
         let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
         assert!(words(&found)[0].starts_with("package web1: its programs belong to the package weft"));
-        assert_eq!(found.len(), 1);
-        // A member that does not work may get programs with which it does.
-        let serving = [all[0].address];
-        let found = members(&all, &[&all[0], &all[1]], &serving);
-        assert!(words(&found)[0].starts_with("store web3: its member of the store does not work"));
-        assert_eq!(found.len(), 1);
-    }
-
-    #[test]
-    fn another_ca_locks_nobody_out() {
-        let all = [host("web1", 1), host("web2", 2)];
-        let web1 = seen("web1", &[]);
-        let found = locked_out(&all, &[(&all[0], &web1)]);
-        assert!(words(&found)[0].starts_with("login web2: it is not reached, and would be locked out"));
         assert_eq!(found.len(), 1);
     }
 }

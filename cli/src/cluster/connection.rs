@@ -12,7 +12,6 @@ use tokio::{
 
 use super::{
     checked::{last_line, to_line},
-    host,
     wire::{Answer, Output, Request},
 };
 
@@ -79,16 +78,6 @@ impl Connection {
             Answer::Done(value) => Ok(value),
             Answer::Failed(why) => Err(anyhow!(why)),
         }
-    }
-
-    /// A signing request for a key that the host makes, unless it has one. One that gets a file is given its key with it.
-    pub(super) async fn key(&mut self, path: &str) -> Result<String> {
-        let Self::File(_) = self else { return self.ask(Request::Key { path: path.into() }).await };
-        let folder = tempfile::tempdir()?;
-        let made = folder.path().join("key.pem");
-        let request = host::key(&made)?;
-        self.write(path, 0o600, &std::fs::read(made)?).await?;
-        Ok(request)
     }
 
     /// Replaces a file of the host.

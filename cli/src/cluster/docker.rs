@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use anyhow::Result;
 
 use super::{
-    checks::Seen,
+    checks::InspectedHost,
     connection::Connection,
     dockerd::{self, DROP_IN, Setup},
     files,
@@ -25,7 +25,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    pub(super) fn new(seen: &Seen) -> Self {
+    pub(super) fn new(seen: &InspectedHost) -> Self {
         let weft = &seen.facts.weft;
         let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
         // One that is installed later finds its subnet.
@@ -124,7 +124,7 @@ mod tests {
                 ..Docker::default()
             };
             change(&mut docker);
-            let mut seen = Seen::default();
+            let mut seen = InspectedHost::default();
             seen.facts.docker = Some(docker);
             let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
             seen.facts.weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();

@@ -10,7 +10,7 @@ use overlay::{
     types::{Subnet, TypeError},
 };
 
-use super::hosts::Host;
+use crate::hosts::Host;
 
 /// `cli` on a host.
 pub(super) const CLI: &str = "/usr/bin/weft-cli";
@@ -20,16 +20,22 @@ pub(super) const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", C
 pub(super) const DATA: &str = "/var/lib/weft/store";
 
 /// The list of hosts, which only a cluster of `cli cluster` has.
-pub(crate) const HOSTS: &str = "/etc/weft/hosts";
+pub(super) const HOSTS: &str = crate::hosts::FILE;
 pub(super) const STORE_ENV: &str = "/etc/weft/store.env";
 pub(super) const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
 pub(super) const CLI_ENV: &str = "/etc/profile.d/weft-cli.sh";
 pub(super) const CA: &str = "/etc/weft/ssl/ca.pem";
+/// The certificates that an earlier release has revoked.
 pub(super) const CRL: &str = "/etc/weft/ssl/crl.pem";
 pub(super) const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 /// By which file containerd and podman learn the host's subnet, as a setting of overlayd's.
 pub(super) const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub(super) const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
+
+/// The setting by which overlayd finds the store.
+pub(super) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
+/// The certificates of a host with a member.
+pub(super) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
 pub(super) const SEEN: [&str; 12] = [
@@ -89,7 +95,7 @@ pub(super) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
 
 /// The certificates of a host.
 pub(super) fn certificates_of(host: &Host) -> &'static [&'static str] {
-    if host.is_store { &["server", "admin", "overlay"] } else { &["overlay"] }
+    if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
 /// What belongs to an installation beside its files: users, directories and names.
@@ -162,34 +168,31 @@ pub(super) fn last_words(service: &str) -> String {
     format!("journalctl _SYSTEMD_UNIT={service}.service --lines=1 --quiet --output=cat --no-pager")
 }
 
-/// What a host does that has left the cluster. Its files stay, under names that nothing reads.
-pub(super) const TAKE_LEAVE: &str = "set -e
-    rm -rf /run/flannel
-    # Last what tells whose data it is.
-    for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
-        [ ! -e $path ] || mv $path $path.$(date +%Y%m%d-%H%M%S)
-    done
-    systemd-tmpfiles --create weft.conf";
-
 /// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
-pub(super) fn store_settings(host: &Host, cluster: &str, is_new: bool) -> Vec<(&'static str, String)> {
+pub(super) fn store_settings(
+    host: &Host,
+    name: &str,
+    cluster: &str,
+    is_new: bool,
+) -> Vec<(&'static str, String)> {
     vec![
-        ("ETCD_NAME", host.name.clone()),
+        ("ETCD_NAME", name.to_owned()),
         ("ETCD_LISTEN_PEER_URLS", peer_url(host.address)),
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_url(host.reached_at())),
         ("ETCD_LISTEN_CLIENT_URLS", client_url(host.address)),
         ("ETCD_ADVERTISE_CLIENT_URLS", client_url(host.reached_at())),
         ("ETCD_INITIAL_CLUSTER", cluster.to_owned()),
         ("ETCD_INITIAL_CLUSTER_STATE", if is_new { "new" } else { "existing" }.to_owned()),
-        // Empty at first. If a host is lost, its certificate is added without a restart.
-        ("ETCD_CLIENT_CRL_FILE", CRL.to_owned()),
-        ("ETCD_PEER_CRL_FILE", CRL.to_owned()),
     ]
 }
 
 /// Where members reach each other.
 pub(super) fn peer_url(address: Ipv4Addr) -> String {
     format!("https://{address}:2380")
+}
+
+pub(super) fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
+    url.strip_prefix("https://")?.strip_suffix(":2380")?.parse().ok()
 }
 
 pub(super) fn client_url(address: Ipv4Addr) -> String {
@@ -202,16 +205,20 @@ pub(super) fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> St
 }
 
 /// Where clients reach the store.
+pub(super) fn client_urls(hosts: &[Host]) -> Vec<String> {
+    hosts.iter().filter(|host| host.is_store).map(|host| client_url(host.reached_at())).collect()
+}
+
+/// The same as a setting.
 pub(super) fn endpoints(hosts: &[Host]) -> String {
-    let stores = hosts.iter().filter(|host| host.is_store);
-    stores.map(|host| client_url(host.reached_at())).collect::<Vec<_>>().join(",")
+    client_urls(hosts).join(",")
 }
 
 /// Where `cli` finds the store, for every login shell.
-pub(super) fn cli_settings(hosts: &[Host]) -> Vec<(&'static str, String)> {
+pub(super) fn cli_settings(endpoints: String) -> [(&'static str, String); 4] {
     let [certificate, key] = certificate("admin");
-    vec![
-        ("WEFT_ENDPOINTS", endpoints(hosts)),
+    [
+        ("WEFT_ENDPOINTS", endpoints),
         ("WEFT_CA_FILE", CA.to_owned()),
         ("WEFT_CERT_FILE", certificate),
         ("WEFT_KEY_FILE", key),

@@ -2,31 +2,37 @@
 //! `up` does from here.
 
 use std::{
-    fs::{self, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{Seek as _, Write as _},
-    net::Ipv4Addr,
     os::unix::fs::OpenOptionsExt as _,
-    path::PathBuf,
+    path::Path,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
-use clap::Args;
-use overlay::types::Subnet;
+use anyhow::{Context as _, Result, anyhow, ensure};
 
 use super::{
-    authority::{self, Authority},
-    checks::Seen,
+    args::PackArgs,
+    authority::{Authority, Folders},
+    certificates,
+    checks::InspectedHost,
     connection::Connection,
-    docker, files,
-    hosts::{self, Host},
-    plan::Work,
+    credentials::Credentials,
+    docker, files, members,
+    operations::{Executor, STEP},
     programs::{Programs, Release},
+    remote::Operation,
     screen::Screen,
-    site::{STEP, Site},
+    steps,
+    store_wire::StoreChange,
+    target::Target,
     wire::{Facts, Request},
 };
-use crate::{exit::Exit, output::OutputFormat};
+use crate::{
+    exit::Exit,
+    hosts::{self, Entry, Host, Roster},
+    output::OutputFormat,
+};
 
 /// How long a host waits for the others.
 const OTHERS: Duration = Duration::from_secs(24 * 3600);
@@ -46,66 +52,25 @@ exec \"$program\" host unpack \"$0\" OFFSET
 exit
 ";
 
-#[derive(Debug, Args)]
-pub(super) struct PackArgs {
-    /// All hosts of the cluster, with their addresses
-    #[arg(value_name = "NAME=ADDRESS", required = true, value_parser = host)]
-    hosts: Vec<Host>,
-    /// Addresses for containers, which no host uses for anything else
-    #[arg(long, value_name = "NETWORK", default_value = "172.17.0.0/16", value_parser = files::ipv4_network)]
-    network: Subnet,
-    /// IPv6 addresses for containers as well, such as `fd00:17::/48`
-    #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
-    ipv6_network: Option<Subnet>,
-    /// Encrypt containers' packets between the hosts (WireGuard)
-    #[arg(long)]
-    encrypt: bool,
-    /// Directory with store, overlayd and cli for the hosts [default: that of this program]
-    #[arg(long, value_name = "DIR")]
-    programs: Option<PathBuf>,
-    /// Directory for the files
-    #[arg(long, value_name = "DIR", default_value = ".")]
-    out: PathBuf,
-    /// Directory of the CA, which has ca.pem and ca-key.pem [default: below ~/.config/weft]
-    #[arg(long, value_name = "DIR")]
-    ca: Option<PathBuf>,
-}
-
-fn host(text: &str) -> Result<Host, String> {
-    let (name, address) = text.split_once('=').ok_or("write it as web1=192.168.31.63")?;
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    if name.is_empty() || !name.chars().all(is_plain) {
-        return Err(format!("{name:?} is no name of a host"));
-    }
-    let address: Ipv4Addr = address.parse().map_err(|_| format!("{address:?} is no IPv4 address"))?;
-    Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
-}
-
 pub(super) async fn run(args: &PackArgs) -> Result<Exit> {
     let programs = Programs::find(args.programs.as_slice())?;
     let programs = programs.only();
     let mut all = args.hosts.clone();
     hosts::choose_stores(&mut all, |_| true);
-    for (place, host) in all.iter().enumerate() {
-        if let Some(other) = host.same_among(&all[..place]) {
-            bail!(
-                "{}={} has the name or address of {}={}",
-                host.name,
-                host.address,
-                other.name,
-                other.address
-            );
-        }
+    let mut roster =
+        Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
+    roster.check().map_err(|why| anyhow!(why))?;
+    let folders = Folders::of_user();
+    let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
+    let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;
+    for entry in &mut roster.hosts {
+        entry.has_unknown_keys = authority.is_of_earlier_release();
     }
-    let earlier = if args.ca.is_some() { None } else { authority::of_earlier_pack(&all[0])? };
-    let ca = args.ca.as_deref().or(earlier.as_deref());
-    let authority = Authority::find(None, &all[0].name, ca)?;
-    let revoked = authority.revoke(None, None)?;
     fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
     let mut names = Vec::new();
-    for host in &all {
-        let path = args.out.join(format!("{}.weft", host.name));
-        let packed = pack(host, &all, args, programs, &authority, &revoked, &path).await;
+    for entry in &roster.hosts {
+        let path = args.out.join(format!("{}.weft", entry.host.name));
+        let packed = pack(entry, &roster, args, programs, &authority, &path).await;
         packed.with_context(|| path.display().to_string())?;
         names.push(path.display().to_string());
     }
@@ -119,15 +84,8 @@ pub(super) async fn run(args: &PackArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-async fn pack(
-    host: &Host,
-    all: &[Host],
-    args: &PackArgs,
-    programs: &Release,
-    authority: &Authority,
-    revoked: &str,
-    path: &PathBuf,
-) -> Result<()> {
+/// Makes the file of a host, up to its requests.
+fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
     // It has a key, so nobody else may read it.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
@@ -142,35 +100,75 @@ async fn pack(
     file.write_all(&cli)?;
     ensure!(file.stream_position()? == (begin + cli.len()) as u64, "the head of the file has another length");
     file.write_all(hosts::line(host).as_bytes())?;
+    Ok(file)
+}
 
+/// Puts a new key into the file, and returns a signing request for it.
+async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
+    let folder = tempfile::tempdir()?;
+    let made = folder.path().join("key.pem");
+    let request = super::host::key(&made)?;
+    to.write(path, 0o600, &fs::read(made)?).await?;
+    Ok(request)
+}
+
+async fn pack(
+    entry: &Entry,
+    roster: &Roster,
+    args: &PackArgs,
+    programs: &Release,
+    authority: &Authority,
+    path: &Path,
+) -> Result<()> {
+    let (host, all) = (&entry.host, roster.list());
+    let to = &mut Connection::File(begin(host, programs, path)?);
     // Newer systems only: what the host has is seen when it is too late for another choice.
-    let facts = Facts { systemd: Some(u32::MAX), ..Facts::default() };
-    let work = Work { certificates: files::certificates_of(host).to_vec(), ..Work::default() };
-    let seen = Seen { facts, ..Seen::default() };
-    let mut site = Site { host: host.clone(), seen, work, connection: Connection::File(file) };
-    site.install(programs).await?;
-    site.certify(authority, revoked).await?;
-    site.settle(all, revoked).await?;
-    site.connection.ask::<()>(Request::Tell { text: "installed".to_owned() }).await?;
-    if host.is_store {
-        site.start_member(&files::initial_cluster(all.iter().filter(|host| host.is_store)), true).await?;
+    let machine = InspectedHost {
+        facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
+        ..InspectedHost::default()
+    };
+    let mut target = Target::new(entry, machine, Credentials::default());
+    target.work.limit = !host.is_store;
+    let executor =
+        Executor { host, machine: &target.machine, programs, screen: &Screen::new(OutputFormat::Simple) };
+    executor.apply(to, Operation::Install).await?;
+    to.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
+    to.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
+    for name in files::certificates_of(host) {
+        let [certificate, key] = files::certificate(name);
+        let signed =
+            authority.sign(name, host, &certificates::identity(&target, &all), &make_key(to, &key).await?)?;
+        to.write(&certificate, 0o644, signed.as_bytes()).await?;
     }
-    let stores: Vec<&str> = all.iter().filter(|host| host.is_store).map(|host| host.name.as_str()).collect();
-    let waiting =
-        format!("waiting for the store, which needs most of {}: run their files, too", stores.join(", "));
-    site.connection.ask::<()>(Request::Tell { text: waiting }).await?;
+    for (path, mode, contents) in steps::settings(&target, &all) {
+        to.write(path, mode, contents.as_bytes()).await?;
+    }
+    to.ask::<()>(Request::Tell { text: "installed".to_owned() }).await?;
+    let stores = || all.iter().filter(|host| host.is_store);
     if host.is_store {
+        let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
+        to.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
+        // An earlier release may have revoked certificates here.
+        let (crl, env) = (files::CRL, files::STORE_ENV);
+        let script = format!("[ ! -e {crl} ] || printf 'ETCD_%s_CRL_FILE={crl}\\n' CLIENT PEER >>{env}");
+        to.shell(&script, STEP).await?;
+        executor.apply(to, Operation::StartStore).await?;
+    }
+    let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
+    let waiting =
+        format!("waiting for the store, which needs most of {}: run their files, too", names.join(", "));
+    to.ask::<()>(Request::Tell { text: waiting }).await?;
+    if host.is_store {
+        let script =
+            format!(". {}; until {} health >/dev/null 2>&1; do sleep 1; done", files::CLI_ENV, files::CLI);
+        to.shell(&script, OTHERS).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
-        let script = format!(
-            ". {}; until {} health >/dev/null 2>&1; do sleep 1; done
-            {} kv get --print-value-only {key} | grep -q . || {} kv put {key} '{config}'",
-            files::CLI_ENV,
-            files::CLI,
-            files::CLI,
-            files::CLI,
-            key = files::CONFIG_KEY
-        );
-        site.connection.shell(&script, OTHERS).await?;
+        // Neither replaces what the store has.
+        for change in
+            [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
+        {
+            to.ask::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
+        }
     }
     let [name, file] = files::CNI_CONF;
     let runtimes = format!(
@@ -178,18 +176,18 @@ async fn pack(
             echo {name}={file} >>{env}",
         env = files::OVERLAYD_ENV
     );
-    site.connection.shell(&runtimes, STEP).await?;
-    site.connection.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
-    docker::link(&mut site.connection).await?;
+    to.shell(&runtimes, STEP).await?;
+    to.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
+    docker::link(to).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
-    site.connection.ask::<()>(Request::Tell { text: done.to_owned() }).await
+    to.ask::<()>(Request::Tell { text: done.to_owned() }).await
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::programs::tests::scripts;
+    use crate::cluster::{args::host, programs::tests::scripts};
 
     #[tokio::test]
     async fn a_shell_finds_the_program_and_the_requests() {
@@ -204,11 +202,11 @@ mod tests {
             out: folder.path().to_owned(),
             ca: None,
         };
-        let ca = folder.path().join("ca");
-        fs::create_dir(&ca).unwrap();
-        let authority = Authority::new(ca).unwrap();
+        let authority = Folders(Some(folder.path().join("ca"))).create(&args.hosts[0]).unwrap();
+        let roster =
+            Roster { hosts: args.hosts.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
         let path = folder.path().join("web1.weft");
-        pack(&args.hosts[0], &args.hosts, &args, &programs, &authority, "list", &path).await.unwrap();
+        pack(&roster.hosts[0], &roster, &args, &programs, &authority, &path).await.unwrap();
 
         // Without its own directories: the program only prints its arguments.
         let ran = std::process::Command::new("sh").arg(&path).output().unwrap();

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use overlay::types::Subnet;
 
 use super::{
-    checks::{Finding, Seen},
+    checks::{Finding, InspectedHost},
     connection::Connection,
     hosts::Host,
     wire::{Firewall, Port, Reached, Request, Target},
@@ -44,9 +44,9 @@ impl Sent {
 }
 
 /// Finds out which ports can be reached, except those of VXLAN devices that are there already.
-pub(super) async fn test(mut hosts: Vec<(&Host, &Seen, &mut Connection)>) -> Result<Vec<Sent>> {
+pub(super) async fn test(mut hosts: Vec<(&Host, &InspectedHost, &mut Connection)>) -> Result<Vec<Sent>> {
     // Where the services run, they and `ping-mesh` find out by themselves.
-    let works = |seen: &Seen| seen.facts.weft.running.iter().any(|service| service == "overlayd");
+    let works = |seen: &InspectedHost| seen.facts.weft.running.iter().any(|service| service == "overlayd");
     if hosts.iter().all(|(_, seen, _)| works(seen)) {
         return Ok(Vec::new());
     }
@@ -97,7 +97,7 @@ pub(super) async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result
 }
 
 /// Names the ports that are shut between hosts, and says if longer packets get lost.
-pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> {
+pub(super) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
     let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
     for Sent { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
         shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
@@ -141,7 +141,7 @@ pub(super) fn findings(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> 
 }
 
 /// Names the hosts at which long packets vanish. A shorter MTU of the overlay does not help the store's own connections.
-fn hanging(hosts: &[(&Host, &Seen)], sent: &[Sent]) -> Vec<Finding> {
+fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
     let mut pairs: Vec<[&str; 2]> = Vec::new();
     for Sent { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
         let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
@@ -215,7 +215,7 @@ mod tests {
     fn shut_ports_are_named_once_with_all_who_need_them() {
         let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
         let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
-        let mut seen = Seen::default();
+        let mut seen = InspectedHost::default();
         seen.facts.firewall = Some(Firewall::Ufw);
         let sent = [
             ("web2", Port::Udp(8472), false, None),
@@ -262,7 +262,7 @@ mod tests {
                 reached: Reached { target, arrives: true, longest: None, hangs: true },
             }
         });
-        let seen = Seen::default();
+        let seen = InspectedHost::default();
         let found = findings(&hosts.each_ref().map(|host| (host, &seen)), &sent);
         assert_eq!(
             found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),

@@ -147,6 +147,16 @@ impl Screen {
         Ok(Some(["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
     }
 
+    /// What a script would get, as far as that is new since the last call.
+    #[cfg(test)]
+    pub(super) fn take_lines(&self) -> Vec<String> {
+        let Some(report) = &self.report else { return Vec::new() };
+        let Report { findings, to_do, steps, notes, .. } =
+            std::mem::take(&mut *report.lock().unwrap_or_else(PoisonError::into_inner));
+        let findings = findings.into_iter().map(|finding| format!("{}: {}", finding.host, finding.text));
+        findings.chain(to_do).chain(steps.into_iter().map(|step| step.text)).chain(notes).collect()
+    }
+
     /// Prints what a script is waiting for.
     pub(super) fn end(&self) -> io::Result<()> {
         let Some(report) = &self.report else { return Ok(()) };

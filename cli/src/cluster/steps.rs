@@ -1,89 +1,109 @@
-//! The steps that make a cluster. Each can be done again, and does nothing where it is done.
+//! The cluster while it is changed, and the steps that its hosts have in common. Each can be done again, and does nothing where it is done.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::join_all;
 use overlay::types::Subnet;
 
 use super::{
-    authority::Authority,
     checks::Finding,
     files,
-    hosts::Host,
-    look::Look,
-    plan::{Work, newest_crl},
+    layout::Layout,
+    plan::newest_crl,
     ports,
-    programs::Programs,
+    remote::{Diagnosis, Operation, Remote, Service},
     screen::Screen,
-    site::{STEP, Site, take_leave},
+    store_wire::{StoreChange, StoreState},
+    target::Target,
+    tunnel,
+    wire::Output,
 };
-use crate::{exit::Exit, output::with_causes};
+use crate::{
+    exit::Exit,
+    hosts::{self, Host, Roster},
+    output::with_causes,
+};
 
-/// The hosts that were looked at, without any work for them.
-pub(super) fn sites(look: Look) -> (Vec<Host>, Vec<Site>) {
-    let site = |(host, seen, connection)| Site { host, seen, work: Work::default(), connection };
-    (look.hosts, look.reached.into_iter().map(site).collect())
-}
+/// How long the store is asked again while it may be electing a leader, in seconds.
+const RETRY_S: u64 = 15;
 
 /// All that the steps know.
-pub(super) struct Cluster<'a> {
+pub(super) struct Cluster<'a, R> {
+    pub(super) remote: &'a R,
     pub(super) screen: &'a Screen,
     /// Every host, reached or not.
-    pub(super) hosts: &'a [Host],
-    pub(super) sites: Vec<Site>,
-    pub(super) network: Subnet,
-    /// The IPv6 addresses that containers are to have as well.
-    pub(super) ipv6: Option<Subnet>,
-    /// The longest packet between hosts, if their interfaces take longer ones.
-    pub(super) path_mtu: Option<u16>,
-    /// Whether a new network is to encrypt packets.
-    pub(super) encrypt: bool,
+    pub(super) roster: Roster,
+    /// The revision of the roster from which the plan was made.
+    revision: i64,
+    /// The hosts that are still worked on.
+    pub(super) targets: Vec<Target>,
+    /// The hosts that leave, and still have their files.
+    pub(super) departures: Vec<Target>,
     /// The hosts on which a step has failed.
     pub(super) unfinished: BTreeSet<String>,
+    /// Something else was not achieved, which has been told.
+    pub(super) has_failed: bool,
 }
 
-impl<'a> Cluster<'a> {
-    pub(super) fn new(screen: &'a Screen, hosts: &'a [Host], sites: Vec<Site>) -> Self {
-        Self {
-            screen,
-            hosts,
-            sites,
-            network: Subnet::ANY,
-            ipv6: None,
-            path_mtu: None,
-            encrypt: false,
-            unfinished: BTreeSet::new(),
-        }
-    }
-}
-
-fn on_hosts(count: usize) -> String {
+pub(super) fn on_hosts(count: usize) -> String {
     if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
 }
 
-impl Cluster<'_> {
+impl Target {
+    pub(super) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
+        remote.apply(&self.host, &self.machine, operation).await
+    }
+
+    /// Replaces a file of the host, unless it has these contents.
+    pub(super) async fn write(
+        &mut self,
+        remote: &impl Remote,
+        path: &str,
+        mode: u32,
+        contents: &str,
+    ) -> Result<()> {
+        if self.machine.file(path) != Some(contents) {
+            self.apply(remote, Operation::Write { path, mode, contents }).await?;
+            self.machine.facts.weft.files.insert(path.to_owned(), contents.to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl<'a, R: Remote> Cluster<'a, R> {
+    pub(super) fn new(remote: &'a R, screen: &'a Screen, layout: &Layout) -> Self {
+        Self {
+            remote,
+            screen,
+            roster: layout.roster.clone(),
+            revision: layout.store.revision,
+            targets: layout.targets.clone(),
+            departures: layout.departures.clone(),
+            unfinished: BTreeSet::new(),
+            has_failed: false,
+        }
+    }
+
     /// Does something on all hosts that have such work, at once. One that fails is told, and left out from then on. Returns how many did it.
     ///
     /// # Errors
     /// No host is left.
     pub(super) async fn each(
         &mut self,
-        has_work: impl Fn(&Site) -> bool,
-        step: impl AsyncFn(&mut Site) -> Result<()>,
+        has_work: impl Fn(&Target) -> bool,
+        step: impl AsyncFn(&mut Target) -> Result<()>,
     ) -> Result<usize> {
-        let done = join_all(
-            self.sites
-                .iter_mut()
-                .map(async |site| if has_work(site) { step(site).await.map(|()| true) } else { Ok(false) }),
-        );
-        let mut done = done.await.into_iter();
+        let attempt = async |target: &mut Target| {
+            if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) }
+        };
+        let mut done = join_all(self.targets.iter_mut().map(|target| attempt(target))).await.into_iter();
         let mut count = 0;
         let (screen, unfinished) = (self.screen, &mut self.unfinished);
-        self.sites.retain(|site| match done.next() {
+        self.targets.retain(|target| match done.next() {
             Some(Err(error)) => {
-                screen.step(&format!("{}: {}", site.host.name, with_causes(&error)));
-                unfinished.insert(site.host.name.clone());
+                screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                unfinished.insert(target.host.name.clone());
                 false
             }
             worked => {
@@ -92,225 +112,272 @@ impl Cluster<'_> {
             }
         });
         ensure!(
-            !self.sites.is_empty(),
+            !self.targets.is_empty(),
             "every host has failed. Run the same command again when this is fixed"
         );
         Ok(count)
     }
 
-    /// Opens ports in the hosts' firewalls, and tests them again. Returns what that finds.
-    pub(super) async fn open_ports(&mut self) -> Result<Vec<Finding>> {
-        let networks: Vec<Subnet> = [self.network].into_iter().chain(self.ipv6).collect();
-        let open = async |site: &mut Site| {
-            let Some(firewall) = site.work.open else { return Ok(()) };
-            let command = ports::opening(firewall, ports::of(&site.host), &networks);
-            site.connection.shell(&command, STEP).await.map(drop).context("its ports were not opened")
+    /// Tells what was not achieved. The command goes on, and ends with exit code 1.
+    pub(super) fn fail(&mut self, text: &str) {
+        self.screen.step(text);
+        self.has_failed = true;
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        let mut urls = files::client_urls(&self.roster.list());
+        // While the store is stopped, the roster may be out of date.
+        for target in self.targets.iter().filter(|target| target.machine.has_data()) {
+            let url = files::client_url(target.host.reached_at());
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
+
+    /// Asks the store through the first host that gets an answer.
+    pub(super) async fn ask<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+        let mut admins: Vec<&Target> =
+            self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
+        admins.sort_by_key(|target| !target.machine.has_data());
+        let (endpoints, mut failure) =
+            (self.endpoints(), anyhow!("no host with a member of the store is left to ask"));
+        for target in admins {
+            match question(target, &endpoints).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => failure = error.context(target.host.name.clone()),
+            }
+        }
+        Err(failure)
+    }
+
+    /// The same, again and again for a while.
+    async fn insist<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+        let end = self.remote.elapsed_s() + RETRY_S;
+        loop {
+            match self.ask(&question).await {
+                Err(_) if self.remote.elapsed_s() < end => self.remote.pause().await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// The store as a majority confirms it.
+    pub(super) async fn read_store(&self) -> Result<StoreState> {
+        self.insist(async |through, endpoints| {
+            let store = self.remote.read_store(&through.machine, endpoints).await?;
+            ensure!(store.has_majority, "no majority of the store's members answers");
+            Ok(store)
+        })
+        .await
+    }
+
+    pub(super) async fn change_store(&self, change: StoreChange) -> Result<bool> {
+        self.insist(async |through, endpoints| {
+            self.remote.change_store(&through.machine, endpoints, &change).await
+        })
+        .await
+    }
+
+    /// Writes the roster of the plan, unless somebody has changed the one from which that was made.
+    pub(super) async fn record_roster(&self) -> Result<()> {
+        self.roster.check().map_err(|why| anyhow!("the list of hosts is left as it is: {why}"))?;
+        let json = self.roster.to_json();
+        let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
+        // Only the answer to an earlier attempt may have been lost.
+        if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
+            bail!(
+                "somebody else has changed the list of hosts meanwhile. Run the same command again, which plans anew"
+            );
+        }
+        Ok(())
+    }
+
+    /// Records what has been achieved, in whichever roster the store has by now.
+    pub(super) async fn update_roster(&mut self, update: impl Fn(&mut Roster)) -> Result<()> {
+        const ATTEMPTS: usize = 10;
+        let before = self.roster.clone();
+        update(&mut self.roster);
+        if self.roster == before {
+            return Ok(());
+        }
+        for _ in 0..ATTEMPTS {
+            let StoreState { roster, revision, .. } = self.read_store().await?;
+            let json = roster.context("somebody has deleted the store's list of hosts")?;
+            let mut roster =
+                Roster::parse(&json).map_err(|why| anyhow!("the store's list of hosts: {why}"))?;
+            update(&mut roster);
+            if self.change_store(StoreChange::Roster { json: roster.to_json(), revision }).await? {
+                return Ok(());
+            }
+        }
+        bail!("somebody else keeps changing the list of hosts. Run the same command again")
+    }
+
+    /// Opens ports in the hosts' firewalls, and tests them again. Returns what that finds, and updates the longest packet between hosts.
+    pub(super) async fn open_ports(
+        &mut self,
+        networks: &[Subnet],
+        path_mtu: &mut Option<u16>,
+    ) -> Result<Vec<Finding>> {
+        let remote = self.remote;
+        let open = async |target: &mut Target| match target.work.open {
+            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, networks)).await,
+            None => Ok(()),
         };
-        let count = self.each(|site| site.work.open.is_some(), open).await?;
+        let count = self.each(|target| target.work.open.is_some(), open).await?;
         if count == 0 {
             return Ok(Vec::new());
         }
         self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
-        let sites = self.sites.iter_mut().map(|site| (&site.host, &site.seen, &mut site.connection));
-        let sent = ports::test(sites.collect()).await?;
-        let known = std::mem::replace(&mut self.path_mtu, ports::path_mtu(&sent));
-        let seen: Vec<_> = self.sites.iter().map(|site| (&site.host, &site.seen)).collect();
-        let mut found = ports::findings(&seen, &sent);
+        let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
+        let sent = remote.test_ports(&machines).await?;
+        let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
+        let mut found = ports::findings(&machines, &sent);
         // The same length was told before.
-        found.retain(|finding| finding.is_problem || known != self.path_mtu);
+        found.retain(|finding| finding.is_problem || known != *path_mtu);
         Ok(found)
     }
 
     /// Installs the programs where they are missing.
-    pub(super) async fn install(&mut self, programs: &Programs) -> Result<()> {
-        self.each(|site| site.work.tidy, async |site| take_leave(&mut site.connection).await).await?;
-        if self.sites.iter().any(|site| site.work.install) {
+    pub(super) async fn install(&mut self) -> Result<()> {
+        let remote = self.remote;
+        if self.targets.iter().any(|target| target.work.install) {
             self.screen.wait("copying the programs");
         }
-        let count = self.each(
-            |site| site.work.install,
-            async |site| site.install(programs.for_machine(&site.seen.facts.machine)?).await,
-        );
-        let count = count.await?;
+        let count = self
+            .each(|target| target.work.install, async |target| target.apply(remote, Operation::Install).await)
+            .await?;
         if count > 0 {
             self.screen.step(&format!("the programs are on {}", on_hosts(count)));
         }
         Ok(())
     }
 
-    /// Gives the hosts the certificates that they lack, for keys that they make themselves.
-    pub(super) async fn certify(&mut self, authority: &Authority) -> Result<()> {
-        let list = authority.revoke(None, None)?;
-        let lacks = |site: &Site| !site.work.certificates.is_empty();
-        self.each(lacks, async |site| site.certify(authority, &list).await).await.map(drop)
-    }
-
-    /// Lets every host trust these CAs, and refuse what is revoked.
-    pub(super) async fn trust(&mut self, authorities: &str, revoked: &str) -> Result<()> {
-        let write = async |site: &mut Site| {
-            site.connection.write(files::CRL, 0o644, revoked.as_bytes()).await?;
-            site.connection.write(files::CA, 0o644, authorities.as_bytes()).await
-        };
-        self.each(|_| true, write).await.map(drop)
-    }
-
     /// Writes where the store is, and which hosts there are.
-    pub(super) async fn settle(&mut self) -> Result<()> {
-        let all = self.hosts;
-        let revoked = newest_crl(self.sites.iter().map(|site| &site.seen)).to_owned();
-        let is_old = |site: &Site| site.work.settings || site.work.list;
-        self.each(is_old, async |site| site.settle(all, &revoked).await).await.map(drop)
-    }
-
-    /// Installs other programs on these hosts, in their order, and waits until each works again. All members of the store come before the
-    /// first overlayd.
-    pub(super) async fn upgrade(&mut self, programs: &Programs, order: &[String]) -> Result<()> {
-        for service in ["store", "overlayd"] {
-            for name in order {
-                self.screen.wait(&format!("{name}: {service}"));
-                let restart = async |site: &mut Site| {
-                    if site.work.install {
-                        site.install(programs.for_machine(&site.seen.facts.machine)?).await?;
-                        site.work.install = false;
-                    }
-                    site.restart(service).await
-                };
-                self.each(|site| site.host.name == *name, restart).await?;
-                if service == "store"
-                    && self.sites.iter().any(|site| site.host.is_store && site.host.name == *name)
-                {
-                    let healthy = self.wait_for_store().await?;
-                    self.screen.step(&format!("{name}: new programs. {healthy}"));
-                }
-                // Another one must not be stopped as long as this one is missing.
-                ensure!(
-                    self.unfinished.is_empty(),
-                    "the other hosts are left as they are. Run the same command again when {name} is fixed"
-                );
+    pub(super) async fn write_settings(&mut self) -> Result<()> {
+        let (remote, all) = (self.remote, self.roster.list());
+        let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
+        let write = async |target: &mut Target| {
+            if let Some(crl) = &crl {
+                target.write(remote, files::CRL, 0o644, crl).await?;
             }
-        }
-        self.screen.step(&format!("the new programs run on {}", on_hosts(order.len())));
-        Ok(())
+            for (path, mode, contents) in settings(target, &all) {
+                target.write(remote, path, mode, &contents).await?;
+            }
+            Ok(())
+        };
+        self.each(|target| target.work.settings || target.work.list, write).await.map(drop)
     }
 
-    /// The network's configuration, or nothing if there is none yet.
-    pub(super) async fn network_config(&mut self) -> Result<String> {
-        let present = self.cli(&["kv", "get", "--print-value-only", files::CONFIG_KEY]).await?;
-        if !present.trim().is_empty() {
-            return Ok(present);
-        }
-        // Somebody may have written it with the older API.
-        Ok(self.run_cli(&["get", files::CONFIG_KEY]).await?.stdout)
-    }
-
-    /// Writes the network's configuration, unless there is one.
-    pub(super) async fn configure_network(&mut self) -> Result<()> {
-        if !self.network_config().await?.trim().is_empty() {
-            return Ok(());
-        }
-        let config = files::network_config(self.network, self.ipv6, self.path_mtu, self.encrypt);
-        self.cli(&["kv", "put", files::CONFIG_KEY, &config]).await.map(drop)
-    }
-
-    /// Starts overlayd where it does not run, or where its settings have changed.
+    /// Starts overlayd where it does not run, or where its settings or its key have changed.
     pub(super) async fn start_overlay(&mut self) -> Result<()> {
-        let is_due = |site: &Site| site.work.start_overlayd || site.work.settings;
-        if self.sites.iter().any(is_due) {
+        let remote = self.remote;
+        let is_due = |Target { work, .. }: &Target| {
+            work.start_overlayd || work.settings || work.limit || work.revoke_old_keys
+        };
+        if self.targets.iter().any(is_due) {
             self.screen.wait("waiting until every host has a subnet");
         }
-        let count = self.each(is_due, async |site| {
-            site.restart("overlayd").await?;
-            super::address::verify_tunnel(&mut site.connection, &site.host, &site.seen.facts).await
-        });
-        let count = count.await?;
+        let start = async |target: &mut Target| {
+            target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+            target.apply(remote, Operation::VerifyTunnel).await
+        };
+        let count = self.each(is_due, start).await?;
         if count > 0 {
             self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
         }
         Ok(())
     }
 
-    /// Gives Docker the host's subnet, on one host after the other.
-    pub(super) async fn configure_docker(&mut self) -> Result<()> {
-        for Site { host, work, connection, .. } in &mut self.sites {
-            if work.docker.restart {
-                self.screen.wait(&format!("{}: restarting Docker", host.name));
+    /// Gives Docker the host's subnet, on one host after the other. A host on which that fails can still reach the store.
+    pub(super) async fn configure_docker(&mut self) {
+        for target in &self.targets {
+            if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
+                self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                self.unfinished.insert(target.host.name.clone());
             }
-            if let Some(done) = work.docker.apply(connection).await.with_context(|| host.name.clone())? {
-                self.screen.step(&format!("{}: {done}", host.name));
+        }
+    }
+
+    async fn diagnose(&self, what: Diagnosis<'_>) -> Result<Output> {
+        self.ask(async |through, endpoints| self.remote.diagnose(&through.machine, endpoints, what).await)
+            .await
+    }
+
+    /// Tests all paths between the hosts.
+    pub(super) async fn test_paths(&mut self) -> Result<()> {
+        if self.roster.hosts.len() < 2 {
+            return Ok(());
+        }
+        self.screen.wait("testing whether the hosts reach each other");
+        let format = self.screen.format();
+        let output = self.diagnose(Diagnosis::Mesh(format)).await?;
+        self.has_failed |= output.code != Some(0);
+        match output.stdout.lines().last() {
+            _ if format == "json" => self.screen.answer("mesh", &output.stdout),
+            Some(line) if output.code == Some(0) => self.screen.step(line),
+            _ => {
+                self.fail("not all hosts reach each other:");
+                self.screen.print((output.stdout + &output.stderr).trim_end());
             }
         }
         Ok(())
     }
 
+    /// Shows what `cli health` says.
+    pub(super) async fn show_health(&mut self) -> Result<()> {
+        let health = self.diagnose(Diagnosis::Health(self.screen.format())).await?;
+        self.has_failed |= health.code != Some(0);
+        self.screen.answer("health", &(health.stdout + &health.stderr));
+        Ok(())
+    }
+
     /// Ends a command that has nothing more to do on the hosts that were reached, and names the others.
     pub(super) fn end(&self) -> Exit {
-        let is_away = |host: &&Host| !self.sites.iter().any(|site| site.host == **host);
-        let away: Vec<&str> = self.hosts.iter().filter(is_away).map(|host| host.name.as_str()).collect();
-        if away.is_empty() {
-            return Exit::Success;
+        let is_away = |entry: &&hosts::Entry| {
+            !self.targets.iter().any(|target| target.id == entry.id)
+                && !self.unfinished.contains(&entry.host.name)
+        };
+        let away: Vec<&str> =
+            self.roster.hosts.iter().filter(is_away).map(|entry| entry.host.name.as_str()).collect();
+        if !away.is_empty() {
+            self.screen.print(&format!(
+                "not reached: {}. Run the same command again when they are back",
+                away.join(", ")
+            ));
         }
-        self.screen.print(&format!(
-            "not reached: {}. Run the same command again when they are back",
-            away.join(", ")
-        ));
-        Exit::Failure
-    }
-
-    /// Tests all paths between the hosts. Returns whether they work.
-    pub(super) async fn test_paths(&mut self) -> Result<bool> {
-        if self.hosts.len() < 2 {
-            return Ok(true);
-        }
-        self.screen.wait("testing whether the hosts reach each other");
-        let format = self.screen.format();
-        let output = self.run_cli(&["ping-mesh", "-o", format]).await?;
-        if format == "json" {
-            self.screen.answer("mesh", &output.stdout);
-            return Ok(output.code == Some(0));
-        }
-        match output.stdout.lines().last() {
-            Some(line) if output.code == Some(0) => {
-                self.screen.step(line);
-                Ok(true)
-            }
-            _ => {
-                self.screen.step("not all hosts reach each other:");
-                self.screen.print((output.stdout + &output.stderr).trim_end());
-                Ok(false)
-            }
+        if away.is_empty() && self.unfinished.is_empty() && !self.has_failed {
+            Exit::Success
+        } else {
+            Exit::Failure
         }
     }
+}
 
-    /// Shows what `cli health` says. Returns whether the store is healthy.
-    pub(super) async fn show_health(&mut self) -> Result<bool> {
-        let health = self.run_cli(&["health", "-o", self.screen.format()]).await?;
-        self.screen.answer("health", &(health.stdout + &health.stderr));
-        Ok(health.code == Some(0))
+/// The files that say where the store is, and which hosts there are, with their modes. What operators have set there stays.
+pub(super) fn settings(
+    Target { host, machine, .. }: &Target,
+    all: &[Host],
+) -> Vec<(&'static str, u32, String)> {
+    let overlayd =
+        machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../packaging/overlayd.env"));
+    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
+    variables.extend(tunnel::settings(host, &machine.facts));
+    let [name, file] = files::CNI_CONF;
+    if machine.facts.docker.is_none()
+        && machine.facts.has_other_runtime
+        && files::variable(overlayd, name).is_none()
+    {
+        variables.push((name, file.to_owned()));
     }
-
-    /// A host that has a store, and not one that is only to get it, if there is another.
-    pub(super) fn member(&mut self) -> Result<&mut Site> {
-        let stores = self.sites.iter_mut().filter(|site| site.host.is_store);
-        stores.min_by_key(|site| !site.seen.facts.weft.has_data).context("no host with a store is reached")
+    let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
+    if host.is_store {
+        let cli = machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../packaging/weft-cli.sh"));
+        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all)));
+        all_files.push((files::CLI_ENV, 0o644, cli));
     }
-
-    /// Runs `cli` on a host that has a store.
-    pub(super) async fn run_cli(&mut self, arguments: &[&str]) -> Result<super::wire::Output> {
-        let settings =
-            files::cli_settings(self.hosts).into_iter().map(|(name, value)| format!("{name}={value}"));
-        let mut command: Vec<String> = vec!["/usr/bin/env".to_owned()];
-        command.extend(settings);
-        command.push(files::CLI.to_owned());
-        command.extend(arguments.iter().map(|&word| word.to_owned()));
-        let site = self.member()?;
-        site.connection.run(&command, STEP).await.with_context(|| site.host.name.clone())
-    }
-
-    pub(super) async fn cli(&mut self, arguments: &[&str]) -> Result<String> {
-        let output = self.run_cli(arguments).await?;
-        if output.code != Some(0) {
-            bail!("cli {}: {}", arguments.join(" "), (output.stderr + &output.stdout).trim());
-        }
-        Ok(output.stdout)
-    }
+    all_files.push((files::HOSTS, 0o644, hosts::print(all)));
+    all_files
 }

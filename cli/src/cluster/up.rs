@@ -1,291 +1,295 @@
-//! `cli cluster up`, and `replace` and `remove`, which also take a host out.
-
-use std::{fs, path::Path};
+//! `cli cluster up`, and `replace` and `remove`, which also take a host out: inspect, plan, confirm, apply, verify.
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::types::Subnet;
+use overlay::{netconf::NetworkConfig, types::Subnet};
 
 use super::{
-    ChangeArgs, HostsArgs, NetworkArgs, VERSION,
+    args::{ChangeArgs, ConsentArgs, NetworkArgs},
     authority::Authority,
-    checks::{self, Finding, Seen},
-    connection::Connection,
+    checks::{self, Finding},
     files,
-    hosts::{self, Host},
-    look::{Change, Leaving, Look, look},
-    plan::{self, Work},
-    programs::Programs,
-    screen::Screen,
-    site::{Site, take_leave},
-    ssh::Ssh,
+    layout::{Departure, Layout, Status, Wishes},
+    obstacles,
+    plan::{self, VERSION},
+    recognize::is_at,
+    remote::{Operation, Remote},
+    session::Session,
     steps::Cluster,
-    wire::{Port, Reached, Request, Target},
+    store_wire::StoreChange,
+    survey,
+    target::Target,
 };
-use crate::{exit::Exit, output::with_causes};
+use crate::{exit::Exit, hosts::Leaver, output::with_causes};
 
-/// Does what is missing, and takes the host called `leaving` out of the cluster.
-pub(super) async fn run(
+/// What is going to be done.
+struct Plan {
+    layout: Layout,
+    /// The addresses of the containers.
+    network: Subnet,
+    /// The cluster's CA, if it has one and something is to be signed.
+    authority: Option<Authority>,
+}
+
+/// Does what is missing, and takes a host out of the cluster.
+pub(super) async fn run<R: Remote>(
+    session: &Session<'_, R>,
     args: &ChangeArgs,
     asked: &NetworkArgs,
-    leaving: Option<&str>,
-    ssh: &Ssh,
-    programs: &Programs,
-    screen: &Screen,
+    departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let change = Change { leaving, stores: &args.store, may_open: args.open_ports };
-    let Some(mut look) = look(&args.hosts, change, ssh, programs).await? else { return Ok(Exit::Usage) };
-    // A cluster keeps its network.
-    let present = look.reached.iter().find_map(|(_, seen, _)| {
-        files::variable(seen.facts.weft.files.get(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
-    });
-    let network = match present {
-        Some(network) => Ok(network),
-        None => checks::network(&look.seen(), asked.network),
-    };
-    let network = network.unwrap_or_else(|finding| {
-        look.found.push(finding);
-        asked.network.unwrap_or(Subnet::ANY)
-    });
-    if !look.is_in_the_way() {
-        let found = in_the_way_of_leaving(&mut look, !args.hosts.hosts.is_empty()).await?;
-        let unable = unable(asked, &look.seen());
-        look.found.extend(found.into_iter().chain(unable));
-    }
-    if args.hosts.pass_over(&mut look.found) || network == Subnet::ANY {
-        return Ok(refuse(screen, look.reached.len(), &look.found));
-    }
-    let Look { hosts, reached, leaving: leaves, mut found, path_mtu } = look;
-    let revoked = plan::newest_crl(reached.iter().map(|(_, seen, _)| seen)).to_owned();
-    let site = |(host, seen, connection)| Site {
-        work: Work::new(&host, &hosts, &seen, &revoked),
-        host,
-        seen,
-        connection,
-    };
-    let sites: Vec<Site> = reached.into_iter().map(site).collect();
-    let of_hosts = sites.iter().find_map(|site| site.seen.facts.weft.files.get(files::CA)).cloned();
-    let mut cluster = Cluster {
-        network,
-        ipv6: asked.ipv6_network,
-        path_mtu,
-        encrypt: asked.encrypt,
-        ..Cluster::new(screen, &hosts, sites)
-    };
-    found.extend(in_the_way_of_store(asked, leaves.as_ref(), &mut cluster).await);
-    if args.hosts.pass_over(&mut found) {
-        return Ok(refuse(screen, cluster.sites.len(), &found));
-    }
-    screen.findings(cluster.sites.len(), &found);
-    if leaves.is_none() && cluster.sites.iter().all(|site| site.work.is_done()) {
-        // The new host is in the place of the old one already, unless none was named.
-        if let Some(name) = leaving.filter(|_| args.hosts.hosts.is_empty()) {
-            crate::output::say(hosts::unknown(name, &hosts));
-            return Ok(Exit::Usage);
+    let wishes = Wishes { may_add: true, departure, stores: &args.store, may_open: args.open_ports };
+    let mut may_restart = true;
+    loop {
+        let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+        let mut plan = match plan(session, layout, asked, departure, may_restart).await? {
+            Ok(plan) => plan,
+            Err(exit) => return Ok(exit),
+        };
+        if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
+            return Ok(exit);
         }
-        screen.print("nothing to do");
-        write_list(&args.hosts.list, &hosts)?;
-        return Ok(cluster.end());
-    }
-    let (mut text, stops_containers) = to_do(&cluster, leaves.as_ref());
-    if !hosts.is_empty() && of_hosts.is_none() {
-        // Somebody who wanted to add a host sees that the list is missing.
-        text.insert_str(0, "  make a new cluster\n");
-    }
-    let first = hosts.first().map_or("cluster", |host| &host.name);
-    let needs_ca = leaves.is_some() || cluster.sites.iter().any(|site| !site.work.certificates.is_empty());
-    let ca = || Authority::find(of_hosts.as_deref(), first, args.consent.ca.as_deref());
-    // Only a new CA is made after the question.
-    let mut authority = None;
-    if needs_ca && of_hosts.is_some() {
-        match ca() {
-            Ok(found) => authority = Some(found),
-            Err(error) => {
-                screen.print(&format!("Nothing was changed: {}.", with_causes(&error)));
-                return Ok(Exit::Unchanged);
-            }
+        let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
+        if plan.layout.roster.hosts.is_empty() {
+            return end_cluster(session, &cluster).await;
         }
+        if plan.layout.status == Status::Stopped {
+            // Only the store can say who belongs to the cluster.
+            restart_store(&mut cluster, plan.authority.as_ref()).await?;
+            may_restart = false;
+            continue;
+        }
+        let Some(dismissed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
+            return Ok(session.refuse());
+        };
+        return verify(session, &mut cluster, &plan, &dismissed).await;
     }
-    screen.to_do(&text);
-    if !args.consent.ask(screen, stops_containers)? {
-        return Ok(Exit::Unchanged);
-    }
-    if hosts.is_empty() {
-        return end_cluster(leaves, &args.hosts.list, screen).await;
-    }
-    if !open_ports(&args.hosts, &mut cluster).await? {
-        return Ok(Exit::Failure);
-    }
-    if needs_ca && authority.is_none() {
-        authority = Some(ca()?);
-    }
-    write_list(&args.hosts.list, &hosts)?;
-    let works = carry_out(&mut cluster, leaves, authority.as_ref(), programs).await?;
-    tell_what_is_left(&cluster);
-    screen.print(&format!("The hosts are in {}, without secrets.", args.hosts.list.display()));
-    if let Some(authority) = authority.filter(|_| of_hosts.is_none()) {
-        screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
-    }
-    Ok(if works && cluster.unfinished.is_empty() { Exit::Success } else { Exit::Failure })
 }
 
-/// What is going to be done, and whether that stops containers.
-fn to_do(cluster: &Cluster<'_>, leaves: Option<&Leaving>) -> (String, bool) {
-    let work: Vec<(&Host, Work)> = cluster.sites.iter().map(|site| (&site.host, site.work.clone())).collect();
-    let mut stops_containers = work.iter().any(|(_, work)| work.docker.stops_containers());
-    let mut text = plan::print(&work, VERSION, &cluster.network.to_string());
-    text.extend(cluster.sites.iter().map(|site| super::tunnel::in_words(&site.host, &site.seen.facts)));
-    if let Some((host, reached)) = leaves {
-        let docker = reached.as_ref().and_then(|(seen, _)| seen.facts.docker.as_ref());
-        let docker = docker.filter(|docker| docker.is_running);
-        text += &plan::leaving(host, reached.is_some(), docker);
-        stops_containers |= docker.is_some_and(|docker| !docker.containers.is_empty());
-    }
-    if cluster.hosts.is_empty() {
-        text.insert_str(0, "  the cluster ends with its last host, and nobody can read its keys then\n");
-    }
-    if text.is_empty() {
-        text.push_str("  every host: the new list of hosts");
-    }
-    (text, stops_containers)
-}
-
-/// Returns whether all ports are open now.
-async fn open_ports(args: &HostsArgs, cluster: &mut Cluster<'_>) -> Result<bool> {
-    let mut found = cluster.open_ports().await?;
-    let is_shut = args.pass_over(&mut found);
-    cluster.screen.found(&found);
-    if is_shut {
-        cluster.screen.print("Nothing else was changed. Run the same command again when this is fixed.");
-    }
-    Ok(!is_shut)
-}
-
-/// Takes the last host out of the cluster.
-async fn end_cluster(last: Option<Leaving>, list: &Path, screen: &Screen) -> Result<Exit> {
-    if let Some((host, Some((_, mut connection)))) = last {
-        take_leave(&mut connection).await.with_context(|| host.name)?;
-    }
-    if list.exists() {
-        fs::remove_file(list).with_context(|| list.display().to_string())?;
-    }
-    screen.step("there is no cluster any more");
-    Ok(Exit::Success)
-}
-
-/// Tells what is in the way.
-fn refuse(screen: &Screen, reached: usize, found: &[Finding]) -> Exit {
-    screen.findings(reached, found);
-    screen.print("Nothing was changed on any host. Run the same command again when this is fixed.");
-    Exit::Unchanged
-}
-
-/// What only the store can tell: whether it takes changes, and whether the network is as it is wanted.
-async fn in_the_way_of_store(
+/// Decides what is to be done, and tells what was found. The inner error is how the command ends if something is in the way.
+async fn plan<R: Remote>(
+    session: &Session<'_, R>,
+    mut layout: Layout,
     asked: &NetworkArgs,
-    leaving: Option<&Leaving>,
-    cluster: &mut Cluster<'_>,
-) -> Option<Finding> {
-    if let Some((host, _)) = leaving
-        && !cluster.hosts.is_empty()
-        && cluster.members().await.is_err()
-    {
-        let text = "without it, the store takes no changes. If it has the only member, give another host one first: `cli cluster up --store NAME`. If most \
-                    members are lost, docs/recovery.md says how to go on";
-        return Some(Finding::problem("store", &host.name, text));
+    departure: Option<Departure<'_>>,
+    may_restart: bool,
+) -> Result<Result<Plan, Exit>> {
+    plan::assign_work(&mut layout, !session.args.ignores("rights"));
+    let mut found = std::mem::take(&mut layout.findings);
+    let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    if !session.has_problems(&mut found) {
+        found.extend(unable(&layout, asked));
+        found.extend(obstacles::lost_data(&layout));
+        found.extend(obstacles::leftovers(&layout));
+        found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
+            None => still_there(session.remote, &layout).await?,
+            finding => finding,
+        });
     }
-    if asked.network.is_none() && asked.ipv6_network.is_none() && !asked.encrypt {
-        return None;
+    let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
+    let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
+    // No `--ignore` helps here: without the store nothing can be changed safely.
+    let is_stuck = !is_ending
+        && match layout.status {
+            Status::Stopped => !can_restart,
+            Status::Missing => layout.departing.is_some() || layout.targets.is_empty(),
+            Status::Working => layout.targets.is_empty(),
+        };
+    let has_problems = session.has_problems(&mut found);
+    if is_stuck && !has_problems {
+        found.push(obstacles::stopped(&layout));
     }
-    // There is none yet, if an earlier command was cut off.
-    let present = cluster.network_config().await.unwrap_or_default();
-    checks::other_network(&present, asked.network, asked.ipv6_network, asked.encrypt)
+    session.screen.findings(layout.survey.machines.len(), &found);
+    Ok(match network {
+        Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
+        None | Some(_) => Err(session.refuse()),
+    })
 }
 
-/// Names the hosts that are not finished, and a store that a single fault would stop.
-fn tell_what_is_left(cluster: &Cluster<'_>) {
-    for name in &cluster.unfinished {
-        cluster.screen.print(&format!(
-            "{name} is not finished. When that is fixed, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
-        ));
-    }
-    let members = cluster.hosts.iter().filter(|host| host.is_store).count();
-    if members == 2 {
-        cluster.screen.print("The store has two members, and takes no writes if one fails: add a host soon.");
-    } else if members > 0 && members % 2 == 0 {
-        let fewer = members - 1;
-        cluster.screen.print(&format!(
-            "The store has {members} members, and no more of them may fail than of {fewer}: add one, or remove a host that has one."
-        ));
-    }
+/// A cluster keeps its network.
+fn network(layout: &Layout, asked: &NetworkArgs) -> Result<Subnet, Finding> {
+    let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
+    let used = layout.targets.iter().find_map(|target| {
+        files::variable(target.machine.file(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
+    });
+    let present = stored.map(|config| config.network).or(used);
+    present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
 }
 
-/// Names the hosts that cannot do what is asked for.
-fn unable(asked: &NetworkArgs, hosts: &[(&Host, &Seen)]) -> Vec<Finding> {
+/// Names the hosts that cannot do what is asked for, and a network that is not as it is asked for.
+fn unable(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
+    let machines = layout.machines();
     let mut found = Vec::new();
-    if hosts.iter().any(|(_, seen)| seen.lacks_programs()) {
-        found.extend(checks::versions(hosts, VERSION, false));
+    if machines.iter().any(|(_, machine)| machine.lacks_programs()) {
+        found.extend(checks::versions(&machines, VERSION, false));
     }
     if asked.encrypt {
-        found.extend(checks::encryption(hosts));
+        found.extend(checks::encryption(&machines));
     } else if asked.ipv6_network.is_some() {
-        found.extend(checks::ipv6(hosts));
+        found.extend(checks::ipv6(&machines));
     }
+    let present = layout.store.network.as_deref().unwrap_or_default();
+    found.extend(checks::other_network(present, asked.network, asked.ipv6_network, asked.encrypt));
     found
 }
 
-/// Does all steps in their order. Returns whether the hosts reach each other.
-async fn carry_out(
-    cluster: &mut Cluster<'_>,
-    leaving: Option<Leaving>,
-    authority: Option<&Authority>,
-    programs: &Programs,
-) -> Result<bool> {
-    cluster.install(programs).await?;
+/// Asks the others about a host that is to leave and does not answer: perhaps only this machine does not get in.
+async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
+    let Some(entry) = &layout.departing else { return Ok(None) };
+    let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
+        || layout.survey.machines.iter().any(|machine| is_at(&machine.inspected, &entry.host));
+    if is_reached {
+        return Ok(None);
+    }
+    let asked = layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+    let mut by = Vec::new();
+    for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+        if reaches.with_context(|| target.host.name.clone())? {
+            by.push(target.host.name.as_str());
+        }
+    }
+    Ok((!by.is_empty()).then(|| obstacles::still_there(&entry.host, &by.join(", "))))
+}
+
+/// Finds the CA's key, shows the plan, and asks. Returns how the command ends if it does not go on.
+fn confirm<R: Remote>(
+    session: &Session<'_, R>,
+    plan: &mut Plan,
+    consent: &ConsentArgs,
+) -> Result<Option<Exit>> {
+    let layout = &plan.layout;
+    if plan::is_empty(layout) && layout.departing.is_none() {
+        session.screen.print("nothing to do");
+        session.write_list(&layout.local_list())?;
+        return Ok(Some(Cluster::new(session.remote, session.screen, layout).end()));
+    }
+    let trusted = &layout.trusted().pem;
+    if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
+        match session.authorities.find(trusted, consent.ca.as_deref()) {
+            Ok(authority) => plan.authority = Some(authority),
+            Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+        }
+    }
+    session.confirm(
+        consent,
+        &plan::in_words(layout, &plan.network.to_string()),
+        plan::stops_containers(layout),
+    )
+}
+
+async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Option<&Authority>) -> Result<()> {
+    // The others cannot be given a member before the store works.
+    cluster.targets.retain(|target| target.machine.has_data() || target.work.start_store);
+    cluster.install().await?;
     if let Some(authority) = authority {
-        cluster.certify(authority).await?;
+        cluster.certify(authority, |_| true).await?;
     }
-    // As long as the hosts' lists have it, the command can be run again.
-    if let Some(((host, reached), authority)) = leaving.zip(authority) {
-        cluster.dismiss(&host, reached.map(|(_, connection)| connection), authority).await?;
+    let healthy = cluster.start_members().await?;
+    cluster.screen.step(&healthy);
+    Ok(())
+}
+
+/// Does all steps in their order. Returns the hosts that have left, or `None` if ports are still shut.
+async fn apply<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    Plan { layout, network, authority }: &mut Plan,
+    consent: &ConsentArgs,
+    asked: &NetworkArgs,
+) -> Result<Option<Vec<Leaver>>> {
+    let networks: Vec<Subnet> = [*network].into_iter().chain(asked.ipv6_network).collect();
+    let mut found = cluster.open_ports(&networks, &mut layout.path_mtu).await?;
+    let is_shut = session.has_problems(&mut found);
+    session.screen.found(&found);
+    if is_shut {
+        return Ok(None);
     }
-    cluster.settle().await?;
-    cluster.start_store().await?;
-    cluster.configure_network().await?;
+    let mut dismissed = Vec::new();
+    if layout.status == Status::Missing {
+        if authority.is_none() && layout.trusted().pem.is_empty() {
+            *authority = Some(
+                session.authorities.for_new_cluster(&layout.roster.hosts[0].host, consent.ca.as_deref())?,
+            );
+        }
+        session.write_list(&layout.local_list())?;
+        cluster.put_former_aside(false).await?;
+        cluster.install().await?;
+        // The other hosts get no certificate before the roster has them.
+        if let Some(authority) = authority {
+            cluster.certify(authority, |target| target.host.is_store).await?;
+        }
+        cluster.found_store().await?;
+        cluster.record_roster().await?;
+    } else {
+        // From here on any admin's next command knows what this one is about to do.
+        cluster.record_roster().await?;
+        session.write_list(&layout.local_list())?;
+        // A member is removed only if the others are a majority without it.
+        let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
+        if !layout.roster.leaving.is_empty()
+            && stopped().count() > 0
+            && stopped().all(|work| !work.install && work.certificates.is_empty())
+        {
+            let healthy = cluster.start_members().await?;
+            session.screen.step(&healthy);
+        }
+        dismissed = cluster.dismiss().await?;
+        cluster.put_former_aside(true).await?;
+        cluster.install().await?;
+    }
+    if let Some(authority) = authority {
+        cluster.certify(authority, |_| true).await?;
+    }
+    cluster.record_keys().await?;
+    cluster.write_settings().await?;
+    cluster.complete_store().await?;
+    if layout.store.network.is_none() {
+        let config = files::network_config(*network, asked.ipv6_network, layout.path_mtu, asked.encrypt);
+        cluster.change_store(StoreChange::Network { config }).await?;
+    }
     cluster.start_overlay().await?;
-    cluster.configure_docker().await?;
-    cluster.test_paths().await
+    cluster.configure_docker().await;
+    Ok(Some(dismissed))
 }
 
-/// Why the host cannot leave.
-async fn in_the_way_of_leaving(look: &mut Look, is_replaced: bool) -> Result<Option<Finding>> {
-    let Some((host, reached)) = &look.leaving else { return Ok(None) };
-    if look.reached.is_empty() {
-        let is_alone = look.hosts.is_empty() && reached.is_some();
-        let text = "no other host of the cluster is reached. If there is none, delete the list of hosts";
-        return Ok((!is_alone).then(|| Finding::problem("leaving", &host.name, text)));
+/// Looks at the effect, and tells what is left.
+async fn verify<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    plan: &Plan,
+    dismissed: &[Leaver],
+) -> Result<Exit> {
+    cluster.verify_removals(dismissed).await?;
+    cluster.revoke_old_keys().await?;
+    cluster.test_paths().await?;
+    let screen = session.screen;
+    for name in &cluster.unfinished {
+        screen.print(&format!(
+            "{name} is not finished. When that is fixed, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
+        ));
     }
-    if reached.is_some() {
-        let text = format!(
-            "it still answers. `cli cluster remove {}` takes it out, and then `cli cluster up HOST` adds another",
-            host.name
-        );
-        return Ok(is_replaced.then(|| Finding::problem("leaving", &host.name, text)));
+    let members = cluster.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
+    if members == 2 {
+        screen.print("The store has two members, and takes no writes if one fails: add a host soon.");
+    } else if members > 0 && members % 2 == 0 {
+        let fewer = members - 1;
+        screen.print(&format!(
+            "The store has {members} members, and no more of them may fail than of {fewer}: add one, or remove a host that has one."
+        ));
     }
-    // Perhaps only this machine does not get in.
-    let targets = [22, 2379, 2380].map(|port| Target { address: host.reached_at(), port: Port::Tcp(port) });
-    let ask = async |(other, _, connection): &mut (Host, Seen, Connection)| {
-        let reached: Vec<Reached> = connection.ask(Request::Reach { targets: targets.to_vec() }).await?;
-        anyhow::Ok(reached.iter().any(|reached| reached.arrives).then(|| other.name.clone()))
-    };
-    let asked = join_all(look.reached.iter_mut().map(ask)).await;
-    let by: Vec<String> = asked.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().collect();
-    Ok((!by.is_empty()).then(|| checks::still_there(host, &by.join(", "))))
+    screen.print(&format!("The hosts are in {}, without secrets.", session.args.list.display()));
+    if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
+        screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+    }
+    Ok(cluster.end())
 }
 
-fn write_list(path: &Path, hosts: &[Host]) -> Result<()> {
-    if fs::read_to_string(path).is_ok_and(|present| hosts::parse(&present).as_deref() == Ok(hosts)) {
-        return Ok(());
+/// Takes the last host out of the cluster.
+async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
+    for target @ Target { host, .. } in &cluster.departures {
+        target.apply(session.remote, Operation::PutAllAside).await.with_context(|| host.name.clone())?;
     }
-    crate::replace::replace(path, &hosts::print(hosts)).with_context(|| path.display().to_string())
+    session.write_list(&[])?;
+    session.screen.step("there is no cluster any more");
+    Ok(Exit::Success)
 }

@@ -1,167 +1,214 @@
 //! `cli cluster upgrade` and `renew`: what a cluster needs once in a while.
 
 use anyhow::{Result, ensure};
+use pki::identity::HostId;
 
 use super::{
-    HostsArgs, RenewArgs, UpkeepArgs, VERSION,
-    authority::{self, Authority},
-    checks, files,
-    hosts::Host,
-    look::{Change, Look, look},
-    plan,
-    programs::Programs,
-    screen::Screen,
-    site::Site,
-    ssh::Ssh,
-    steps::{self, Cluster},
-    wire::Facts,
+    args::ConsentArgs,
+    authority::Authority,
+    checks::{self, Finding},
+    files,
+    layout::{Layout, Status, Wishes},
+    obstacles,
+    plan::{self, VERSION},
+    remote::{Operation, Remote, Service},
+    session::Session,
+    steps::{Cluster, on_hosts},
+    survey,
+    target::Target,
 };
-use crate::{exit::Exit, output::with_causes};
+use crate::{exit::Exit, hosts::Roster, output::with_causes};
 
-/// Gives the hosts the programs of this machine.
-pub(super) async fn upgrade(
-    args: &UpkeepArgs,
-    ssh: &Ssh,
-    programs: &Programs,
-    screen: &Screen,
-) -> Result<Exit> {
-    let Some(mut look) = look(&args.hosts, Change::default(), ssh, programs).await? else {
-        return Ok(Exit::Usage);
-    };
-    let lacks_programs = |facts: &Facts| {
-        let release = programs.for_machine(&facts.machine);
-        !facts.weft.sums.is_empty() && release.is_ok_and(|release| facts.weft.sums != release.sums)
-    };
-    // If an earlier command was cut off, a host may have them and still run the old ones.
-    let is_old = |facts: &Facts| lacks_programs(facts) || !facts.weft.outdated.is_empty();
-    let mut seen = look.seen();
-    let mut found = checks::versions(&seen, VERSION, true);
-    seen.retain(|(_, seen)| lacks_programs(&seen.facts));
-    found.extend(checks::packages(&seen));
-    look.found.extend(found);
-    let Some((hosts, mut sites)) = ready(look, &args.hosts, screen) else { return Ok(Exit::Unchanged) };
-    for site in &mut sites {
-        site.work.install = lacks_programs(&site.seen.facts);
-    }
-    let mut old: Vec<&Host> = hosts
-        .iter()
-        .filter(|host| sites.iter().any(|site| site.host == **host && is_old(&site.seen.facts)))
-        .collect();
-    if old.is_empty() {
-        screen.print("nothing to do: every host that was reached has these programs");
-        return Ok(Cluster::new(screen, &hosts, sites).end());
-    }
-    let before = sites.iter().filter_map(|site| site.seen.facts.weft.version.as_deref());
-    let before = before.map(|version| version.trim_start_matches("cli ")).find(|version| *version != VERSION);
-    let versions = before.map_or(String::new(), |before| format!(", {before} -> {VERSION}"));
-    let mut cluster = Cluster::new(screen, &hosts, sites);
-    let serving = cluster.serving().await?;
-    let mut away = checks::members(&hosts, &old, &serving);
-    if args.hosts.pass_over(&mut away) {
-        screen.found(&away);
-        screen.print("Nothing was changed on any host.");
-        return Ok(Exit::Unchanged);
-    }
-    plan::upgrade_order(&mut old, &serving);
-    let order: Vec<String> = old.iter().map(|host| host.name.clone()).collect();
-    screen.to_do(&format!(
-        "  a backup of the store's keys\n  {}: new programs{versions}, one host after the other. Containers run on. You may not be able to go back",
-        order.join(", ")
-    ));
-    if !args.consent.ask(screen, false)? {
-        return Ok(Exit::Unchanged);
-    }
-    cluster.back_up().await?;
-    cluster.upgrade(programs, &order).await?;
-    Ok(if cluster.test_paths().await? { cluster.end() } else { Exit::Failure })
+/// Tells what was found. Returns whether something is in the way.
+fn is_in_the_way<R>(session: &Session<'_, R>, layout: &Layout, more: Vec<Finding>) -> bool {
+    let mut found = [layout.findings.clone(), more].concat();
+    let has_problems = session.has_problems(&mut found);
+    session.screen.findings(layout.survey.machines.len(), &found);
+    has_problems
 }
 
-/// Makes new certificates for all keys.
-pub(super) async fn renew(
-    RenewArgs { new_ca, upkeep: args }: &RenewArgs,
-    ssh: &Ssh,
-    programs: &Programs,
-    screen: &Screen,
-) -> Result<Exit> {
-    let Some(mut look) = look(&args.hosts, Change::default(), ssh, programs).await? else {
-        return Ok(Exit::Usage);
-    };
-    // The list with the most CAs, which is that of a change to another CA if one was cut off.
-    let authorities = look.reached.iter().filter_map(|(_, seen, _)| seen.facts.weft.files.get(files::CA));
-    let of_hosts = authorities.max_by_key(|pem| pem.len()).cloned();
-    let is_changing = of_hosts.as_deref().is_some_and(authority::has_several);
-    if *new_ca || is_changing {
-        let found = checks::locked_out(&look.hosts, &look.seen());
-        look.found.extend(found);
+/// Begins the work. If the store takes changes, it learns the hosts' names and keys while they are at hand.
+async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Result<Cluster<'a, R>> {
+    let cluster = Cluster::new(session.remote, session.screen, layout);
+    if layout.status == Status::Working {
+        if !layout.is_recorded() {
+            cluster.record_roster().await?;
+        }
+        session.write_list(&layout.local_list())?;
     }
-    let Some((hosts, mut sites)) = ready(look, &args.hosts, screen) else { return Ok(Exit::Unchanged) };
-    let Some(of_hosts) = of_hosts else {
-        screen.print("nothing to do: there is no cluster yet. `cli cluster up` makes one");
-        return Ok(Exit::Success);
+    Ok(cluster)
+}
+
+/// Gives the hosts the programs of this machine.
+pub(super) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
+    let Some(mut layout) = survey::inspect(session, Wishes::default()).await? else { return Ok(Exit::Usage) };
+    for target in &mut layout.targets {
+        target.work.install = session.remote.has_other_programs(&target.machine);
+        // An `up` that was cut off has yet to give it its member.
+        target.work.new_member = target.host.is_store && !target.machine.has_data();
+    }
+    // If an earlier command was cut off, a host may have them and still run the old ones.
+    let is_old = |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
+    let mut old: Vec<&Target> = layout.targets.iter().filter(is_old).collect();
+    let mut found = checks::versions(&layout.machines(), VERSION, true);
+    let replaced = old.iter().filter(|target| target.work.install);
+    found.extend(checks::packages(
+        &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
+    ));
+    if !old.is_empty() {
+        found.extend(obstacles::members(&layout, |entry| old.iter().any(|target| target.id == entry.id)));
+    }
+    if is_in_the_way(session, &layout, found) {
+        return Ok(session.refuse());
+    }
+    if old.is_empty() {
+        session.screen.print("nothing to do: every host that was reached has these programs");
+        return Ok(Cluster::new(session.remote, session.screen, &layout).end());
+    }
+    let before = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
+    let before = before.map(|version| version.trim_start_matches("cli ")).find(|version| *version != VERSION);
+    let versions = before.map_or(String::new(), |before| format!(", {before} -> {VERSION}"));
+    plan::upgrade_order(&layout, &mut old);
+    let names: Vec<&str> = old.iter().map(|target| target.host.name.as_str()).collect();
+    let text = format!(
+        "  a backup of the store's keys\n  {}: new programs{versions}, one host after the other. Containers run on. You may not be able to go back",
+        names.join(", ")
+    );
+    if let Some(exit) = session.confirm(consent, &text, false)? {
+        return Ok(exit);
+    }
+    let mut cluster = begin(session, &layout).await?;
+    let save = async |through: &Target, endpoints: &[String]| {
+        Ok(format!("{}:{}", through.host.name, session.remote.back_up(&through.machine, endpoints).await?))
     };
-    let present = match Authority::find(Some(&of_hosts), "", args.consent.ca.as_deref()) {
-        Ok(authority) if is_changing || !new_ca => Some(authority),
+    session.screen.step(&format!("the store's keys are saved in {}", cluster.ask(save).await?));
+    replace_programs(&mut cluster, &old).await?;
+    cluster.test_paths().await?;
+    Ok(cluster.end())
+}
+
+/// Installs other programs on these hosts, in their order, and waits until each works again. All members of the store come before the first
+/// overlayd.
+async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Target]) -> Result<()> {
+    let remote = cluster.remote;
+    for service in [Service::Store, Service::Overlayd] {
+        for Target { id, host, work, .. } in order {
+            let name = &host.name;
+            let has_member = host.is_store && !work.new_member;
+            let has_service = has_member || service == Service::Overlayd;
+            cluster.screen.wait(&format!("{name}: {}", service.name()));
+            let restart = async |target: &mut Target| {
+                if std::mem::take(&mut target.work.install) {
+                    target.apply(remote, Operation::Install).await?;
+                }
+                if has_service { target.apply(remote, Operation::Restart(service)).await } else { Ok(()) }
+            };
+            let count = cluster.each(|target| target.id == *id, restart).await?;
+            if service == Service::Store && has_member && count > 0 {
+                let healthy = cluster.wait_for_store().await?;
+                cluster.screen.step(&format!("{name}: new programs. {healthy}"));
+            }
+            // Another one must not be stopped as long as this one is missing.
+            let missing = cluster.unfinished.first().map_or("", String::as_str);
+            ensure!(
+                missing.is_empty(),
+                "the other hosts are left as they are. Run the same command again when {missing} is fixed"
+            );
+        }
+    }
+    cluster.screen.step(&format!("the new programs run on {}", on_hosts(order.len())));
+    Ok(())
+}
+
+/// Makes new certificates for all keys. That needs no store, which may have stopped because they have ended.
+pub(super) async fn renew<R: Remote>(
+    session: &Session<'_, R>,
+    consent: &ConsentArgs,
+    new_ca: bool,
+) -> Result<Exit> {
+    let Some(mut layout) = survey::inspect(session, Wishes::default()).await? else { return Ok(Exit::Usage) };
+    let trusted = layout.trusted().pem.clone();
+    // A change to another CA may have been cut off.
+    let is_changing = layout.trusted().count() > 1;
+    let changes_ca = new_ca || is_changing;
+    let mut found = if changes_ca { obstacles::locked_out(&layout) } else { Vec::new() };
+    if layout.status == Status::Stopped && layout.targets.is_empty() && !layout.survey.machines.is_empty() {
+        found.push(obstacles::stopped(&layout));
+    }
+    if is_in_the_way(session, &layout, found) {
+        return Ok(session.refuse());
+    }
+    if trusted.is_empty() || layout.targets.is_empty() {
+        session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` makes one");
+        return Ok(Exit::Success);
+    }
+    let folder = match session.authorities.folder_of(&trusted, consent.ca.as_deref()) {
+        Ok(folder) if is_changing || !new_ca => Some(folder),
         Err(error) if !new_ca => {
-            screen.print(&format!(
-                "Nothing was changed: {}. If it is lost, add --new-ca.",
-                with_causes(&error)
-            ));
-            return Ok(Exit::Unchanged);
+            return Ok(session.give_up(&format!(": {}. If it is lost, add --new-ca.", with_causes(&error))));
         }
         Ok(_) | Err(_) => None,
     };
-    let names: Vec<&str> = sites.iter().map(|site| site.host.name.as_str()).collect();
-    let changes_ca = *new_ca || is_changing;
+    let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
     let by = if changes_ca { " by another CA" } else { "" };
-    let ends = sites.iter().filter_map(|site| site.seen.certificates_end_in()).min();
+    let ends = layout.targets.iter().filter_map(|target| target.machine.certificates_end_in()).min();
     let ends = ends.map_or(String::new(), |days| format!(". The present ones end in {days} days"));
-    screen.to_do(&format!(
-        "  {}: new certificates{by}, valid for ten years{ends}. Nothing stops",
-        names.join(", ")
-    ));
-    if !args.consent.ask(screen, false)? {
-        return Ok(Exit::Unchanged);
+    let text =
+        format!("  {}: new certificates{by}, valid for ten years{ends}. Nothing stops", names.join(", "));
+    if let Some(exit) = session.confirm(consent, &text, false)? {
+        return Ok(exit);
     }
-    for site in &mut sites {
-        site.work.certificates = files::certificates_of(&site.host).to_vec();
+    for target in &mut layout.targets {
+        target.work.certificates = files::certificates_of(&target.host).to_vec();
     }
-    let revoked = plan::newest_crl(sites.iter().map(|site| &site.seen)).to_owned();
-    let mut cluster = Cluster::new(screen, &hosts, sites);
-    let authority = match present {
-        Some(authority) if changes_ca => authority,
-        Some(authority) => authority.renew()?,
-        None => Authority::find(None, hosts.first().map_or("cluster", |host| &host.name), None)?,
+    let mut cluster = begin(session, &layout).await?;
+    let authority = match folder {
+        Some(folder) if changes_ca => Authority::open(folder, &trusted)?,
+        Some(folder) => Authority::renew(folder, &trusted)?,
+        None => session.authorities.create(&layout.roster.hosts[0].host)?,
     };
     if changes_ca {
-        // Both count until every host has its new certificates. The new one is first, as the one by which the CA's key is found.
-        let new = (authority.pem.clone(), authority.revoke(None, None)?);
-        let both = authority.beside(&of_hosts)?;
-        cluster.trust(&both.pem, &(new.1.clone() + &revoked)).await?;
-        cluster.certify(&both).await?;
-        ensure!(
-            cluster.unfinished.is_empty(),
-            "the old CA still counts. Run the same command again when every host is there"
-        );
-        cluster.trust(&new.0, &new.1).await?;
-        screen.print(&format!("Keep a copy of {} where nobody else can read it.", both.key().display()));
+        change_ca(&mut cluster, authority, &trusted, layout.status).await?;
     } else {
-        cluster.certify(&authority).await?;
+        cluster.certify(&authority, |_| true).await?;
     }
-    let count = cluster.sites.len();
-    screen.step(&format!("{count} of {} hosts have new certificates", hosts.len()));
-    let is_healthy = cluster.show_health().await?;
-    Ok(if is_healthy && cluster.unfinished.is_empty() { cluster.end() } else { Exit::Failure })
+    session.screen.step(&format!(
+        "{} of {} hosts have new certificates",
+        cluster.targets.len(),
+        cluster.roster.hosts.len()
+    ));
+    cluster.show_health().await?;
+    Ok(cluster.end())
 }
 
-/// Tells what was found, and returns the hosts unless something is in the way.
-fn ready(mut look: Look, args: &HostsArgs, screen: &Screen) -> Option<(Vec<Host>, Vec<Site>)> {
-    let found = checks::outsiders(&look.seen());
-    look.found.extend(found);
-    let is_in_the_way = args.pass_over(&mut look.found);
-    screen.findings(look.reached.len(), &look.found);
-    if is_in_the_way {
-        screen.print("Nothing was changed on any host.");
-        return None;
+async fn change_ca<R: Remote>(
+    cluster: &mut Cluster<'_, R>,
+    new: Authority,
+    trusted: &str,
+    status: Status,
+) -> Result<()> {
+    const UNFINISHED: &str = "the old CA still counts. Run the same command again when every host is there";
+    // Both count until every host has its new certificates.
+    let (alone, both) = (new.own_certificate().to_owned(), new.beside(trusted));
+    cluster.trust(&both.pem).await?;
+    ensure!(cluster.unfinished.is_empty(), UNFINISHED);
+    cluster.certify(&both, |_| true).await?;
+    ensure!(cluster.unfinished.is_empty(), UNFINISHED);
+    cluster.trust(&alone).await?;
+    ensure!(cluster.unfinished.is_empty(), UNFINISHED);
+    cluster.screen.print(&format!("Keep a copy of {} where nobody else can read it.", both.key().display()));
+    if status == Status::Working && cluster.targets.len() == cluster.roster.hosts.len() {
+        let out: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
+        let names = cluster.roster.unrevoked.clone();
+        // No certificate of an earlier release counts any more.
+        cluster
+            .update_roster(|roster: &mut Roster| {
+                roster.unrevoked.retain(|name| !names.contains(name));
+                for leaver in roster.leaving.iter_mut().filter(|leaver| out.contains(&leaver.entry.id)) {
+                    leaver.entry.has_unknown_keys = false;
+                }
+            })
+            .await?;
     }
-    Some(steps::sites(look))
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 use overlay::types::Subnet;
 use serde::{Deserialize, Serialize};
 
-use super::checked;
+use super::{checked, store_wire::StoreChange};
 
 /// With this and a line end a host begins, after whatever its login shell prints.
 pub(super) const READY: &str = "weft-host 1";
@@ -16,7 +16,7 @@ pub(super) const READY: &str = "weft-host 1";
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
     /// What the checks and the plan need to know (`Facts`).
-    Look,
+    Inspect,
     /// Replaces a file by the `size` bytes that follow (nothing).
     Write { path: PathBuf, mode: u32, size: u64 },
     /// Installs the program that answers (nothing).
@@ -39,6 +39,10 @@ pub(super) enum Request {
     ConfigureDocker { restart: bool },
     /// Gives Docker its own network back (nothing).
     ReleaseDocker,
+    /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
+    ReadStore { endpoints: Vec<String> },
+    /// Changes it (whether the change's condition has held).
+    ChangeStore { endpoints: Vec<String>, change: StoreChange },
 }
 
 impl Request {

@@ -135,7 +135,7 @@ pub(crate) async fn run(
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
         let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
             Ok(answers) => {
-                let listed = crate::cluster::hosts_around(&store.endpoints(), &prefix);
+                let listed = crate::hosts::of_cluster(&store, &prefix).await;
                 let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed);
                 uses.extend(hosts.certificates());
                 compared.extend(hosts.clocks());
@@ -173,7 +173,7 @@ pub(crate) async fn run(
 
 /// Whether this is a host of a cluster that `cli cluster` has made.
 fn is_managed() -> bool {
-    Path::new(crate::cluster::HOSTS).exists()
+    Path::new(crate::hosts::FILE).exists()
 }
 
 /// How long an endpoint may take to show its certificate when nothing else can be had of it.

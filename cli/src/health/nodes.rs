@@ -26,8 +26,8 @@ use super::{
     section::{count, print_section, several},
 };
 use crate::{
-    cluster::Host,
     host_names::{self, HostNames},
+    hosts::Host,
     output::{self, quoted},
     ping_mesh::{
         cure::{self, Needs},

@@ -9,7 +9,7 @@ use overlay::{
     wire::lease::{Lease, LeaseValue},
 };
 
-use crate::cluster::Host;
+use crate::hosts::Host;
 
 pub(crate) fn lease(number: u8) -> Lease {
     Lease {

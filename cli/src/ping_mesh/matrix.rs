@@ -13,7 +13,7 @@ use overlay::{
     wire::lease::Lease,
 };
 
-use crate::{cluster::Host, host_names::HostNames, output};
+use crate::{host_names::HostNames, hosts::Host, output};
 
 use super::{
     Reports,

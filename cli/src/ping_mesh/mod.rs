@@ -39,10 +39,9 @@ use self::{
     matrix::Mesh,
 };
 use crate::{
-    cluster,
     connect::{self, ConnectError, StoreArgs},
     exit::Exit,
-    host_names,
+    host_names, hosts,
     output::{OutputFormat, short_error},
 };
 
@@ -189,7 +188,7 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
         Err(_) => return Err(slow(what)),
     };
     let last = tokio::time::timeout(limit, last_reports(&keys, &prefix)).await.unwrap_or_default();
-    let listed = cluster::hosts_around(&store.endpoints(), &prefix);
+    let listed = hosts::of_cluster(&store, &prefix).await;
     let leases = &listing.leases;
     let mut reports = Reports::new();
     if leases.len() > 1 {

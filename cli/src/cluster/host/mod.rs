@@ -2,9 +2,10 @@
 //! begun is finished, also if the connection is lost.
 
 mod docker;
-mod look;
+mod inspect;
 mod reach;
 mod run;
+mod store;
 mod unpack;
 
 use std::{
@@ -161,7 +162,7 @@ async fn answer(
         Ok(serde_json::to_value(value)?)
     }
     match request {
-        Request::Look => json(look::look().await?),
+        Request::Inspect => json(inspect::facts().await?),
         Request::Write { path, mode, size } => {
             // Whatever goes wrong with the file, the next request begins after it.
             let mut contents = vec![0; usize::try_from(size)?];
@@ -176,9 +177,11 @@ async fn answer(
         Request::Run { command, limit_s } => json(run::output(&command, Duration::from_secs(limit_s)).await?),
         Request::Answer { ports } => json(answering.start(&ports).await),
         Request::Reach { targets } => json(reach::reach(&targets).await),
-        Request::Tunnel => json(look::tunnel(&Netlink::open()?).await),
+        Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
         Request::ConfigureDocker { restart } => json(docker::configure(restart).await?),
         Request::ReleaseDocker => json(docker::release().await?),
+        Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
+        Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::ClearNetwork => json(clear_network().await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);

@@ -8,10 +8,10 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
 };
 
-use super::{answer, look::look, reach::Answering};
+use super::{answer, inspect::facts, reach::Answering};
 use crate::{
     cluster::{
-        checks::{self, Seen},
+        checks::{self, InspectedHost},
         hosts,
         screen::Screen,
         wire::{Output, Request},
@@ -28,7 +28,7 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     input.read_line(&mut line).await?;
     let host = hosts::parse(&line).ok().and_then(|mut hosts| hosts.pop()).context("the file is damaged")?;
 
-    let seen = Seen { facts: look().await?, ..Seen::default() };
+    let seen = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
     let mut found = checks::hosts(&[(&host, &seen)]);
     found.extend(checks::has_address(&host, &seen));
     let screen = Screen::new(OutputFormat::Simple);

@@ -1,18 +1,22 @@
-//! The list of the cluster's hosts, `weft.hosts`: a line for each, such as `web1 192.168.31.63 store ssh=root@web1`. Pure.
+//! Lists of hosts as text, in `weft.hosts` and `/etc/weft/hosts`: a line for each, such as `web1 192.168.31.63 store ssh=root@web1`. They are
+//! copies, which say where to ask for the [`super::Roster`]. Pure.
 
 use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
 
 /// Stores of a cluster that is large enough.
 const STORES: usize = 3;
 
 /// A host of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Host {
     /// Its own name.
     pub(crate) name: String,
     /// The address of its interface to the other hosts.
     pub(crate) address: Ipv4Addr,
     /// Where the other hosts reach it instead, if it is behind 1:1 NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) public: Option<Ipv4Addr>,
     /// Whether it has a member of the store.
     pub(crate) is_store: bool,
@@ -27,21 +31,35 @@ impl Host {
     }
 
     /// Whether somebody who says `name` means this host.
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub(crate) fn is_called(&self, name: &str) -> bool {
         self.name == name || self.ssh == name || self.reached_at().to_string() == name
     }
 
     /// The one with the same name or address.
-    pub(super) fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
+    pub(crate) fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
         hosts.iter().find(|other| other.name == self.name || other.reached_at() == self.reached_at())
     }
+}
+
+/// Whether a host may be called so. Names stand in settings, certificates and commands that people copy.
+pub(crate) fn is_name(name: &str) -> bool {
+    name.len() <= 253
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+}
+
+/// Whether this may be given to `ssh`. Lists come from hosts, too, and must give it no option, and a shell nothing to run.
+pub(crate) fn is_destination(destination: &str) -> bool {
+    !destination.is_empty()
+        && !destination.starts_with('-')
+        && destination.chars().all(|c| c.is_alphanumeric() || "-._@:/[]%+".contains(c))
 }
 
 /// Reads the list.
 ///
 /// # Errors
 /// The line that is wrong, and why.
-pub(super) fn parse(text: &str) -> Result<Vec<Host>, String> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Host>, String> {
     let mut hosts: Vec<Host> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
@@ -66,13 +84,15 @@ fn host(line: &str) -> Result<Host, String> {
     let address = address.parse().map_err(|_| {
         format!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
+    if !is_name(name) {
+        return Err(format!("{name:?} is no name of a host"));
+    }
     let mut host =
         Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
     for word in words {
         match word.split_once('=') {
             None if word == "store" => host.is_store = true,
-            // The list may come from a host, and must not give options to ssh.
-            Some(("ssh", destination)) if !destination.is_empty() && !destination.starts_with('-') => {
+            Some(("ssh", destination)) if is_destination(destination) => {
                 destination.clone_into(&mut host.ssh);
             }
             Some(("public", public)) => {
@@ -88,34 +108,31 @@ fn host(line: &str) -> Result<Host, String> {
     Ok(host)
 }
 
-/// The hosts that are not in `listed`, but in most of the lists that hosts have: somebody else may have added them. One that was away for a
-/// while may still have others, which are gone.
-pub(super) fn unlisted(listed: &[Host], of_hosts: &[Vec<Host>]) -> Vec<Host> {
-    let has = |list: &[Host], host: &Host| list.iter().any(|other| other.name == host.name);
-    let mut found: Vec<Host> = Vec::new();
-    for host in of_hosts.iter().flatten() {
-        let lists = of_hosts.iter().filter(|list| has(list, host)).count();
-        if lists * 2 > of_hosts.len() && !has(listed, host) && !has(&found, host) {
-            found.push(host.clone());
+/// The hosts in a list that may be damaged. Of two lines for one host the first counts.
+pub(crate) fn readable(text: &str) -> Vec<Host> {
+    let mut hosts = Vec::new();
+    for host in text.lines().filter_map(|line| host(line).ok()) {
+        if host.same_among(&hosts).is_none() {
+            hosts.push(host);
         }
     }
-    found
+    hosts
 }
 
 /// What to say if none of these hosts has this name.
-pub(super) fn unknown(name: &str, hosts: &[Host]) -> String {
+pub(crate) fn unknown(name: &str, hosts: &[Host]) -> String {
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     format!("no host of the cluster is called {name}. Its hosts: {}", names.join(", "))
 }
 
 /// Writes the list.
-pub(super) fn print(hosts: &[Host]) -> String {
+pub(crate) fn print(hosts: &[Host]) -> String {
     let about = "# The hosts of this Weft cluster, for `cli cluster`: name, address, whether it has a store, and how ssh reaches it.\n";
     hosts.iter().fold(about.to_owned(), |text, host| text + &line(host))
 }
 
 /// The line of a host.
-pub(super) fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
+pub(crate) fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
     let store = if *is_store { " store" } else { "" };
     let public = public.map_or(String::new(), |public| format!(" public={public}"));
     format!("{name} {address}{public}{store} ssh={ssh}\n")
@@ -123,7 +140,7 @@ pub(super) fn line(Host { name, address, public, is_store, ssh }: &Host) -> Stri
 
 /// Chooses where the store runs: on the first host, and on three if there are as many. A host that has one keeps it, and only those that
 /// `can` have one get it.
-pub(super) fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
+pub(crate) fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
     let wanted = if hosts.len() < STORES { 1 } else { STORES };
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
     for host in hosts.iter_mut().filter(|host| !host.is_store && can(host)) {
@@ -151,6 +168,7 @@ mod tests {
         assert_eq!(parse(&print(&hosts)).unwrap(), hosts);
         for (text, why) in [
             ("web1", "line 1: \"\" is no IPv4 address"),
+            ("../a 10.0.0.1", "line 1: \"../a\" is no name of a host"),
             ("a 10.0.0.1 stores", "line 1: \"stores\" is neither `store` nor"),
             ("a 10.0.0.1 ssh=-oProxyCommand=x", "line 1: \"ssh=-oProxyCommand=x\" is neither"),
             ("a 10.0.0.1\nb 10.0.0.1", "line 2: a has the same name or address"),
@@ -161,13 +179,9 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_out_of_date_is_completed() {
-        let list = |text: &str| parse(&text.replace(';', "\n")).unwrap();
-        let (old, new) = (list("a 10.0.0.1;b 10.0.0.2"), list("a 10.0.0.1;b 10.0.0.2;c 10.0.0.3"));
-        assert_eq!(unlisted(&old, &[new.clone(), new.clone()]), new[2..]);
-        assert_eq!(unlisted(&[], std::slice::from_ref(&new)), new);
-        let gone = list("a 10.0.0.1;b 10.0.0.2;lost 10.0.0.9");
-        assert_eq!(unlisted(&old, &[old.clone(), old.clone(), gone]), []);
+    fn a_damaged_list_keeps_its_sound_lines() {
+        let text = "# a 10.0.0.9\nweb5 10.0.0.5 store\n/home 10.0.0.7\nweb6 10.0.0.6\ndb1 10.0.0.5\n";
+        assert_eq!(readable(text), parse("web5 10.0.0.5 store\nweb6 10.0.0.6").unwrap());
     }
 
     #[test]

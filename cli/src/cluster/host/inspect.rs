@@ -42,7 +42,7 @@ const RIVALS: [&str; 7] = ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server"
 const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
 /// Looks at this host.
-pub(super) async fn look() -> Result<Facts> {
+pub(super) async fn facts() -> Result<Facts> {
     let netlink = Netlink::open()?;
     let state = netlink.host_state(None, Some(Subnet::ANY)).await?;
     let network_of = |ip: Ipv4Addr, interface: &str| {

@@ -1,0 +1,273 @@
+//! The command line of `cli cluster`.
+
+use std::{net::Ipv4Addr, path::PathBuf};
+
+use clap::{Args, Subcommand, builder::PossibleValuesParser};
+use overlay::types::Subnet;
+
+use super::{
+    checks::{self, Finding},
+    files,
+};
+use crate::{
+    hosts::{self, Host},
+    output::OutputFormat,
+};
+
+/// Makes a cluster out of bare hosts, and takes care of it
+#[derive(Debug, Args)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    pub(super) command: ClusterCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ClusterCommand {
+    /// Makes the cluster, finishes it, or adds the hosts named
+    #[command(after_help = "\
+Examples:
+  cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
+  cli cluster up root@192.168.31.67      one more host
+  cli cluster up -o json                 what is left to do, for scripts. With --yes it is done
+
+It looks at the hosts first, says what it is going to do, and asks. Run it again at any time: it does what is missing. \
+Hosts are reached by the system's ssh, as root or with sudo, and get the programs that are beside this one.
+
+Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+    Up(UpArgs),
+    /// Looks for what could be in the way, and changes nothing
+    #[command(after_help = "\
+Examples:
+  cli cluster check root@192.168.31.63 root@192.168.31.65      before there is a cluster
+  cli cluster check                                            the hosts in ./weft.hosts
+  cli cluster check -o json                                    for scripts
+
+A running cluster is tested as by `cli health` and `cli ping-mesh`.
+
+Exit codes: 0 nothing is in the way; 1 there are problems; 2 usage")]
+    Check(HostsArgs),
+    /// Gives the hosts the programs that are beside this one, one host after the other
+    #[command(after_help = "\
+Containers run on meanwhile. It stops at the first host that does not come back.
+
+Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+    Upgrade(UpkeepArgs),
+    /// Makes new certificates for the CA and every host, while everything runs
+    #[command(after_help = "\
+The keys stay as they are, and the old certificates valid until they end. If the CA's key is lost, or somebody else has it, --new-ca makes \
+another CA. Then nothing is accepted any more that the old one has signed.
+
+Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+    Renew(RenewArgs),
+    /// Puts a new host in the place of a dead one
+    #[command(after_help = "\
+Example:
+  cli cluster replace web3 root@192.168.31.70
+
+The dead host's certificates are revoked, so it never comes back as a member.
+
+Exit codes: 0 done; 1 stopped half way, or a member may still accept those certificates; 2 usage; 3 nothing was changed")]
+    Replace {
+        /// The dead host's name
+        #[arg(value_name = "NAME")]
+        old: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Writes a file for each host, which makes the cluster without ssh
+    #[command(after_help = "\
+Example:
+  cli cluster pack web1=192.168.31.63 web2=192.168.31.65 web3=192.168.31.66
+
+Carry each file to its host, and run it there: sh web1.weft. It has a private key, so delete it afterwards.
+
+Exit codes: 0 done; 1 failed; 2 usage")]
+    Pack(PackArgs),
+    /// Takes a host out of the cluster
+    #[command(after_help = "\
+Example:
+  cli cluster remove web4
+
+If the host still answers, its services are stopped, and Docker gets its own network back. Its files are kept under other names. \
+The cluster ends with its last host.
+
+Exit codes: 0 done; 1 stopped half way, or a member may still accept its certificates; 2 usage; 3 nothing was changed")]
+    Remove {
+        /// The host's name
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+impl ClusterCommand {
+    /// Which hosts it logs in to.
+    pub(super) fn hosts(&self) -> Option<&HostsArgs> {
+        match self {
+            Self::Up(UpArgs { change, .. }) | Self::Replace { change, .. } | Self::Remove { change, .. } => {
+                Some(&change.hosts)
+            }
+            Self::Check(args) => Some(args),
+            Self::Upgrade(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => Some(&args.hosts),
+            Self::Pack(_) => None,
+        }
+    }
+}
+
+/// Which hosts.
+#[derive(Debug, Args)]
+pub(super) struct HostsArgs {
+    /// Hosts, as ssh takes them, beside those of the list
+    #[arg(value_name = "HOST")]
+    pub(super) hosts: Vec<String>,
+    /// Names some of the cluster's hosts, which are asked for the others
+    #[arg(long, value_name = "FILE", default_value = "weft.hosts")]
+    pub(super) list: PathBuf,
+    /// Directory with store, overlayd and cli for the hosts, one for each kind of processor. Repeatable [default: that of this program]
+    #[arg(long, value_name = "DIR")]
+    pub(super) programs: Vec<PathBuf>,
+    /// Pass over the problems that this check finds. Repeatable
+    #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(checks::NAMES))]
+    pub(super) ignore: Vec<String>,
+    /// How to print the result: simple, or json for scripts, which are not asked anything
+    #[arg(long, short, value_enum, default_value_t, value_name = "FORMAT")]
+    pub(super) output: OutputFormat,
+}
+
+impl HostsArgs {
+    pub(super) fn ignores(&self, check: &str) -> bool {
+        self.ignore.iter().any(|name| name == check)
+    }
+
+    /// Drops the problems that are to be ignored.
+    pub(super) fn drop_ignored(&self, found: &mut Vec<Finding>) {
+        found.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
+    }
+}
+
+/// What is decided without asking.
+#[derive(Debug, Args)]
+pub(super) struct ConsentArgs {
+    /// Directory with ca-key.pem; for a new cluster also with ca.pem [default: below ~/.config/weft]
+    #[arg(long, value_name = "DIR")]
+    pub(super) ca: Option<PathBuf>,
+    /// Do not ask. Containers are stopped only with --restart-docker
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    /// With --yes: restart Docker also where containers run
+    #[arg(long)]
+    pub(super) restart_docker: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct UpArgs {
+    #[command(flatten)]
+    pub(super) change: ChangeArgs,
+    #[command(flatten)]
+    pub(super) network: NetworkArgs,
+}
+
+/// What a change of the cluster's hosts needs to know.
+#[derive(Debug, Args)]
+pub(super) struct ChangeArgs {
+    #[command(flatten)]
+    pub(super) hosts: HostsArgs,
+    /// Hosts with a member of the store, separated by commas [default: the first three, or the first of two]
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    pub(super) store: Vec<String>,
+    /// Open the cluster's ports in ufw or firewalld, on hosts where they are shut
+    #[arg(long)]
+    pub(super) open_ports: bool,
+    #[command(flatten)]
+    pub(super) consent: ConsentArgs,
+}
+
+/// The containers' network.
+#[derive(Debug, Default, Args)]
+pub(super) struct NetworkArgs {
+    /// Addresses for containers, such as 10.77.0.0/16; without it, a network that no host uses
+    #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
+    pub(super) network: Option<Subnet>,
+    /// IPv6 addresses for the containers of a new cluster as well, such as `fd00:17::/48`
+    #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
+    pub(super) ipv6_network: Option<Subnet>,
+    /// Encrypt containers' packets between the hosts of a new cluster (WireGuard)
+    #[arg(long)]
+    pub(super) encrypt: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RenewArgs {
+    /// Make another CA. It takes no key of the old one, and every host must be reached
+    #[arg(long)]
+    pub(super) new_ca: bool,
+    #[command(flatten)]
+    pub(super) upkeep: UpkeepArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct UpkeepArgs {
+    #[command(flatten)]
+    pub(super) hosts: HostsArgs,
+    #[command(flatten)]
+    pub(super) consent: ConsentArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PackArgs {
+    /// All hosts of the cluster, with their addresses
+    #[arg(value_name = "NAME=ADDRESS", required = true, value_parser = host)]
+    pub(super) hosts: Vec<Host>,
+    /// Addresses for containers, which no host uses for anything else
+    #[arg(long, value_name = "NETWORK", default_value = "172.17.0.0/16", value_parser = files::ipv4_network)]
+    pub(super) network: Subnet,
+    /// IPv6 addresses for containers as well, such as `fd00:17::/48`
+    #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
+    pub(super) ipv6_network: Option<Subnet>,
+    /// Encrypt containers' packets between the hosts (WireGuard)
+    #[arg(long)]
+    pub(super) encrypt: bool,
+    /// Directory with store, overlayd and cli for the hosts [default: that of this program]
+    #[arg(long, value_name = "DIR")]
+    pub(super) programs: Option<PathBuf>,
+    /// Directory for the files
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    pub(super) out: PathBuf,
+    /// Directory of the CA, which has ca.pem and ca-key.pem [default: below ~/.config/weft]
+    #[arg(long, value_name = "DIR")]
+    pub(super) ca: Option<PathBuf>,
+}
+
+pub(super) fn host(text: &str) -> Result<Host, String> {
+    let (name, address) = text.split_once('=').ok_or("write it as web1=192.168.31.63")?;
+    if !hosts::is_name(name) {
+        return Err(format!("{name:?} is no name of a host"));
+    }
+    let address: Ipv4Addr = address.parse().map_err(|_| format!("{address:?} is no IPv4 address"))?;
+    Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    #[test]
+    fn only_problems_that_there_are_can_be_passed_over() {
+        let args = |name| {
+            let command = HostsArgs::augment_args(clap::Command::new("cli"));
+            HostsArgs::from_arg_matches(&command.try_get_matches_from(["cli", "--ignore", name])?)
+        };
+        args("versoin").unwrap_err();
+        let mut found = ["version", "clock"].map(|check| Finding::problem(check, "web1", "")).to_vec();
+        args("version").unwrap().drop_ignored(&mut found);
+        assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
+        for page in ["README.md", "README.zh.md"] {
+            let page = std::fs::read_to_string(format!("../docs/install/{page}")).unwrap();
+            assert!(checks::NAMES.iter().all(|name| page.contains(&format!("\n| `{name}` |"))));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! What the certificates on a machine say about it. Pure.
+
+use std::collections::BTreeSet;
+
+use pki::{
+    identity::{CertificateIdentity, HostId, KeyHash, Revocation},
+    inspect::Certificate,
+};
+use time::OffsetDateTime;
+
+use super::{
+    checks::{self, InspectedHost},
+    files,
+};
+use crate::hosts::Entry;
+
+/// The CAs that a cluster trusts: one, or two while it changes to another.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Trusted {
+    /// Empty if there is no cluster yet.
+    pub(super) pem: String,
+    certificates: Vec<Certificate>,
+}
+
+impl Trusted {
+    pub(super) fn new(pem: &str) -> Self {
+        Self { pem: pem.to_owned(), certificates: certificates(pem) }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.certificates.len()
+    }
+
+    /// Whether one of them has signed the first certificate of this file.
+    fn has_signed(&self, pem: &str) -> bool {
+        let first = certificates(pem).into_iter().next();
+        first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
+    }
+
+    /// Whether a machine belongs to their cluster: by a certificate, or by its CA if it has none yet.
+    pub(super) fn covers(&self, machine: &InspectedHost) -> bool {
+        let own = files::CERTIFICATES.iter().find_map(|name| machine.file(&files::certificate(name)[0]));
+        own.or(machine.file(files::CA)).is_some_and(|pem| self.has_signed(pem))
+    }
+}
+
+/// The certificates in a file. Whether they are valid now does not matter for whose they are.
+pub(super) fn certificates(pem: &str) -> Vec<Certificate> {
+    checks::certificates(pem, OffsetDateTime::UNIX_EPOCH)
+}
+
+/// A certificate of a machine.
+#[derive(Debug, Clone)]
+struct Credential {
+    name: &'static str,
+    identity: CertificateIdentity,
+    /// Whether the cluster's CA has signed it.
+    is_trusted: bool,
+}
+
+/// All certificates of a machine.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Credentials(Vec<Credential>);
+
+impl Credentials {
+    pub(super) fn new(machine: &InspectedHost, trusted: &Trusted) -> Self {
+        let read = |name| {
+            let pem = machine.file(&files::certificate(name)[0])?;
+            let identity = CertificateIdentity::from_pem(pem.as_bytes()).ok()?;
+            Some(Credential { name, identity, is_trusted: trusted.has_signed(pem) })
+        };
+        Self(files::CERTIFICATES.into_iter().filter_map(read).collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn trusted(&self) -> impl Iterator<Item = &Credential> {
+        self.0.iter().filter(|one| one.is_trusted)
+    }
+
+    pub(super) fn is_trusted(&self) -> bool {
+        self.trusted().next().is_some()
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.trusted().any(|one| one.name == name)
+    }
+
+    /// Which host of this cluster it says it is. Ids mean nothing in other clusters.
+    pub(super) fn id(&self) -> Option<HostId> {
+        self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
+    }
+
+    /// Whether an earlier release has made one of them.
+    pub(super) fn lacks_id(&self) -> bool {
+        self.trusted().any(|one| one.identity.host.is_none())
+    }
+
+    pub(super) fn keys(&self) -> BTreeSet<KeyHash> {
+        self.0.iter().map(|one| one.identity.key).collect()
+    }
+
+    /// Whether the store allows it only what overlayd needs.
+    pub(super) fn is_limited(&self) -> bool {
+        self.0.iter().any(|one| one.identity.host.as_ref().is_some_and(|host| host.is_node))
+    }
+
+    pub(super) fn are_of(&self, entry: &Entry) -> bool {
+        self.id() == Some(entry.id) || !self.keys().is_disjoint(&entry.keys)
+    }
+
+    /// Each of these shuts it out.
+    pub(super) fn revocations(&self) -> impl Iterator<Item = Revocation> {
+        self.keys().into_iter().map(Revocation::Key).chain(self.id().map(Revocation::Host))
+    }
+
+    /// Whether its certificate of this name can stay, if it is this host.
+    pub(super) fn fits(&self, name: &str, id: HostId, is_store: bool) -> bool {
+        self.trusted().any(|one| {
+            one.name == name
+                && one.identity.host.as_ref().is_none_or(|host| host.id == id && !(host.is_node && is_store))
+        })
+    }
+}

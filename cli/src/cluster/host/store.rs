@@ -1,0 +1,215 @@
+//! Reads and changes the store for `cli cluster`, with this host's `admin.pem`.
+
+use std::{net::IpAddr, time::Duration};
+
+use anyhow::{Context as _, Result, bail};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use etcd_proto::etcdserverpb::{
+    self as pb, Compare, MemberAddRequest, MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op,
+};
+use futures_util::future::{join_all, select_ok};
+use overlay::{
+    config::EtcdApi,
+    node_report::{NodeReport, reports_dir},
+    registry::{self, Keys},
+    wire::lease::{LeaseValue, leases_dir},
+};
+use pki::identity::{CertificateIdentity, Revocation};
+use store_client::{ClientError, Config, Node, TlsFiles, v3::Client};
+use tokio::time::timeout;
+
+use crate::{
+    cluster::{
+        files,
+        store_wire::{Enforces, Member, StoreChange, StoreState},
+    },
+    hosts,
+};
+
+/// How long a member may take to answer a question.
+const QUESTION: Duration = Duration::from_secs(4);
+
+fn client(endpoints: Vec<String>) -> Result<Client> {
+    let [cert, key] = files::certificate("admin");
+    let tls = TlsFiles { ca: Some(files::CA.into()), cert: Some(cert.into()), key: Some(key.into()) };
+    Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
+}
+
+fn range(key: &str, serializable: bool) -> RangeRequest {
+    RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
+}
+
+/// Reads the roster at exactly this member.
+async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
+    let one = all.with_endpoints(&[url.to_owned()])?;
+    let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
+    Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
+}
+
+/// The same at the member that answers first, so that one which hangs costs no time.
+async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
+    let urls = all.endpoints();
+    let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
+    Ok(select_ok(asked).await?.0)
+}
+
+/// Asks the store, and each of its members.
+pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
+    let all = client(endpoints)?;
+    let (has_majority, (store, roster)) = match first_answer(&all, false).await {
+        Ok(answer) => (true, answer),
+        Err(_) => (false, first_answer(&all, true).await?),
+    };
+    let members = store.member_list(MemberListRequest { linearizable: has_majority }).await?.members;
+    let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_majority))).await;
+    let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
+    let mut state = StoreState {
+        has_majority,
+        roster: roster.kvs.first().map(|found| text(&found.value)),
+        revision: roster.kvs.first().map_or(0, |found| found.mod_revision),
+        members,
+        ..StoreState::default()
+    };
+    if has_majority {
+        let network = registry::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+        state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
+        state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
+    }
+    Ok(state)
+}
+
+async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Member {
+    let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: urls, .. } = member;
+    let mut member = Member { id, name, peer_urls, ..Member::default() };
+    let Some(url) = urls.first() else { return member };
+    let status = timeout(QUESTION, store.status(url)).await.ok().and_then(Result::ok);
+    // Another member may answer at that address by now.
+    let Some(status) =
+        status.filter(|status| status.header.as_ref().is_some_and(|header| header.member_id == id))
+    else {
+        return member;
+    };
+    member.is_leader = status.leader == id;
+    member.is_serving = has_majority && roster_at(store, url, false).await.is_ok();
+    member.enforces = match timeout(QUESTION, store.v2().revocations(url)).await {
+        Ok(Ok(Some(list))) if list.demands_certificates => {
+            Enforces::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
+        }
+        Ok(Ok(Some(_))) => Enforces::Nothing,
+        Ok(Ok(None)) => Enforces::TooOld,
+        Ok(Err(_)) | Err(_) => Enforces::Unknown,
+    };
+    member
+}
+
+/// Makes a change. Returns `false` if its condition does not hold.
+pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
+    let all = client(endpoints)?;
+    let (store, _) = first_answer(&all, false).await.context("the store takes no changes")?;
+    match change {
+        StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
+        StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
+        StoreChange::AddMember { peer_url } => {
+            if members(&store).await?.iter().any(|member| member.peer_ur_ls.contains(&peer_url)) {
+                return Ok(false);
+            }
+            store.member_add(MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: false }).await?;
+        }
+        StoreChange::RemoveMember { id } => {
+            if members(&store).await?.iter().all(|member| member.id != id) {
+                return Ok(false);
+            }
+            store.member_remove(MemberRemoveRequest { id }).await?;
+        }
+        StoreChange::Revoke { revocations } => revoke(&store, &revocations).await?,
+        StoreChange::DeleteLeases { address, certificates } => {
+            delete_leases(&store, address, &certificates).await?;
+        }
+    }
+    Ok(true)
+}
+
+async fn members(store: &Client) -> Result<Vec<pb::Member>> {
+    Ok(store.member_list(MemberListRequest { linearizable: true }).await?.members)
+}
+
+/// Writes a key that was last written at this revision, or is missing if that is 0.
+async fn put_if(store: &Client, key: &str, value: String, revision: i64) -> Result<bool> {
+    let compare = Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: key.to_owned().into(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
+    };
+    let put = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
+    let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
+    Ok(store.txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() }).await?.succeeded)
+}
+
+/// Revokes through a member whose release can do that.
+async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
+    for url in members(store).await?.into_iter().flat_map(|member| member.client_ur_ls) {
+        if matches!(timeout(QUESTION, store.v2().revocations(&url)).await, Ok(Ok(Some(_)))) {
+            let member = store.with_endpoints(&[url])?;
+            for revocation in revocations {
+                member.v2().revoke(&revocation.to_string()).await?;
+            }
+            return Ok(());
+        }
+    }
+    bail!("no member answers that can revoke certificates")
+}
+
+fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option<Node>> {
+    match answer {
+        Ok(answer) => Ok(answer.node),
+        Err(error) if error.is_key_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
+    let network = registry::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let list = async |dir: String| {
+        anyhow::Ok(or_none(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
+    };
+    let (leases, reports) =
+        (list(leases_dir(&network.prefix)).await?, list(reports_dir(&network.prefix)).await?);
+    for key in keys_of_host(&leases, &reports, address, certificates) {
+        match network.keys.delete_all(key).await {
+            Err(error) if !error.is_key_not_found() => return Err(error.into()),
+            Ok(()) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// The leases of a host, and then its reports. An earlier release let overlayd choose its address, which the reports tell.
+fn keys_of_host<'a>(
+    leases: &'a [Node],
+    reports: &'a [Node],
+    address: IpAddr,
+    certificates: &[Revocation],
+) -> Vec<&'a str> {
+    let has_certificate = |report: &NodeReport| {
+        let der = report.certificate.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
+        let identity = der.and_then(|der| CertificateIdentity::from_der(&der).ok());
+        identity.is_some_and(|identity| identity.revocations().any(|one| certificates.contains(&one)))
+    };
+    let reports: Vec<(&str, NodeReport)> = reports
+        .iter()
+        .filter_map(|node| Some((node.key.as_str(), serde_json::from_str(node.value.as_ref()?).ok()?)))
+        .filter(|(_, report): &(&str, NodeReport)| report.public_ip == address || has_certificate(report))
+        .collect();
+    let is_its = |node: &&Node| {
+        let lease = node.value.as_ref().and_then(|value| LeaseValue::parse(value).ok());
+        let holder = lease.map(|lease| lease.lost_address().unwrap_or(lease.public_ip));
+        holder == Some(address) || reports.iter().any(|(_, report)| holder == Some(report.public_ip))
+    };
+    let leases = leases.iter().filter(is_its).map(|node| node.key.as_str());
+    leases.chain(reports.iter().map(|(key, _)| *key)).collect()
+}

@@ -1,0 +1,260 @@
+//! An admin who runs the real commands against the [`World`]. A command waits before each thing that it does there, so anything can happen between
+//! any two.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs,
+    future::poll_fn,
+    net::Ipv4Addr,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, Waker},
+};
+
+use anyhow::{Result, ensure};
+use clap::{Args as _, FromArgMatches as _};
+use rand::RngExt as _;
+use tempfile::TempDir;
+
+use super::world::{Release, World};
+use crate::{
+    cluster::{
+        args::ClusterArgs,
+        authority::Folders,
+        checks::InspectedHost,
+        dispatch,
+        ports::Sent,
+        remote::{Diagnosis, Operation, Remote},
+        screen::Screen,
+        session::Session,
+        store_wire::{StoreChange, StoreState},
+        wire::Output,
+    },
+    exit::Exit,
+    hosts::{self, Host},
+    output::{OutputFormat, with_causes},
+};
+
+/// An admin's machine.
+pub(super) struct Admin(TempDir);
+
+impl Admin {
+    pub(super) fn new() -> Self {
+        // Waiting for a disk would take most of the time.
+        Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+    }
+
+    pub(super) fn authorities(&self) -> Folders {
+        Folders(Some(self.0.path().join("config")))
+    }
+
+    pub(super) fn list(&self) -> Vec<Host> {
+        hosts::parse(&fs::read_to_string(self.0.path().join("weft.hosts")).unwrap_or_default())
+            .expect("a list that can be read")
+    }
+
+    pub(super) fn set_list(&self, list: &[Host]) {
+        fs::write(self.0.path().join("weft.hosts"), hosts::print(list)).unwrap();
+    }
+
+    /// Gets the keys of the CAs that a colleague has made, and nothing else.
+    pub(super) fn copy_keys_of(&self, other: &Self) {
+        for folder in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
+            let name = folder.file_name().into_string().unwrap();
+            let copy = self.0.path().join("config").join(format!("copy-{name}"));
+            if !name.starts_with("copy-") && fs::create_dir_all(&copy).is_ok() {
+                fs::copy(folder.path().join("ca-key.pem"), copy.join("ca-key.pem")).unwrap();
+            }
+        }
+    }
+
+    /// Types `cli cluster WORDS`. `id` tells this command from all others.
+    pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
+        let list = self.0.path().join("weft.hosts");
+        let yes = (!words.starts_with("check")).then_some("--yes");
+        let all = ["cluster"]
+            .into_iter()
+            .chain(words.split_whitespace())
+            .chain(["--list", list.to_str().unwrap()])
+            .chain(yes);
+        let matches =
+            ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(all).unwrap();
+        let command = ClusterArgs::from_arg_matches(&matches).unwrap().command;
+        let screen = Rc::new(Screen::new(OutputFormat::Json));
+        let remote =
+            Rc::new(Simulated { world: Rc::clone(world), id, seconds: Cell::new(0), changes: Cell::new(0) });
+        let (own_screen, own_remote, authorities) =
+            (Rc::clone(&screen), Rc::clone(&remote), self.authorities());
+        let run = async move {
+            dispatch(
+                &command,
+                &Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), authorities),
+            )
+            .await
+        };
+        Command { run: Box::pin(run), screen, remote }
+    }
+}
+
+/// A command that runs. It is cut off by dropping it.
+pub(super) struct Command {
+    run: Pin<Box<dyn Future<Output = Result<Exit>>>>,
+    screen: Rc<Screen>,
+    remote: Rc<Simulated>,
+}
+
+impl Command {
+    /// Lets it do the next thing. Returns what it prints, and how it has ended if it has.
+    pub(super) fn step(&mut self) -> (Vec<String>, Option<Exit>) {
+        let polled = self.run.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let mut lines = self.screen.take_lines();
+        let exit = match polled {
+            Poll::Pending => None,
+            Poll::Ready(Ok(exit)) => Some(exit),
+            Poll::Ready(Err(error)) => {
+                lines.push(format!("Error: {}", with_causes(&error)));
+                Some(Exit::Failure)
+            }
+        };
+        (lines, exit)
+    }
+
+    pub(super) fn has_changed_anything(&self) -> bool {
+        self.remote.changes.get() > 0
+    }
+}
+
+impl Drop for Command {
+    fn drop(&mut self) {
+        if let Ok(mut world) = self.remote.world.try_borrow_mut() {
+            for computer in &mut world.computers {
+                computer.login = computer.login.filter(|login| *login != self.remote.id);
+            }
+        }
+    }
+}
+
+struct Simulated {
+    world: Rc<RefCell<World>>,
+    id: usize,
+    seconds: Cell<u64>,
+    changes: Cell<usize>,
+}
+
+async fn wait_for_turn() {
+    let mut has_waited = false;
+    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+impl Simulated {
+    /// Does something on a computer to which this command is logged in.
+    async fn on<T>(
+        &self,
+        machine: &InspectedHost,
+        act: impl FnOnce(&mut World, usize) -> Result<T>,
+    ) -> Result<T> {
+        wait_for_turn().await;
+        let world = &mut *self.world.borrow_mut();
+        let at = world.at(machine.facts.addresses[0].ip);
+        ensure!(world.computers[at].login == Some(self.id), "the connection is lost");
+        act(world, at)
+    }
+
+    /// The same for a change, whose answer may get lost.
+    async fn change<T>(
+        &self,
+        machine: &InspectedHost,
+        act: impl FnOnce(&mut World, usize) -> Result<T>,
+    ) -> Result<T> {
+        self.on(machine, |world, at| {
+            self.changes.set(self.changes.get() + 1);
+            let done = act(world, at);
+            ensure!(!world.has_faults || !world.rng.random_bool(0.01), "the answer is lost");
+            done
+        })
+        .await
+    }
+}
+
+impl Remote for Simulated {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>> {
+        wait_for_turn().await;
+        let world = &mut *self.world.borrow_mut();
+        let inspect = |destination: &String| {
+            let at = world.at(destination.trim_start_matches("root@").parse().unwrap());
+            let computer = &mut world.computers[at];
+            if !computer.is_on || !computer.has_ssh {
+                return Err("Connection timed out".to_owned());
+            }
+            if *computer.login.get_or_insert(self.id) != self.id {
+                return Err("another `cli cluster` works on this host".to_owned());
+            }
+            Ok(InspectedHost { ssh: destination.clone(), facts: world.facts(at), ..InspectedHost::default() })
+        };
+        destinations.iter().map(inspect).collect()
+    }
+
+    async fn find_nat(&self, _: Vec<&mut InspectedHost>) -> Result<()> {
+        Ok(())
+    }
+
+    async fn test_ports(&self, _: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>> {
+        Ok(Vec::new())
+    }
+
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        self.on(from, |world, _| Ok(world.computers[world.at(address)].is_on)).await
+    }
+
+    fn has_other_programs(&self, machine: &InspectedHost) -> bool {
+        machine.facts.weft.sums == [format!("{:?}", Release::Earlier)]
+    }
+
+    async fn apply(&self, _: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
+        self.change(machine, |world, at| world.apply(at, operation)).await
+    }
+
+    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
+        self.change(machine, |world, at| Ok(world.signing_request(at, key))).await
+    }
+
+    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
+        self.on(through, |world, at| world.read_store(at, endpoints)).await
+    }
+
+    async fn change_store(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool> {
+        self.change(through, |world, at| world.change_store(at, endpoints, change)).await
+    }
+
+    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
+        self.read_store(through, endpoints).await.map(|_| "backup.db".to_owned())
+    }
+
+    async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis<'_>) -> Result<Output> {
+        self.on(through, |world, _| {
+            let answers = |address: &Ipv4Addr| {
+                let computer = &world.computers[world.at(*address)];
+                computer.is_on && computer.disk.overlayd.is_some()
+            };
+            let is_good = world.has_majority()
+                && (!matches!(what, Diagnosis::Mesh(_)) || world.store.leases.iter().all(answers));
+            Ok(Output { code: Some(i32::from(!is_good)), ..Output::default() })
+        })
+        .await
+    }
+
+    async fn pause(&self) {
+        wait_for_turn().await;
+        // Fewer turns of waiting leave more faults for the steps that change something.
+        self.seconds.set(self.seconds.get() + 4);
+    }
+
+    fn elapsed_s(&self) -> u64 {
+        self.seconds.get()
+    }
+}

@@ -1,0 +1,120 @@
+//! All that the commands can do to hosts and to the store. They do nothing else there, so a model can stand in for both.
+
+use std::net::Ipv4Addr;
+
+use anyhow::Result;
+use overlay::types::Subnet;
+
+use super::{
+    checks::InspectedHost,
+    docker,
+    ports::Sent,
+    store_wire::{StoreChange, StoreState},
+    wire::{Firewall, Output},
+};
+use crate::hosts::Host;
+
+/// One of Weft's services on a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    Store,
+    Overlayd,
+}
+
+impl Service {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Overlayd => "overlayd",
+        }
+    }
+}
+
+/// A change of one host. Each can be made again.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Operation<'a> {
+    /// Opens its ports, and lets these networks of containers pass.
+    OpenPorts(Firewall, &'a [Subnet]),
+    /// Installs the programs, and what belongs to them.
+    Install,
+    Write {
+        path: &'a str,
+        mode: u32,
+        contents: &'a str,
+    },
+    Delete {
+        path: &'a str,
+    },
+    /// Starts the member, and does not wait for it: it may need others.
+    StartStore,
+    /// Starts a service anew, and waits until it works: the store serves, or the host has a subnet.
+    Restart(Service),
+    /// Sees that overlayd uses the host's address.
+    VerifyTunnel,
+    Docker(&'a docker::Work),
+    /// Stops the member, and gives its data another name.
+    PutDataAside,
+    /// Stops the services, undoes the network, and gives data, settings and certificates other names.
+    PutAllAside,
+}
+
+/// What a host can tell about the cluster, for people.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Diagnosis<'a> {
+    /// What `cli health` says in this format.
+    Health(&'a str),
+    /// What `cli ping-mesh` says in this format.
+    Mesh(&'a str),
+    /// The last that its member has logged.
+    StoreLog,
+}
+
+/// The hosts, and the store through them. All but [`Self::inspect`] take hosts that were inspected.
+pub(super) trait Remote {
+    /// Logs in to these hosts, unless that is done, and looks at them. An error is the reason in words.
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>>;
+
+    /// Finds out which of these machines are behind NAT.
+    async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()>;
+
+    /// Finds out which ports these hosts reach of each other.
+    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>>;
+
+    /// Whether anything at this address answers a host.
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool>;
+
+    /// Whether a host has other programs than it would get.
+    fn has_other_programs(&self, machine: &InspectedHost) -> bool;
+
+    async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()>;
+
+    /// A signing request for the key in this file, which the host makes if there is none.
+    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String>;
+
+    /// Reads the store at these client URLs, with the `admin.pem` of a host.
+    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
+
+    /// Returns `false` if the change's condition does not hold. After an error it may have been made.
+    async fn change_store(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool>;
+
+    /// Saves the store's keys in a new file on that host, and returns its path.
+    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String>;
+
+    async fn diagnose(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        what: Diagnosis<'_>,
+    ) -> Result<Output>;
+
+    /// Waits for a second.
+    async fn pause(&self);
+
+    /// Seconds since the command began.
+    fn elapsed_s(&self) -> u64;
+}

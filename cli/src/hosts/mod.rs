@@ -1,0 +1,43 @@
+//! The hosts of a cluster that `cli cluster` has made. The store has the [`Roster`], and files have copies of its names and addresses.
+
+mod list;
+mod roster;
+
+use std::{fs, time::Duration};
+
+use etcd_proto::etcdserverpb::RangeRequest;
+use store_client::v3::Client;
+
+pub(crate) use self::{
+    list::{Host, choose_stores, is_destination, is_name, line, parse, print, readable, unknown},
+    roster::{Entry, Leaver, Roster},
+};
+
+/// A host's copy of the list, which only a cluster of `cli cluster` has.
+pub(crate) const FILE: &str = "/etc/weft/hosts";
+/// The v3 key of the roster. Nodes may read it.
+pub(crate) const KEY: &str = "/weft/hosts";
+/// Where the network of such a cluster is in the store.
+pub(crate) const NETWORK_PREFIX: &str = "/coreos.com/network";
+/// Names are not worth a longer wait.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// The hosts of the cluster that has this store, if `prefix` has its network. A cluster that was made by hand has none. Needs no majority.
+pub(crate) async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
+    if prefix.trim_end_matches('/') != NETWORK_PREFIX {
+        return Vec::new();
+    }
+    let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
+    let answer = tokio::time::timeout(LIMIT, store.range(request)).await.ok().and_then(Result::ok);
+    let stored =
+        answer.and_then(|answer| Roster::parse(std::str::from_utf8(&answer.kvs.first()?.value).ok()?).ok());
+    if let Some(roster) = stored {
+        return roster.list();
+    }
+    // An earlier release has made the cluster, or the store does not answer.
+    let listed = readable(&fs::read_to_string(FILE).unwrap_or_default());
+    let endpoints = store.endpoints();
+    let is_its_store =
+        |host: &Host| host.is_store && endpoints.contains(&format!("https://{}:2379", host.reached_at()));
+    if listed.iter().any(is_its_store) { listed } else { Vec::new() }
+}

@@ -1,0 +1,173 @@
+//! The list of hosts as the store has it: who belongs to the cluster, with which keys, and whose removal is not finished. Pure.
+
+use std::collections::BTreeSet;
+
+use aws_lc_rs::digest;
+use pki::identity::{HostId, KeyHash, Revocation};
+use serde::{Deserialize, Serialize};
+
+use super::list::{Host, is_destination, is_name};
+
+/// The format of the roster. A release that does not know it must not write it.
+const FORMAT: u32 = 1;
+
+/// The hosts of a cluster. It is changed by compare-and-swap, before the hosts are.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    pub(crate) hosts: Vec<Entry>,
+    /// Those that are out, until every member has been seen to refuse them.
+    pub(crate) leaving: Vec<Leaver>,
+    /// Names of removed hosts with certificates that nobody knows, which count until there is another CA.
+    pub(crate) unrevoked: BTreeSet<String>,
+}
+
+/// A host with its identity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// Stands in its certificates.
+    pub(crate) id: HostId,
+    pub(crate) host: Host,
+    /// The keys that were seen in its certificates. Those of earlier releases have no id.
+    pub(crate) keys: BTreeSet<KeyHash>,
+    /// It may have certificates without its id, and was not reached since there is a roster.
+    pub(crate) has_unknown_keys: bool,
+}
+
+/// A host that is being removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Leaver {
+    pub(crate) entry: Entry,
+    /// Its member of the store. Another one may come to have the same address.
+    pub(crate) member: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored<T> {
+    format: u32,
+    #[serde(flatten)]
+    roster: T,
+}
+
+impl Entry {
+    /// A host that has no certificates yet. Its id follows from `seed` and its address.
+    pub(crate) fn new(host: Host, seed: &[u8]) -> Self {
+        let sum = digest::digest(&digest::SHA256, &[seed, &host.reached_at().octets()].concat());
+        let id = HostId::from_bytes(std::array::from_fn(|at| sum.as_ref()[at]));
+        Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false }
+    }
+
+    /// A host that is in the cluster before there is a roster. Whoever writes the first one gives it the same id, also without reaching it.
+    pub(crate) fn founding(host: Host) -> Self {
+        Self::new(host, b"founding")
+    }
+}
+
+impl Roster {
+    /// Reads what the store has. Whoever can write there may have written it.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub(crate) fn parse(json: &str) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Format {
+            format: u32,
+        }
+        let Format { format } = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        if format != FORMAT {
+            return Err(format!(
+                "it has the format {format} of a later release: run the `cli` of that release"
+            ));
+        }
+        let Stored::<Self> { roster, .. } = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        roster.check().map(|()| roster)
+    }
+
+    pub(crate) fn to_json(&self) -> String {
+        serde_json::to_string(&Stored { format: FORMAT, roster: self }).unwrap_or_default()
+    }
+
+    /// Checks that it can be read again, also as a file.
+    ///
+    /// # Errors
+    /// The host that is at fault, and why.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let all = self.hosts.iter().chain(self.leaving.iter().map(|leaver| &leaver.entry));
+        for Host { name, ssh, .. } in all.map(|entry| &entry.host) {
+            if !is_name(name) {
+                return Err(format!("{name:?} is no name of a host"));
+            }
+            if !is_destination(ssh) {
+                return Err(format!(
+                    "{ssh:?} cannot stand in a list of hosts: give it a plain name in ~/.ssh/config"
+                ));
+            }
+        }
+        if let Some(name) = self.unrevoked.iter().find(|name| !is_name(name)) {
+            return Err(format!("{name:?} is no name of a host"));
+        }
+        let hosts = self.list();
+        for (at, host) in hosts.iter().enumerate() {
+            if let Some(other) = host.same_among(&hosts[..at]) {
+                let [this, other] =
+                    [host, other].map(|host| format!("{} ({})", host.name, host.reached_at()));
+                return Err(format!("{this} has the name or the address of {other}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Names and addresses, for the files.
+    pub(crate) fn list(&self) -> Vec<Host> {
+        self.hosts.iter().map(|entry| entry.host.clone()).collect()
+    }
+
+    pub(crate) fn entry(&self, id: HostId) -> Option<&Entry> {
+        self.hosts.iter().find(|entry| entry.id == id)
+    }
+
+    pub(crate) fn entry_mut(&mut self, id: HostId) -> Option<&mut Entry> {
+        self.hosts.iter_mut().find(|entry| entry.id == id)
+    }
+
+    /// Whether another host than this one has the key too, as a copy of a machine does.
+    pub(crate) fn is_shared(&self, key: &KeyHash, of: HostId) -> bool {
+        self.hosts.iter().any(|other| other.id != of && other.keys.contains(key))
+    }
+
+    /// What shuts this host out, and none that stays.
+    pub(crate) fn revocations_of(&self, entry: &Entry) -> Vec<Revocation> {
+        let keys = entry.keys.iter().filter(|key| !self.is_shared(key, entry.id));
+        keys.copied().map(Revocation::Key).chain([Revocation::Host(entry.id)]).collect()
+    }
+
+    /// Whether those are all of its certificates.
+    pub(crate) fn can_revoke(&self, entry: &Entry) -> bool {
+        !entry.has_unknown_keys && !entry.keys.iter().any(|key| self.is_shared(key, entry.id))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::hosts::parse;
+
+    #[test]
+    fn what_is_stored_is_read_again_and_checked() {
+        let hosts = parse("web1 10.0.0.1 store\nweb2 10.0.0.2 public=192.0.2.2").unwrap();
+        let mut roster =
+            Roster { hosts: hosts.into_iter().map(Entry::founding).collect(), ..Roster::default() };
+        roster.leaving.push(Leaver { entry: roster.hosts[0].clone(), member: Some(u64::MAX) });
+        let json = roster.to_json();
+        assert_eq!(Roster::parse(&json), Ok(roster));
+        for (from, to, why) in [
+            ("\"format\":1", "\"format\":2", "of a later release"),
+            ("\"web2\"", "\"../x\"", "is no name of a host"),
+            ("\"web2\"", "\"web1\"", "has the name or the address of web1 (10.0.0.1)"),
+            ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "cannot stand in a list"),
+        ] {
+            let error = Roster::parse(&json.replace(from, to)).unwrap_err();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+}
