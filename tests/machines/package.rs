@@ -340,7 +340,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         ))?
         .ok()?;
     says(
-        &machine.run("journalctl --sync; journalctl -u overlayd")?,
+        &machine.run("journalctl --sync; journalctl -u overlayd -u overlayd-filter")?,
         "converted /etc/weft/overlayd.env to UTF-8",
     )?;
 
