@@ -174,7 +174,9 @@ impl Layout {
                 let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
                 let named = || matches.iter().filter(|one| one.machine.is_named);
                 let is_in_place = is_replaced && named().all(|one| one.host.is_some());
-                return if is_leaving || is_in_place || self.status == Status::Stopped {
+                // Then the failed logins are what the operator has to know.
+                let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
+                return if is_leaving || is_in_place || is_unknown {
                     Ok(())
                 } else {
                     Err(hosts::unknown(name, &self.roster.list()))
