@@ -196,19 +196,25 @@ fn fill_connections(overlay: &Overlay<'_>, host: &Host) -> Result<u32> {
     let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
     ensure!(most <= 1 << 20, "a table with room for {most} takes too long to fill");
     let own = host.address;
-    let entries = (0..most + 64).map(|n| {
+    let entry = |n: u32| {
         let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
         format!(
             "-A -t 600 -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
              --reply-port-dst {port}\n"
         )
-    });
-    let file = overlay.file("connections");
-    std::fs::write(&file, entries.collect::<String>())?;
-    // It ends with an error, because the last ones have no room.
-    host.ns.run("conntrack", &format!("-R {}", file.display()))?;
-    let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
-    ensure!(count.ok()?.trim().parse::<u32>()? >= most, "the table is not full: {count}");
+    };
+    // Other entries run out meanwhile, and their room must be filled too.
+    let mut next = 0..most + 64;
+    wait_for("the table to be full", Duration::from_secs(120), || {
+        let file = overlay.file("connections");
+        std::fs::write(&file, next.clone().map(entry).collect::<String>())?;
+        next = next.end..next.end + 2000;
+        // It ends with an error, because the last ones have no room.
+        host.ns.run("conntrack", &format!("-R {}", file.display()))?;
+        let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
+        ensure!(count.ok()?.trim().parse::<u32>()? >= most, "{count}");
+        Ok(())
+    })?;
     Ok(most)
 }
 
