@@ -118,9 +118,10 @@ impl TunnelOnly {
             let own = self.own.filter(|own| own.contains_subnet(*network));
             let prefix = CONTAINER_PREFIXES.iter().find(|prefix| interface.starts_with(**prefix));
             match (by, own, prefix) {
-                (ReachedBy::Route(Some(_)), ..) | (ReachedBy::Route(None), None, _) => {
-                    self.routed.insert((*network, interface.clone()))
-                }
+                // Also a route into our own subnet, unless it leads to a container: somebody on that link may answer for it.
+                (ReachedBy::Route(Some(_)), ..)
+                | (ReachedBy::Route(None), None, _)
+                | (ReachedBy::Route(None), _, None) => self.routed.insert((*network, interface.clone())),
                 // One rule for all of them, which holds for the next container as well.
                 (_, Some(own), Some(prefix)) => self.connected.insert((own, format!("{prefix}*"))),
                 _ => self.connected.insert((*network, interface.clone())),

@@ -45,6 +45,7 @@ fn the_hosts_own_networks_pass_and_old_routes_to_containers_do_not() {
             ("172.17.8.0/22", "vpn0", ReachedBy::Route(None)),
             ("172.17.9.0/24", "eth0", VIA_ROUTER),
             ("172.17.71.0/24", "eth0", VIA_ROUTER),
+            ("172.17.71.0/25", "eth0", ReachedBy::Route(None)),
             ("172.17.71.128/25", "br-1f", CONNECTED),
             ("172.17.71.5/32", "veth1f", ReachedBy::Route(None)),
             ("172.17.9.77/32", "eth0", ReachedBy::Store),
