@@ -34,6 +34,8 @@ fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
     }
     host.fails("ADD", ("pod", &pod, "eth0"), &host.config(1), None)?;
     ensure!(host.taken(1) == ["10.1.7.2", "10.1.7.3"], "a repeated ADD has left {:?}", host.taken(1));
+    host.fails("ADD", ("pod", &pod, "eth0"), &host.config(2), None)?;
+    ensure!(pod.ip("addr show eth0")?.contains("10.1.7.2"), "another network's ADD has taken eth0");
     // Only what was kept can tell the plugin now.
     for network in [1, 2] {
         fs::remove_file(host.path(&format!("{network}.env")))?;

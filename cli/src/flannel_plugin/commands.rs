@@ -1,9 +1,11 @@
 //! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::{env, fs, thread};
 
+use nix::net::if_::if_nametoindex;
+use nix::sched::{CloneFlags, setns};
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use overlay::net::netlink::Netlink;
 use overlay::wire::cni::WAIT_FOR;
@@ -54,11 +56,14 @@ impl Network {
             self.state.keep(attachment, &delegate)?;
         }
         drop(lock);
+        let was_there = container_has(&attachment.interface);
         let result = match plugin.call("ADD") {
             Ok(result) => result,
             Err(failure) => {
-                // A repeated call fails because the interface is there, which must stay.
-                if is_new && let Err(also) = plugin.call("DEL").and_then(|_| self.state.forget(attachment)) {
+                // An interface of an earlier call or of another network must stay.
+                let undo =
+                    || if was_there { plugin.release(attachment) } else { plugin.call("DEL").map(drop) };
+                if is_new && let Err(also) = undo().and_then(|()| self.state.forget(attachment)) {
                     log(&also);
                 }
                 return Err(failure);
@@ -185,6 +190,14 @@ impl Network {
         let delegate = self.config.clone().delegate(&text);
         delegate.map(Value::Object).map_err(|error| Failure::new(INVALID, format!("{path} {error}")))
     }
+}
+
+/// Whether the container of this call has an interface of this name.
+fn container_has(interface: &str) -> bool {
+    let Some(Ok(namespace)) = env::var_os("CNI_NETNS").map(fs::File::open) else { return false };
+    let ask = || setns(&namespace, CloneFlags::CLONE_NEWNET).and_then(|()| if_nametoindex(interface)).is_ok();
+    // Only that thread enters the namespace.
+    thread::scope(|scope| scope.spawn(ask).join().unwrap_or_default())
 }
 
 /// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.
