@@ -291,7 +291,6 @@ fn one_turn(
     note_memory(END)?;
     note_memory(PEAK)?;
     if let Some(seconds) = args.idle {
-        #[expect(clippy::disallowed_methods, reason = "the time is what is measured")]
         std::thread::sleep(Duration::from_secs(seconds));
         note_memory(IDLE)?;
     }

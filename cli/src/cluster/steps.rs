@@ -94,10 +94,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         has_work: impl Fn(&Target) -> bool,
         step: impl AsyncFn(&mut Target) -> Result<()>,
     ) -> Result<usize> {
-        let attempt = async |target: &mut Target| {
-            if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) }
-        };
-        let mut done = join_all(self.targets.iter_mut().map(|target| attempt(target))).await.into_iter();
+        let attempts = self
+            .targets
+            .iter_mut()
+            .map(async |target| if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) });
+        let mut done = join_all(attempts).await.into_iter();
         let mut count = 0;
         let (screen, unfinished) = (self.screen, &mut self.unfinished);
         self.targets.retain(|target| match done.next() {

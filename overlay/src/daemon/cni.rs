@@ -136,8 +136,8 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
 
 /// Removes the runtimes' bridge if it still has the address of an earlier subnet, as soon as no container is there.
 async fn free_bridge(netlink: Netlink, network: CniNetwork) {
-    let (bridge, subnets) =
-        (network.bridge(), Vec::from_iter([network.subnet].into_iter().chain(network.ipv6)));
+    let bridge = network.bridge();
+    let subnets: Vec<_> = [network.subnet].into_iter().chain(network.ipv6).collect();
     let mut waiting = RepeatedWarning::default();
     loop {
         match netlink.free_bridge(&bridge, &subnets).await {
