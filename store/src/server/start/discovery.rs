@@ -2,17 +2,16 @@
 //! another store, in which every new member writes its name and waits until all are there (etcd's discovery protocol).
 //! [`registry`] does the same by the v3 API.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
 use super::{dns, registry};
 use crate::client::{self, Client, ClientError, GetOptions, Node, PutOptions};
-use crate::config::{Config, Discovery, Url, parse_cluster};
+use crate::config::{Config, Discovery, Url};
 use crate::flags::url::{self, HostPort};
 use crate::log_throttle::Admitted;
-use crate::membership::Member;
 use crate::server::names::addresses;
 use crate::server::news::news;
 
@@ -24,15 +23,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(30);
 /// Beside the members, the directory says how many they are to be.
 const SIZE: &str = "/_config/size";
-
-/// Whether this member has a place in the cluster that was found.
-#[derive(Debug, PartialEq, Eq)]
-pub(in crate::server) enum Discovered {
-    /// This member belongs to the cluster.
-    Member,
-    /// The cluster has all its members without this one.
-    Full,
-}
 
 /// Completes the configuration of a member that has no data yet.
 ///
@@ -63,8 +53,6 @@ pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<D
         }
     }
 }
-
-pub(super) type InitialMembers = BTreeMap<String, Vec<Url>>;
 
 async fn by_name(config: &Config, domain: &str, service: Option<&str>) -> anyhow::Result<InitialMembers> {
     let (me, mine) = (&config.name, &config.advertise_peer);
@@ -116,9 +104,7 @@ async fn by_directory(
             Err(error) => wait(url, &error).await,
         }
     };
-    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
-    let key = format!("{dir}/{:x}", Member::bootstrap(&config.name, &own, url).id);
-    let value: Vec<String> = own.iter().map(|url| format!("{}={url}", config.name)).collect();
+    let own = Registration::own(config, &dir, url);
     let mut has_written = false;
     let mut counted = 0;
     loop {
@@ -129,30 +115,35 @@ async fn by_directory(
                 continue;
             }
         };
-        let members = first(list, size);
-        let is_in = members.iter().any(|node| node.key.ends_with(key.rsplit('/').next().unwrap_or_default()));
-        if members.len() == size {
-            let names: Vec<&str> = members.iter().filter_map(|node| node.value.as_deref()).collect();
-            let cluster = parse_cluster(&names.join(",")).with_context(|| url.to_owned())?;
-            return Ok((if is_in { Discovered::Member } else { Discovered::Full }, cluster));
-        }
-        if !is_in && !has_written && !config.proxy.is_on {
-            let new =
-                PutOptions { value: Some(value.join(",")), prev_exist: Some(false), ..PutOptions::default() };
-            match directory.put(&key, new).await {
-                Ok(_) => has_written = true,
-                // An earlier try of this member.
-                Err(error) if error.api_code() == Some(105) => has_written = true,
-                Err(error) => wait(url, &error).await,
+        let registration = |node: Node| Registration { key: node.key, value: node.value.unwrap_or_default() };
+        let members: Vec<_> = first(list, size).into_iter().map(registration).collect();
+        match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
+            NextStep::Start(found, cluster) => return Ok((found, cluster)),
+            NextStep::Register if !has_written => {
+                let value = Some(own.value.clone());
+                let new = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
+                match directory.put(&own.key, new).await {
+                    Ok(_) => has_written = true,
+                    // An earlier try of this member, or another one with its URLs: the next list tells.
+                    Err(error) if error.api_code() == Some(105) => has_written = true,
+                    Err(error) => wait(url, &error).await,
+                }
+                continue;
             }
-            continue;
+            NextStep::Register | NextStep::Wait => {}
         }
         if members.len() != counted {
             counted = members.len();
-            tracing::info!(url, found = counted, size, "waiting for the other members");
+            log_waiting(url, &members, size);
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Names those that are there: two members with the same name and URLs look like one that has started again.
+pub(super) fn log_waiting(at: &str, members: &[Registration], size: usize) {
+    let registered = members.iter().map(|member| &*member.value).collect::<Vec<_>>().join(",");
+    tracing::info!(at, found = members.len(), size, registered, "waiting for the other members");
 }
 
 /// The members that came first, in this order.

@@ -6,6 +6,7 @@
 pub(super) mod bind;
 mod discovery;
 pub(super) mod dns;
+mod registered;
 mod registry;
 pub mod run;
 pub(super) mod signals;

@@ -9,11 +9,11 @@ use anyhow::{Context, bail};
 use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use etcd_proto::mvccpb::KeyValue;
 
-use super::discovery::{Discovered, InitialMembers, PAUSE, wait};
+use super::discovery::{PAUSE, log_waiting, wait};
+use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
 use crate::client::ClientError;
 use crate::client::v3::{Client, Code, end_of_prefix};
-use crate::config::{Config, Registry, parse_cluster};
-use crate::membership::Member;
+use crate::config::{Config, Registry};
 use crate::tree::path;
 
 /// Registers this member, unless it is a proxy or the cluster is full, and returns the first members once all have come.
@@ -28,30 +28,28 @@ pub(super) async fn members(
     let directory = path::clean(&format!("/_etcd/registry/{}", registry.token)).into_owned();
     let size = size(&store, &format!("{directory}/_config/size")).await?;
     let prefix = format!("{directory}/members/");
-    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
-    let key = format!("{prefix}{:x}", Member::bootstrap(&config.name, &own, &registry.token).id);
-    let value = own.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+    let own = Registration::own(config, &format!("{directory}/members"), &registry.token);
     let range_end = end_of_prefix(prefix.as_bytes()).into();
     let list = RangeRequest { key: prefix.clone().into(), range_end, ..RangeRequest::default() };
     let mut counted = 0;
     loop {
-        let members = first(ask(&store, || store.range(list.clone())).await?.kvs, size);
-        let own_entry = members.iter().find(|member| member.key == key.as_bytes());
-        if members.len() == size {
-            let names: Vec<_> = members.iter().map(|member| String::from_utf8_lossy(&member.value)).collect();
-            let cluster =
-                parse_cluster(&names.join(",")).with_context(|| format!("the keys below {prefix}"))?;
-            return Ok((if own_entry.is_some() { Discovered::Member } else { Discovered::Full }, cluster));
-        }
-        if own_entry.is_none() && !config.proxy.is_on {
-            let put =
-                PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
-            ask(&store, || store.put(put.clone())).await?;
-            continue;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let registration = |kv: &KeyValue| Registration { key: text(&kv.key), value: text(&kv.value) };
+        let keys = first(ask(&store, || store.range(list.clone())).await?.kvs, size);
+        let members: Vec<_> = keys.iter().map(registration).collect();
+        match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
+            NextStep::Start(found, cluster) => return Ok((found, cluster)),
+            NextStep::Register => {
+                let Registration { key, value } = own.clone();
+                let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+                ask(&store, || store.put(put.clone())).await?;
+                continue;
+            }
+            NextStep::Wait => {}
         }
         if members.len() != counted {
             counted = members.len();
-            tracing::info!(key = prefix, found = counted, size, "waiting for the other members");
+            log_waiting(&prefix, &members, size);
         }
         tokio::time::sleep(PAUSE).await;
     }

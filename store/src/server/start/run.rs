@@ -23,7 +23,8 @@ use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 
 use super::bind::{bind, bind_shared};
-use super::discovery::{self, Discovered};
+use super::discovery;
+use super::registered::Discovered;
 use super::signals::Signals;
 use crate::config::{Config, Discovery, Note, Url, V2Support};
 use crate::log::LogStore as _;
@@ -82,7 +83,6 @@ pub enum StoreEnd {
 /// What makes it impossible to start or to go on, with the flag, file or peer at fault.
 pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result<StoreEnd> {
     log_notes(&config);
-    warn_of_own_files(&config);
     config.check_others()?;
     data_dir::check_owner(&config)?;
     let _own_files = make_certificates(&config)?;
@@ -203,6 +203,7 @@ fn log_notes(config: &Config) {
             Note::Warn(text) => tracing::warn!("{text}"),
         }
     }
+    warn_of_own_files(config);
 }
 
 /// Makes the certificates that are to be made. They are this process's until the answer is dropped.

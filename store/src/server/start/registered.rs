@@ -1,0 +1,151 @@
+//! What a new member concludes from the members that have registered for discovery, by either API. Pure.
+
+use anyhow::{Context, bail};
+
+use crate::config::{Config, Url, parse_cluster};
+use crate::membership::Member;
+
+/// The first members of a cluster: names with their peer URLs.
+pub(super) type InitialMembers = std::collections::BTreeMap<String, Vec<Url>>;
+
+/// Whether this member has a place in the cluster that was found.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::server) enum Discovered {
+    /// This member belongs to the cluster.
+    Member,
+    /// The cluster has all its members without this one.
+    Full,
+}
+
+/// The key of one member in the other store.
+#[derive(Debug, Clone)]
+pub(super) struct Registration {
+    /// It ends with the member's id, which depends on the peer URLs and not on the name.
+    pub(super) key: String,
+    /// `NAME=URL,NAME=URL`
+    pub(super) value: String,
+}
+
+/// What to do next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum NextStep {
+    /// Write this member's key.
+    Register,
+    /// Wait for more members.
+    Wait,
+    /// All members are there.
+    Start(Discovered, InitialMembers),
+}
+
+impl Registration {
+    /// What this member writes into `directory`.
+    pub(super) fn own(config: &Config, directory: &str, token: &str) -> Registration {
+        let urls: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
+        let pairs: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
+        let id = Member::bootstrap(&config.name, &urls, token).id;
+        Registration { key: format!("{directory}/{id:x}"), value: pairs.join(",") }
+    }
+
+    fn id(&self) -> &str {
+        self.key.rsplit('/').next().unwrap_or_default()
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.value.split(',').filter_map(|pair| pair.trim().split_once('='))
+    }
+
+    /// Checks that these can be two members of one cluster.
+    fn check_beside(&self, other: &Registration) -> anyhow::Result<()> {
+        for (name, url) in self.pairs() {
+            for (other_name, other_url) in other.pairs() {
+                let (problem, flag) = if url == other_url {
+                    (
+                        format!("{name} and {other_name} have the peer URL {url}"),
+                        "--initial-advertise-peer-urls",
+                    )
+                } else if name == other_name {
+                    (format!("the members at {url} and {other_url} have the name {name}"), "--name")
+                } else {
+                    continue;
+                };
+                bail!(
+                    "{problem}: give each member its own {flag}. If {} was registered by mistake, delete the key {}",
+                    other.value,
+                    other.key
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decides by the members that came first, of which there are at most `size`. A proxy has no registration of its own.
+///
+/// # Errors
+/// Two members have one name or one peer URL. This member finds that out before it registers, and so leaves nothing behind.
+pub(super) fn next_step(
+    own: Option<&Registration>,
+    members: &[Registration],
+    size: usize,
+) -> anyhow::Result<NextStep> {
+    let is_full = members.len() == size;
+    let is_in = own.is_some_and(|own| members.iter().any(|member| member.id() == own.id()));
+    if let Some(own) = own.filter(|_| is_in || !is_full) {
+        let is_own = |member: &Registration| member.id() == own.id() && member.value == own.value;
+        members.iter().filter(|member| !is_own(member)).try_for_each(|other| own.check_beside(other))?;
+    }
+    if !is_full {
+        return Ok(if own.is_some() && !is_in { NextStep::Register } else { NextStep::Wait });
+    }
+    let mut cluster = InitialMembers::new();
+    for (n, member) in members.iter().enumerate() {
+        members[n + 1..].iter().try_for_each(|later| member.check_beside(later))?;
+        let parsed = parse_cluster(&member.value).ok();
+        cluster.extend(parsed.with_context(|| format!("the value of {} is not NAME=PEER_URL", member.key))?);
+    }
+    Ok(NextStep::Start(if is_in { Discovered::Member } else { Discovered::Full }, cluster))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, host: &str) -> Registration {
+        Registration { key: format!("/t/{host}"), value: format!("{name}=http://{host}:1") }
+    }
+
+    #[test]
+    fn a_member_registers_waits_and_starts() {
+        let all = [member("a", "1"), member("b", "2")];
+        assert_eq!(next_step(Some(&all[1]), &all[..1], 2).unwrap(), NextStep::Register);
+        assert_eq!(next_step(Some(&all[0]), &all[..1], 2).unwrap(), NextStep::Wait);
+        assert_eq!(next_step(None, &all[..1], 2).unwrap(), NextStep::Wait);
+        let cluster = || parse_cluster("a=http://1:1,b=http://2:1").unwrap();
+        assert_eq!(
+            next_step(Some(&all[0]), &all, 2).unwrap(),
+            NextStep::Start(Discovered::Member, cluster())
+        );
+        // One that is late may become a proxy, whatever its name.
+        let late = member("a", "3");
+        assert_eq!(next_step(Some(&late), &all, 2).unwrap(), NextStep::Start(Discovered::Full, cluster()));
+    }
+
+    #[test]
+    fn a_name_or_a_peer_url_that_is_taken_names_its_flag() {
+        let (first, same_name, same_url) = (member("a", "1"), member("a", "2"), member("b", "1"));
+        let third = member("c", "3");
+        for (own, members, size, flag, key) in [
+            (&same_name, vec![&first], 3, "own --name", "/t/1"),
+            (&same_url, vec![&first], 3, "own --initial-advertise-peer-urls", "/t/1"),
+            (&same_url, vec![&first, &third], 2, "own --initial-advertise-peer-urls", "/t/1"),
+            // They have registered at the same moment.
+            (&first, vec![&first, &same_name], 3, "own --name", "/t/2"),
+            (&third, vec![&first, &same_name, &third], 3, "own --name", "/t/2"),
+        ] {
+            let members: Vec<Registration> = members.into_iter().cloned().collect();
+            let error = next_step(Some(own), &members, size).unwrap_err().to_string();
+            assert!(error.contains(flag) && error.ends_with(key), "{error}");
+        }
+    }
+}
