@@ -12,6 +12,9 @@ const NAME: &[u8] = b":authority";
 /// Its index in the static table, and the first index of the dynamic table (appendix A).
 const STATIC_INDEX: usize = 1;
 const FIRST_DYNAMIC: usize = 62;
+/// The whole entry of the static table, whose value is empty; and its name in a field that is not for the table (section 6).
+const EMPTY_AUTHORITY: u8 = 0x81;
+const UNINDEXED_AUTHORITY: u8 = 0x01;
 /// The string `x` with its length before it.
 const REPLACEMENT: [u8; 2] = [1, b'x'];
 
@@ -54,6 +57,12 @@ impl HeaderBlocks {
                 _ => (4, true),
             };
             let index = integer(block, &mut at, bits)?;
+            if first == EMPTY_AUTHORITY {
+                repaired.extend_from_slice(&block[copied..at - 1]);
+                repaired.push(UNINDEXED_AUTHORITY);
+                repaired.extend(REPLACEMENT);
+                copied = at;
+            }
             if !is_literal {
                 continue;
             }
@@ -180,5 +189,7 @@ mod tests {
         assert_eq!(blocks.repair(b"\x0f\x2f\x01#"), None);
         assert_eq!(blocks.repair(b"\x0f\x30\x01#").as_deref(), Some(&b"\x0f\x30\x01x"[..]));
         assert_eq!(blocks.repair(b"\x01\x00").as_deref(), Some(&b"\x01\x01x"[..]));
+        // Most encoders take an empty one from the static table.
+        assert_eq!(blocks.repair(b"\x83\x81\x86").as_deref(), Some(&b"\x83\x01\x01x\x86"[..]));
     }
 }
