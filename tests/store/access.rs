@@ -593,14 +593,18 @@ fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
 
 /// As in etcd, the slash at the end decides.
 #[test]
-fn a_right_on_all_below_a_directory_lets_a_user_list_it() -> Result<()> {
+fn a_right_on_all_below_a_directory_lets_a_user_list_and_create_it() -> Result<()> {
     let cluster = lone_member()?;
     let member = cluster.members[0].endpoint();
     member.set("/foo/a", "1")?;
+    member.set("/file", "1")?;
     let put = |path, json: &str| ("PUT", path, json.to_owned());
     let steps = [
         put("/v2/auth/roles/guest", r#"{"role":"guest"}"#),
-        put("/v2/auth/roles/foo", r#"{"role":"foo","permissions":{"kv":{"read":["/foo/*"]}}}"#),
+        put(
+            "/v2/auth/roles/foo",
+            r#"{"role":"foo","permissions":{"kv":{"read":["/foo/*"],"write":["/foo/*","/new/*","/file/*"]}}}"#,
+        ),
         put("/v2/auth/users/ann", r#"{"user":"ann","password":"x","roles":["foo"]}"#),
     ];
     take_steps(&member, &[&steps[..], &make_root(Api::V2, "secret")].concat(), &[])?;
@@ -618,6 +622,18 @@ fn a_right_on_all_below_a_directory_lets_a_user_list_it() -> Result<()> {
             "{target}: {}",
             reply.text()
         );
+    }
+    for (target, status) in [
+        ("/v2/keys/new?dir=true", 401),
+        ("/v2/keys/new/?dir=true", 201),
+        ("/v2/keys/new/?dir=true", 403),
+        ("/v2/keys/foo/?dir=true&prevExist=true&ttl=100", 200),
+        // etcd lets this one replace the file.
+        ("/v2/keys/file/?value=2", 401),
+    ] {
+        let reply =
+            send(&member, &("PUT", target, String::new()), &[("Authorization", &basic_login("ann:x"))])?;
+        ensure!(reply.status == status, "{target}: {}", reply.text());
     }
     Ok(())
 }

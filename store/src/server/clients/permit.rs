@@ -255,8 +255,8 @@ async fn reach_of_key(api: &ApiContext, shown: &Credentials, key: &str, parts: &
     if v2::V2Users(tree).permit(user, wanted) {
         return Some(Reach::All);
     }
-    // Whoever writes a slash at the end means what is in the directory. A PUT there writes the key itself.
-    let means_content = key.ends_with('/') && parts.method != Method::PUT && !is_file(tree, &full_path(key));
+    // Whoever writes a slash at the end means the directory. Unlike in etcd, that gives no right on a file of this name.
+    let means_content = key.ends_with('/') && !is_file(tree, &full_path(key));
     let may = means_content && v2::V2Users(tree).permit(user, Use { is_content: true, ..wanted });
     may.then_some(Reach::Content)
 }

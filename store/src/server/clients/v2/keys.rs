@@ -109,6 +109,13 @@ async fn try_answer(
         }
         V2Request::Write { write, no_value } => {
             let by = now() + api.handle.timeout();
+            if reach == Reach::Content {
+                // The form may have been on its way for long, or this member may be behind.
+                api.handle.linearize(None).await?;
+                if is_file(&api.handle.shared().machine.read().tree, &v2::full_path(key)) {
+                    return Err(ApiError::no_credentials());
+                }
+            }
             let ttl_ns = write.ttl_ns();
             let op = write.into_op(now_ns());
             let kind = OperationKind::from(&op);
