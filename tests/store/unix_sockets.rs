@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::command::{self, Output};
+use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
 
@@ -35,7 +36,8 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let curl = format!("-sS --cacert {ca} --unix-socket s.sock:1 https://s.sock/v2/keys/b -XPUT -d value=2");
     run(dir, &programs::tool("curl")?, &curl)?.ok()?;
     let absolute = format!("unix://{}/s.sock:1", dir.display());
-    for endpoint in ["unix://s.sock:1", &absolute, &format!("unixs://s.sock:1 --ca-file {ca}")] {
+    let (short, encrypted) = (absolute.replacen("//", "", 1), format!("unixs://s.sock:1 --ca-file {ca}"));
+    for endpoint in ["unix://s.sock:1", "unix:s.sock:1", &absolute, &short, &encrypted] {
         for (args, says) in [("kv get a", "a\n1\n"), ("get /b", "2\n"), ("health", "is healthy")] {
             let out = run(dir, &cli, &format!("--endpoints {endpoint} {args}"))?;
             ensure!(out.ok()?.contains(says), "{out}");
@@ -64,5 +66,38 @@ fn a_socket_is_taken_over_from_a_killed_store_and_not_from_a_running_one() -> Re
     third.terminate(SOON)?;
     let out = cli("get /a")?;
     ensure!(out.stderr.contains("dial unix s.sock: connect: no such file or directory"), "{out}");
+    Ok(())
+}
+
+/// Each member has a working directory of its own, as if it had a host of its own.
+#[test]
+fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let peers = free_addresses::<2>()?;
+    let start = |name: &str, flags: &str| {
+        let host = dir.path().join(name);
+        std::fs::create_dir(&host)?;
+        let mut store = Command::new(programs::ours("store")?);
+        store.current_dir(&host).args(["--name", name, "--listen-client-urls=unix:s"]).args(flags.split(' '));
+        store.arg(format!("--initial-cluster=a=http://{},b=http://{}", peers[0], peers[1]));
+        Process::spawn(name, store, &host.join("log"))
+    };
+    let member = |name, peer| {
+        let urls = format!("--listen-peer-urls=http://{peer} --initial-advertise-peer-urls=http://{peer}");
+        start(name, &format!("{urls} --advertise-client-urls=unix:s"))
+    };
+    let mut members = [member("a", peers[0])?, member("b", peers[1])?];
+    for member in &mut members {
+        member.wait_for_log(READY, SOON)?;
+    }
+    let cli =
+        |args| run(&dir.path().join("a"), &programs::ours("cli")?, &format!("--endpoints unix:s {args}"));
+    for args in ["endpoint health --cluster", "endpoint status --cluster", "defrag --cluster"] {
+        let out = cli(args)?;
+        ensure!(out.ok().is_err() && out.stderr.contains("leads from here to the member"), "{out}");
+    }
+    let out = cli("health")?;
+    ensure!(out.ok()?.contains("1 of 2 members are healthy, and 1 could not be asked from here"), "{out}");
+    start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", SOON)?;
     Ok(())
 }

@@ -12,6 +12,15 @@ pub(super) const NOT_ASKED: &str = "not asked, because it is not https like the 
 pub(super) const SOCKET_NOT_ASKED: &str =
     "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
 
+/// The same where each host has its member at one path.
+pub(super) const SOCKET_OF_ANOTHER: &str =
+    "not asked, because another member has this Unix socket here: run this command on the member's host";
+
+/// Whether this is one of the reasons for which a URL was left alone.
+pub(super) fn is_not_asked(why: &str) -> bool {
+    [NOT_ASKED, SOCKET_NOT_ASKED, SOCKET_OF_ANOTHER].contains(&why)
+}
+
 /// Whether a member is healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MemberHealth {
@@ -61,6 +70,13 @@ impl MemberCheck {
             ahead_s: None,
             save_time_ms: None,
         }
+    }
+
+    /// Whether none of its URLs can be used from here, so that nothing is known about its health.
+    pub(super) fn was_not_asked(&self) -> bool {
+        self.status == MemberHealth::Unreachable
+            && !self.failures.is_empty()
+            && self.failures.iter().all(|(_, why)| is_not_asked(why))
     }
 
     /// The member as it is named in the report.
@@ -114,10 +130,14 @@ pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
             }
         };
         if let Some(other) = identity.member.filter(|id| *id != check.member.id) {
-            let why = format!(
-                "the member {other} answers there: correct --advertise-client-urls of {}, or the proxy or DNS name in between",
-                check.name()
-            );
+            let why = if connect::is_socket(&url) {
+                SOCKET_OF_ANOTHER.to_owned()
+            } else {
+                format!(
+                    "the member {other} answers there: correct --advertise-client-urls of {}, or the proxy or DNS name in between",
+                    check.name()
+                )
+            };
             check.failures.push((url, why));
             check.healthy_instead = Some(other).filter(|_| health.healthy);
             continue;

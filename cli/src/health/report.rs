@@ -16,7 +16,7 @@ use super::{
     certificates::{self, Certificates},
     clocks::Clocks,
     disks::Disks,
-    member::{MemberCheck, MemberHealth, NOT_ASKED, SOCKET_NOT_ASKED},
+    member::{MemberCheck, MemberHealth, is_not_asked},
     nodes::Nodes,
     overlay::OverlayReport,
 };
@@ -171,17 +171,21 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     }
     let (healthy, total) = (healthy_count(checks), checks.len());
     if healthy > 0 && healthy < total {
-        writeln!(out, "{healthy} of {total} members are healthy")?;
+        write!(out, "{healthy} of {total} members are healthy")?;
+        match checks.iter().filter(|check| check.was_not_asked()).count() {
+            0 => writeln!(out)?,
+            left => writeln!(
+                out,
+                ", and {left} could not be asked from here; a healthy one has reached a majority"
+            )?,
+        }
     }
     let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
     // One that we do not trust, or that does not trust us, is running.
     let is_left_out = |check: &MemberCheck| {
         matches!(check.status, MemberHealth::Unreachable)
             && !check.failures.is_empty()
-            && check
-                .failures
-                .iter()
-                .all(|(_, why)| why == NOT_ASKED || why == SOCKET_NOT_ASKED || why.starts_with("TLS: "))
+            && check.failures.iter().all(|(_, why)| is_not_asked(why) || why.starts_with("TLS: "))
     };
     if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
         writeln!(
@@ -274,6 +278,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use store_client::Member;
 
+    use super::super::member::{NOT_ASKED, SOCKET_NOT_ASKED};
     use super::*;
 
     const URL: &str = "http://127.0.0.1:22471";

@@ -3,13 +3,13 @@
 use std::time::Instant;
 
 use etcd_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, HashKvRequest, MemberListRequest, RangeRequest,
+    AlarmMember, AlarmRequest, AlarmResponse, HashKvRequest, Member, MemberListRequest, RangeRequest,
     alarm_request::AlarmAction,
 };
 use futures_util::future::join_all;
 use store_client::{ClientError, v3::Client};
 
-use crate::connect::{Unused, why_not_used};
+use crate::connect::{Unused, is_socket, why_not_used};
 
 use super::{
     V3Session,
@@ -42,22 +42,40 @@ impl V3Session<'_> {
         let members = self.client.member_list(MemberListRequest { linearizable: true }).await?.members;
         let given = &self.settings.client.endpoints;
         let mut urls = Vec::new();
-        for member in members {
-            let (good, unused): (Vec<String>, Vec<String>) =
-                member.client_ur_ls.into_iter().partition(|url| why_not_used(url, given).is_none());
-            if let (true, Some(url)) = (good.is_empty(), unused.first()) {
-                let why = if why_not_used(url, given) == Some(Unused::Socket) {
-                    "is a Unix socket on its own host"
-                } else {
-                    "is not encrypted, but your endpoints are https"
+        for member in &members {
+            let (before, mut problem) = (urls.len(), None);
+            for url in &member.client_ur_ls {
+                let why = match why_not_used(url, given) {
+                    Some(Unused::Socket) => Some("is a Unix socket on its own host".to_owned()),
+                    Some(Unused::Plain) => Some("is not encrypted, but your endpoints are https".to_owned()),
+                    None => {
+                        let other = self.other_member_at(url, member, &members).await;
+                        other.map(|other| format!("leads from here to the member {other}"))
+                    }
                 };
+                match why {
+                    Some(why) => problem = problem.or(Some((url, why))),
+                    None => urls.push(url.clone()),
+                }
+            }
+            if let Some((url, why)) = problem.filter(|_| urls.len() == before) {
                 return Err(V3CommandError::ClientSettings(format!(
                     "--cluster: a member advertises {url}, which {why}: name the members with --endpoints instead"
                 )));
             }
-            urls.extend(good);
         }
         Ok(urls.into_iter().map(|url| (url.clone(), url)).collect())
+    }
+
+    /// The id of the member that answers at a URL of `member`, if it is another one. Only doubtful URLs are asked: a socket's path is
+    /// that of the member's own host, and a URL that several members advertise cannot lead to all of them.
+    async fn other_member_at(&self, url: &String, member: &Member, members: &[Member]) -> Option<String> {
+        let is_shared = members.iter().any(|other| other.id != member.id && other.client_ur_ls.contains(url));
+        if !is_shared && !is_socket(url) {
+            return None;
+        }
+        let answering = self.client.v2().identity(url).await.ok()?.member?;
+        (u64::from_str_radix(&answering, 16) != Ok(member.id)).then_some(answering)
     }
 
     async fn health(&mut self, endpoints: &[NamedEndpoint]) -> Result<(), V3CommandError> {

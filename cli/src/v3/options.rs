@@ -259,8 +259,8 @@ fn variable(flag: &str) -> String {
 /// An endpoint as a URL. etcdctl takes `host:port` too, and then uses TLS if a certificate or a CA is given. It does the same with
 /// `unix://`.
 fn with_scheme(endpoint: &str, is_tls: bool) -> String {
-    if let Some(path) = endpoint.strip_prefix("unix://").filter(|_| is_tls) {
-        return format!("unixs://{path}");
+    if let Some(path) = flags::url::socket_path(endpoint) {
+        return if is_tls { format!("unixs://{path}") } else { endpoint.to_owned() };
     }
     let scheme = if is_tls { "https" } else { "http" };
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("{scheme}://{endpoint}") }

@@ -167,13 +167,14 @@ pub fn parts(url: &str) -> Option<(&str, &str, &str)> {
 
 /// Whether a URL asks for TLS.
 pub fn is_tls(url: &str) -> bool {
-    url.starts_with("https://") || url.starts_with("unixs://")
+    url.starts_with("https://") || url.starts_with("unixs:")
 }
 
 /// The path of the Unix socket in a `unix://` or `unixs://` URL. As in etcd, it is all that follows the scheme: `unix://etcd.socket:2379`
-/// is the file `etcd.socket:2379` in the working directory.
+/// is the file `etcd.socket:2379` in the working directory. As in etcd's clients, the two slashes may be left out.
 pub fn socket_path(url: &str) -> Option<&str> {
-    url.strip_prefix("unix://").or_else(|| url.strip_prefix("unixs://"))
+    let rest = url.strip_prefix("unix:").or_else(|| url.strip_prefix("unixs:"))?;
+    Some(rest.strip_prefix("//").unwrap_or(rest))
 }
 
 /// The name that a server's certificate needs on a Unix socket. As in etcd's client, it is the file's name without a port. It is
@@ -198,6 +199,8 @@ mod tests {
     fn a_socket_has_a_path_and_a_name_for_certificates() {
         for (url, path, host) in [
             ("unix:///run/etcd.sock", "/run/etcd.sock", "etcd.sock"),
+            ("unix:/run/etcd.sock", "/run/etcd.sock", "etcd.sock"),
+            ("unixs:etcd.sock", "etcd.sock", "etcd.sock"),
             ("unixs://localhost:2379", "localhost:2379", "localhost"),
             ("unixs://run/127.0.0.1:1", "run/127.0.0.1:1", "127.0.0.1"),
             ("unixs:///run/.my socket", "/run/.my socket", "localhost"),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::{ConfigError, Note, duration, list, value};
 use crate::client::{self, TlsFiles};
 use crate::flags::Parsed;
+use crate::flags::url::socket_path;
 
 /// The flags that say who this member is to the other store.
 const CREDENTIALS: [&str; 5] =
@@ -49,7 +50,8 @@ pub(super) fn registry(
         TlsFiles { ca: path("discovery-cacert"), cert: path("discovery-cert"), key: path("discovery-key") };
     let is_tls = tls.ca.is_some() || tls.cert.is_some() || !parsed.bool("discovery-insecure-transport");
     let scheme = if is_tls { "https" } else { "http" };
-    let url = |text: String| if text.contains("://") { text } else { format!("{scheme}://{text}") };
+    let has_scheme = |text: &str| text.contains("://") || socket_path(text).is_some();
+    let url = |text: String| if has_scheme(&text) { text } else { format!("{scheme}://{text}") };
     let (username, password) = login(parsed)?.unzip();
     let dial_timeout = duration(parsed, "discovery-dial-timeout")?;
     // The client's limit is for the connection and the answer together, and etcd's for the answer alone.

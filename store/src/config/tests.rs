@@ -170,6 +170,7 @@ fn unix_sockets_are_for_clients_only() {
     assert!(config.hosts.is_empty(), "{:?}", config.hosts);
     for (flag, says) in [
         ("--listen-peer-urls=unix://a:1", "for clients only"),
+        ("--listen-peer-urls=unix:/a", "for clients only"),
         ("--initial-advertise-peer-urls=unix://a:1", "for clients only"),
         ("--listen-metrics-urls=unix://", "must name the socket's file"),
         ("--listen-metrics-urls=unixs:///a", "--cert-file"),

@@ -52,11 +52,13 @@ impl Url {
     /// # Errors
     /// [`UrlError`].
     pub fn parse(text: &str) -> Result<Url, UrlError> {
+        if url::socket_path(text).is_some() {
+            return Err(UrlError::Unix(text.to_owned()));
+        }
         let (name, authority, path) = url::parts(text).ok_or_else(|| UrlError::Scheme(text.to_owned()))?;
         let scheme = match name {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
-            "unix" | "unixs" => return Err(UrlError::Unix(text.to_owned())),
             _ => return Err(UrlError::Scheme(text.to_owned())),
         };
         if !path.is_empty() {

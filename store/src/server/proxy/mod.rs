@@ -28,7 +28,9 @@ use super::peers::{self, Dialler};
 use super::socket::{Listener, Socket};
 use super::tls::{self, Guard, Guarded, RevocationList, ServerTls};
 use crate::config::{Config, Scheme, Url};
+use crate::flags::url::socket_path;
 use crate::log_throttle::{Admitted, LogThrottle};
+use crate::membership::Member;
 use crate::server::data_dir::dirs;
 use crate::server::start::bind::bind_shared;
 
@@ -80,6 +82,23 @@ fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns of a member that the proxy cannot use, because it advertises only Unix sockets.
+fn warn_of_sockets(member: &Member) {
+    let urls = &member.client_urls;
+    if urls.is_empty() || !urls.iter().all(|url| socket_path(url).is_some()) {
+        return;
+    }
+    if let Some(Admitted { held_back }) = news(&member.name) {
+        tracing::warn!(
+            member = member.name,
+            urls = urls.join(","),
+            held_back,
+            "cannot pass clients on to a member that advertises only Unix sockets: add an http or https URL to its \
+             --listen-client-urls and --advertise-client-urls"
+        );
+    }
+}
+
 /// Serves clients until this future is dropped; returns only if it cannot.
 ///
 /// # Errors
@@ -128,6 +147,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
         };
         revoked.extend(told.revoked);
         let members = told.members;
+        members.iter().for_each(warn_of_sockets);
         let clients = parse(members.iter().flat_map(|member| &member.client_urls));
         // New members say only after a moment where they serve clients.
         let pause = if clients.is_empty() { RETRY } else { refresh };
