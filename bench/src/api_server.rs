@@ -78,6 +78,8 @@ pub(crate) fn run(
     let measure = async |connections: Vec<Connection>| {
         let mut watches = Vec::new();
         for connection in &connections {
+            // A linearizable read: a member that is behind would tell its watch of the objects' creation.
+            page(connection, None).await?;
             watches.push(follow(connection).await?);
         }
         let mut tasks = JoinSet::new();
