@@ -72,6 +72,8 @@ pub struct HostInterfaces {
     pub reach: Option<u32>,
     /// The networks that the host reaches.
     pub networks: Vec<Reached>,
+    /// Those that it reaches by routes in other tables than `main`.
+    pub policy_routes: Vec<Reached>,
 }
 
 /// Where this host is on the underlay.

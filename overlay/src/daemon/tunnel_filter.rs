@@ -293,13 +293,16 @@ impl State {
     }
 }
 
-/// The host's networks and routes, and the interfaces to those `members` of the store that have addresses of `network`.
+/// The host's networks and its routes in all tables, and the interfaces to those `members` of the store that have addresses of `network`.
 async fn reached(
     netlink: &Netlink,
     network: Subnet,
     members: &BTreeSet<IpAddr>,
 ) -> Result<Vec<Reached>, NetlinkError> {
     let mut host = netlink.host_state(None, Some(network)).await?;
+    // A policy route for the whole network would take the packets for every new host, until its lease is known here.
+    host.networks
+        .extend(host.policy_routes.drain(..).filter(|route| !route.network.contains_subnet(network)));
     for member in members.iter().filter(|member| network.contains(**member)) {
         let index = netlink.interface_towards(*member).await?;
         if let Some(interface) = host.interfaces.iter().find(|interface| Some(interface.index) == index) {

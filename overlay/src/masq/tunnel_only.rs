@@ -10,7 +10,7 @@
 //! | any | `lo`, the tunnel, the runtimes' bridges | pass |
 //! | in a network that the host is connected to; a member of the store | the one that leads there | pass |
 //! | in a leased subnet | any | drop |
-//! | in a network to which the main table has a route | that route's | pass |
+//! | in a network to which any routing table has a route | that route's | pass |
 //! | any other | any | drop |
 //!
 //! Interfaces go by name, so the rules can be set before the interfaces exist.

@@ -83,7 +83,10 @@ impl Netlink {
         let names: BTreeMap<u32, &str> =
             state.interfaces.iter().map(|i| (i.index, i.name.as_str())).collect();
         if let Some(network) = network {
-            state.networks.extend(routes.iter().filter_map(|message| by_route(message, network, &names)));
+            for message in &routes {
+                let list = if is_main(message) { &mut state.networks } else { &mut state.policy_routes };
+                list.extend(by_route(message, network, &names));
+            }
         }
         let defaults = routes.iter().filter(|r| is_unicast(r) && r.header.destination_prefix_length == 0);
         if let Some(default) = defaults.clone().next() {
@@ -216,7 +219,7 @@ fn is_unicast(message: &RouteMessage) -> bool {
 
 /// The kernel's own routes are left out, which are those of the addresses, and ours.
 fn by_route(message: &RouteMessage, network: Subnet, names: &BTreeMap<u32, &str>) -> Option<Reached> {
-    if !is_unicast(message)
+    if message.header.kind != RouteType::Unicast
         || [RouteProtocol::Kernel, own_routes::PROTOCOL].contains(&message.header.protocol)
     {
         return None;

@@ -195,3 +195,23 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
     eventually("the same after a boot", SOON, || are_reached().then_some(()));
     assert_eq!(scene.leaks()[0], [false; 2]);
 }
+
+#[test]
+fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
+    let scene = Scene::new("nft list ruleset", "nft flush ruleset");
+    let hosts = &scene.hosts;
+    // Wherever the host's own subnet is, it is not here.
+    hosts.set("config", &config("wireguard").replacen('{', r#"{"SubnetMin":"172.17.100.0","#, 1));
+    sh(hosts, 0, "ip addr add 172.17.10.2 dev lo; ip addr add 172.17.20.2 dev lo");
+    sh(hosts, 1, "for to in 172.17.8.0/22 172.17.0.0/16; do ip route add $to via 10.99.0.2 table 52; done");
+    let daemon = scene.start();
+    assert!(!daemon.log().contains("has dropped"), "{}", daemon.log());
+    eventually("the unleased part", SOON, || reaches(hosts, 1, "172.17.10.2").then_some(()));
+    assert!(!reaches(hosts, 1, "172.17.20.2"), "a route for the whole network counts for nothing");
+    eventually("a warning for each direction", SOON, || {
+        assert_eq!(scene.leaks()[0], [false; 2]);
+        let is_logged =
+            |packets| daemon.log().contains(&format!("dropped {packets} addresses of 172.17.0.0/16"));
+        ["leaving packets for", "arriving packets from"].into_iter().all(is_logged).then_some(())
+    });
+}

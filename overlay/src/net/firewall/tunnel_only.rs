@@ -9,6 +9,7 @@ use tracing::debug;
 use super::program::{FirewallError, find, run};
 use crate::masq::nftables;
 use crate::masq::tunnel_only::{Installed, Rule, TABLE, TunnelOnly, removal_from_iptables};
+use crate::repeated_warning::log_warn;
 use crate::types::{Family, Subnet};
 
 /// What the kernel has of the filter.
@@ -57,21 +58,24 @@ pub async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallErr
 /// Keeps the filter of one family in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Installer {
-    /// What was written last, by which program, and how that listed it then: each version has its own spelling.
+    /// What was written last, by which program, and how that listed it last: each version has its own spelling.
     written: Option<(Vec<Rule>, Tool, Installed)>,
 }
 
 impl Installer {
-    /// Writes the filter unless the kernel has exactly this one. Returns whether somebody else had changed or removed it.
+    /// Writes the filter unless the kernel has exactly this one. Returns whether somebody else had changed or removed it. Warns if it
+    /// has dropped packets since the last call.
     ///
     /// # Errors
     /// A sentence with the cause and the cure.
     pub(crate) async fn ensure(&mut self, filter: &TunnelOnly) -> Result<bool, String> {
         let (rules, mut is_repair) = (filter.rules(), false);
-        if let Some((written, tool, listed)) = &self.written
+        if let Some((written, tool, listed)) = &mut self.written
             && *written == rules
         {
-            if tool.read().await.is_some_and(|now| now.rules == listed.rules) {
+            if let Some(now) = tool.read().await.filter(|now| now.rules == listed.rules) {
+                warn_of_drops(listed, &now);
+                *listed = now;
                 return Ok(false);
             }
             is_repair = true;
@@ -95,6 +99,23 @@ impl Installer {
         }
         let why = format!("its filter cannot be set: {}", failures.join("; "));
         Err(unprotected(filter.network, if tools.is_empty() { NO_PROGRAM } else { &why }))
+    }
+}
+
+/// A warning and no complaint, because dropping may be just what the filter is for. Without the counts it stays one line in `cli health`.
+fn warn_of_drops(before: &Installed, now: &Installed) {
+    let network = now.network;
+    for (has_risen, packets) in [
+        (now.dropped_out > before.dropped_out, "leaving packets for"),
+        (now.dropped_in > before.dropped_in, "arriving packets from"),
+    ] {
+        if has_risen {
+            log_warn(&format!(
+                "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. If other machines \
+                 than containers have such addresses, give this host a route to their network through their interface, or choose a \
+                 Network that nothing else uses; otherwise look for a route that leads past the tunnel"
+            ));
+        }
     }
 }
 
