@@ -145,8 +145,8 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
         PathFault::NoRoute { is_back: true, is_in_lan } => no_route(to, from, is_in_lan),
         PathFault::NoRoute { is_back: false, is_in_lan } => no_route(from, to, is_in_lan),
-        PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if the network config's PSK has changed, run on both: \
-                            systemctl restart overlayd"
+        PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that may last 3 \
+                            minutes; if the network config has changed, run on both: systemctl restart overlayd"
             .to_owned(),
         PathFault::Port { wrapping, is_back, no_ping } => {
             let (sender, receiver) = if is_back { (to, from) } else { (from, to) };

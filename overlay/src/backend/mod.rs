@@ -152,6 +152,8 @@ pub struct HostSetup {
     pub random: [u8; 6],
     /// Our own data path of an earlier run, if it carries packets already.
     pub resumed: Option<RustVxlan>,
+    /// Whether the daemon starts anew because the host has another address or subnet.
+    pub has_moved: bool,
 }
 
 /// What carries the overlay's packets on this host.

@@ -278,7 +278,11 @@ async fn start(
         local,
         random: *mac,
         resumed,
+        has_moved,
     };
+    if let Some(host) = &mut ipv6_host {
+        host.setup.has_moved = has_moved;
+    }
     let id = backend.known_id(&host_setup.place).await?;
     let is_there = match previous.subnet {
         Some(subnet) => netlink.has_address(subnet.base()).await?,

@@ -57,7 +57,7 @@ impl Ipv6Host {
             former: previous.network.filter(|former| *former != network),
             key_file: config.kept("wgkey"),
         };
-        let setup = HostSetup { place, local, random: rand::random(), resumed };
+        let setup = HostSetup { place, local, random: rand::random(), resumed, has_moved: false };
         let settings = Ipv6Settings { network, range, host, previous: previous.subnet };
         Ok(Self { surroundings, public_ip, settings, setup })
     }

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tracing::info;
 
 use self::key::{OwnKey, key_file};
-use self::peers::{Hosts, Mode};
+use self::peers::{Hosts, Mode, Moves};
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{Routed, Way};
 use super::status::DeviceStatus;
@@ -131,7 +131,7 @@ impl WireGuard {
         role: Role,
         mtu: Mtu,
     ) -> Result<Box<dyn DataPath>, DeviceError> {
-        let HostSetup { place, local, resumed, .. } = host;
+        let HostSetup { place, local, resumed, has_moved, .. } = host;
         vxlan::end(resumed, &local);
         let key = OwnKey::kept_in(&place.key_file)?;
         let family = place.network.family();
@@ -150,7 +150,8 @@ impl WireGuard {
         );
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
         let config = Self { port, ..self.clone() };
-        let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), status };
+        let moves = Moves::new(has_moved);
+        let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), moves, status };
         Ok(Box::new(Routed::new(place, Vni::DEFAULT, Way::OnlyTunnel, Some(Box::new(encrypted)))))
     }
 }
@@ -231,6 +232,7 @@ struct Encrypted {
     role: Role,
     /// The hosts as the leases had them when the device was told last.
     told: Hosts,
+    moves: Moves,
     status: Arc<Status>,
 }
 
@@ -294,7 +296,9 @@ impl Encrypted {
             },
         };
         let state = wireguard::read(self.device())?;
-        let change = peers::changes(&self.config, self.key.private, (&self.told, &hosts), &state);
+        self.moves.note(&self.told, &hosts);
+        let change =
+            peers::changes(&self.config, self.key.private, (&self.told, &hosts), &self.moves, &state);
         let count = change.gone.len()
             + change.peers.len()
             + usize::from(change.private_key.is_some() || change.port.is_some());

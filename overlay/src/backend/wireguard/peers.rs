@@ -34,6 +34,41 @@ pub(super) struct LeaseHolder {
 /// The other hosts, by their keys.
 pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
 
+/// Who has got another address. After a change of the IPv6 prefix the old address stays for a while. WireGuard goes on sending from it, and the
+/// other hosts take that for the endpoint, whatever the lease says.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    /// This host has.
+    own: bool,
+    /// The IPv6 prefixes in which the other hosts' leases had them before.
+    former: BTreeMap<WireGuardKey, Subnet>,
+}
+
+impl Moves {
+    pub(super) fn new(own: bool) -> Self {
+        Self { own, former: BTreeMap::new() }
+    }
+
+    /// Compares the leases of the last time with those of now.
+    pub(super) fn note(&mut self, told: &Hosts, hosts: &Hosts) {
+        self.former.retain(|key, _| hosts.contains_key(key));
+        for (key, host) in hosts {
+            let before = told.get(key).map(|told| told.endpoint.ip());
+            let before = before.filter(|ip| ip.is_ipv6() && *ip != host.endpoint.ip());
+            if let Some(prefix) = before.and_then(|ip| Subnet::containing(ip, 64)) {
+                self.former.insert(*key, prefix);
+            }
+        }
+    }
+
+    /// Whether the device has `learned` an endpoint in a prefix that the host has left.
+    fn is_outdated(&self, key: &WireGuardKey, host: &LeaseHolder, learned: SocketAddr) -> bool {
+        let has_left =
+            |prefix: &Subnet| prefix.contains(learned.ip()) && !prefix.contains(host.endpoint.ip());
+        self.former.get(key).is_some_and(has_left)
+    }
+}
+
 /// The hosts of a device that carries one family. `port` is that of hosts whose leases name none.
 pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts {
     let mut hosts = Hosts::new();
@@ -78,13 +113,14 @@ pub(super) fn of_both_families(
 /// The changes that make the device as it should be. `told` and `hosts` are the leases of the last time and of now.
 ///
 /// A host behind NAT is at another endpoint than its lease says, and the device learns that from its packets. So an endpoint is set only when the
-/// lease has changed, or when the one that is known has led nowhere for long.
+/// lease has changed, or when the one that is known has led nowhere for long or is in a prefix that the host has left.
 ///
 /// A host with a new key is greeted. It has asked for a session when nobody knew that key, holds its packets back, and asks again only after 5 s.
 pub(super) fn changes(
     config: &WireGuard,
     private_key: [u8; 32],
     (told, hosts): (&Hosts, &Hosts),
+    moves: &Moves,
     state: &DeviceState,
 ) -> DeviceChange {
     let gone: Vec<WireGuardKey> =
@@ -103,14 +139,17 @@ pub(super) fn changes(
         let has_stayed =
             told.get(known_as).map_or(key_before.is_none(), |told| told.endpoint == host.endpoint);
         let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
-        let endpoint = learned.filter(|_| has_stayed).unwrap_or(host.endpoint);
+        let learned = learned.filter(|learned| has_stayed && !moves.is_outdated(key, host, *learned));
+        let endpoint = learned.unwrap_or(host.endpoint);
+        // Setting the endpoint makes the device choose its own source address anew.
+        let has_old_source = moves.own && !told.contains_key(key);
         let is_there = found.is_some_and(|found| {
             found.allowed == host.subnets
                 && found.shared_key == config.shared_key
                 && found.keepalive_s == config.keepalive_s
                 && found.endpoint == Some(endpoint)
         });
-        (!is_there).then(|| WantedPeer {
+        (!is_there || has_old_source).then(|| WantedPeer {
             key: *key,
             endpoint,
             subnets: host.subnets.clone(),
@@ -166,20 +205,23 @@ mod tests {
 
     /// The peers that are set, each with its endpoint and whether it is greeted.
     fn told(before: &Hosts, now: &Hosts, state: &DeviceState) -> Vec<(WireGuardKey, SocketAddr, bool)> {
-        let change = changes(&USUAL, [9; 32], (before, now), state);
+        let change = changes(&USUAL, [9; 32], (before, now), &Moves::default(), state);
         change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.greet)).collect()
     }
 
     #[test]
     fn only_what_differs_is_told_and_a_way_through_nat_is_kept() {
         let (none, now) = (Hosts::new(), hosts(&[(1, 1, 1), (2, 2, 2)]));
-        let first = changes(&USUAL, [9; 32], (&none, &now), &DeviceState::default());
+        let first = changes(&USUAL, [9; 32], (&none, &now), &Moves::default(), &DeviceState::default());
         assert_eq!((first.private_key, first.port, first.peers.len()), (Some([9; 32]), Some(51820), 2));
         assert!(
             !first.peers.iter().any(|peer| peer.greet),
             "thousands of hosts may never talk to each other"
         );
-        assert_eq!(changes(&USUAL, [9; 32], (&none, &now), &device(5)), DeviceChange::default());
+        assert_eq!(
+            changes(&USUAL, [9; 32], (&none, &now), &Moves::default(), &device(5)),
+            DeviceChange::default()
+        );
 
         // It has moved since, as its lease says; or nothing has come from there for long.
         let by_lease = [(key(2), endpoint(2, 51820), false)];
@@ -190,12 +232,42 @@ mod tests {
     #[test]
     fn a_host_with_a_new_key_is_greeted_where_it_was_heard_last() {
         let (before, now) = (hosts(&[(1, 1, 1), (2, 2, 2)]), hosts(&[(1, 1, 1), (2, 5, 2)]));
-        assert_eq!(changes(&USUAL, [9; 32], (&before, &now), &device(5)).gone, [key(2)]);
+        assert_eq!(changes(&USUAL, [9; 32], (&before, &now), &Moves::default(), &device(5)).gone, [key(2)]);
         assert_eq!(told(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
         // Another host may have got the subnet.
         let elsewhere = hosts(&[(1, 1, 1), (2, 5, 7)]);
         for before in [before, Hosts::new()] {
             assert_eq!(told(&before, &elsewhere, &device(5)), [(key(5), endpoint(7, 51820), true)]);
+        }
+    }
+
+    #[test]
+    fn a_host_that_has_moved_sets_every_endpoint_once() {
+        let (now, moves) = (hosts(&[(1, 1, 1), (2, 2, 2)]), Moves::new(true));
+        let set = |before: &Hosts| -> Vec<SocketAddr> {
+            let change = changes(&USUAL, [9; 32], (before, &now), &moves, &device(5));
+            change.peers.iter().map(|peer| peer.endpoint).collect()
+        };
+        assert_eq!(set(&Hosts::new()), [endpoint(1, 51820), endpoint(99, 1024)]);
+        assert!(set(&now).is_empty());
+    }
+
+    #[test]
+    fn an_endpoint_in_the_prefix_that_a_host_has_left_is_not_kept() {
+        let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 51820);
+        let lease =
+            |ip| Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into() })]);
+        let (now, mut moves) = (lease("2001:db8:2::1"), Moves::default());
+        moves.note(&lease("2001:db8:1::1"), &now);
+        moves.note(&now, &now);
+        for (learned, is_kept) in
+            [("2001:db8:1::1", false), ("2001:db8:1::7", false), ("2001:db8:2::7", true)]
+        {
+            let mut state = device(5);
+            state.peers.get_mut(&key(2)).unwrap().endpoint = Some(at(learned));
+            let change = changes(&USUAL, [9; 32], (&now, &now), &moves, &state);
+            let set = change.peers.first().map(|peer| peer.endpoint);
+            assert_eq!(set, (!is_kept).then_some(now[&key(2)].endpoint), "{learned}");
         }
     }
 
