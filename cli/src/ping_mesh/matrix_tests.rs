@@ -64,6 +64,28 @@ fn a_path_that_only_the_other_side_can_begin_is_broken() {
 }
 
 #[test]
+fn a_small_mtu_of_a_bridge_is_not_laid_to_the_network() {
+    let mesh = |longest| {
+        let reported = |from, to, bridge_mtu, longest| {
+            let containers = Some(Crossing { longest, heard: 3, ..Crossing::default() });
+            let way = Some(PathDetails { heard: 3, containers, ..PathDetails::default() });
+            let host = Some(HostState { vni: Some(1), mtu: 1450, bridge_mtu, ..HostState::default() });
+            let (subnet, told) = report(from, vec![Probe { way, ..probe(to, 3, 3) }]);
+            (subnet, told.map(|told| ProbeReport { host, ..told }))
+        };
+        let reports = [reported(1, 2, None, 1450), reported(2, 1, Some(1400), longest)];
+        Mesh::new(&[lease(1), lease(2)], &reports.into())
+    };
+    assert!(mesh(1400).is_complete() && mesh(1400).longest().is_empty());
+    let notes = mesh(1400).notes().join("\n");
+    assert!(
+        notes.contains("1400 bytes probed at 192.168.31.2: that is the MTU of the containers' bridge"),
+        "{notes}"
+    );
+    assert_eq!(mesh(1300).longest(), [(Family::V4, 1300)]);
+}
+
+#[test]
 fn hosts_are_called_by_their_names() {
     let reports = [report(1, vec![probe(2, 3, 0)])].into();
     let names = [1, 2].map(|n| (subnet(n), format!("web{n}"))).into();

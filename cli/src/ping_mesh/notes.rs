@@ -12,7 +12,7 @@ use super::{
 impl Mesh {
     /// A line for each.
     pub(super) fn notes(&self) -> Vec<String> {
-        [self.encryption(), self.untested_ports(), self.unprobed()].concat()
+        [self.encryption(), self.untested_ports(), self.unprobed(), self.small_bridges()].concat()
     }
 
     fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
@@ -78,6 +78,24 @@ impl Mesh {
             )
         };
         self.names(is_untested).map(line).into_iter().collect()
+    }
+
+    /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.
+    fn small_bridges(&self) -> Vec<String> {
+        let mut notes: BTreeMap<(u16, u16), Vec<&str>> = BTreeMap::new();
+        for node in &self.nodes {
+            if let Some(HostState { mtu, bridge_mtu: Some(bridge_mtu), .. }) = &node.host {
+                notes.entry((*bridge_mtu, *mtu)).or_default().push(&node.name);
+            }
+        }
+        let line = |((bridge_mtu, mtu), names): ((u16, u16), Vec<&str>)| {
+            format!(
+                "no packets of more than {bridge_mtu} bytes probed at {}: that is the MTU of the containers' bridge there, and the overlay \
+                 has {mtu}",
+                some(&names)
+            )
+        };
+        notes.into_iter().map(line).collect()
     }
 
     /// Why containers' packets were not probed where they were not, one line for each reason.

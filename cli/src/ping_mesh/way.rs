@@ -139,7 +139,8 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
 }
 
 fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
-    let HostState { port, vni, mtu, .. } = *from.host;
+    let HostState { port, vni, mtu, bridge_mtu, .. } = *from.host;
+    let mtu = bridge_mtu.unwrap_or(mtu);
     let vnis = vni.zip(to.and_then(|to| to.host.vni)).filter(|(here, there)| here != there);
     // A stand-in that is not there does not answer.
     let is_there = |side: PathSide<'_>| side.host.unprobed.is_none();

@@ -23,6 +23,9 @@ pub struct HostState {
     pub vni: Option<u32>,
     /// The MTU that containers are to use.
     pub mtu: u16,
+    /// That of their bridge, if it is less. No longer packets are probed from there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bridge_mtu: Option<u16>,
     /// `None` where packets to other hosts are not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,

@@ -232,6 +232,10 @@ impl StandIn {
         &self.bridge.name
     }
 
+    pub(super) fn bridge_mtu(&self) -> u16 {
+        u16::try_from(self.bridge.mtu).unwrap_or(u16::MAX)
+    }
+
     /// Whether an echo of the request `id` has come from this address.
     pub(super) fn has_heard(&self, id: u64, from: IpAddr) -> bool {
         self.with(|state| state.heard.of(id, from) > 0)

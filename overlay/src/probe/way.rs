@@ -67,7 +67,13 @@ impl Prober {
     }
 
     /// This host, with what was found to be wrong.
-    async fn state(&self, unprobed: Option<Unprobed>, ports: &Ports, findings: Findings) -> HostState {
+    async fn state(
+        &self,
+        unprobed: Option<Unprobed>,
+        bridge_mtu: Option<u16>,
+        ports: &Ports,
+        findings: Findings,
+    ) -> HostState {
         let Findings { faults, drops_echoes } = findings;
         HostState {
             port: self.me.wrapping.port(),
@@ -76,6 +82,7 @@ impl Prober {
             answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),
             mtu: self.me.mtu.get(),
+            bridge_mtu,
             encryption: encryption::state(&self.me).await,
             cuts_off: unprobed.is_some()
                 && !drops_echoes
@@ -121,6 +128,7 @@ impl Prober {
             crossings,
             self.examine(&some, false)
         );
+        let bridge_mtu = stand_in.get().map(|own| own.bridge_mtu()).filter(|mtu| *mtu < self.me.mtu.get());
         drop(stand_in);
         let after = Sessions::read(&self.me);
         let (crossings, unprobed) = match crossings {
@@ -159,7 +167,7 @@ impl Prober {
             });
         }
         self.examine_underlay(&mut probes).await;
-        (probes, self.state(unprobed, &ports, findings).await)
+        (probes, self.state(unprobed, bridge_mtu, &ports, findings).await)
     }
 
     /// Probes from the stand-in to those of the peers for `time`, and waits for their probes until `end`.
@@ -172,10 +180,10 @@ impl Prober {
         end: Instant,
     ) -> BTreeMap<Subnet, Crossing> {
         let send = |to, id, length| stand_in.send_echo(to, id, length);
-        let (mut crossings, has_shortcut) = tokio::join!(
-            stand_in.probe(id, self.me.mtu.get(), stations, time, send),
-            self.stand_in_has_shortcut()
-        );
+        // The answer to a longer one would not fit the bridge. A container's peer is told so, and sends shorter ones.
+        let full = self.me.mtu.get().min(stand_in.bridge_mtu());
+        let (mut crossings, has_shortcut) =
+            tokio::join!(stand_in.probe(id, full, stations, time, send), self.stand_in_has_shortcut());
         if has_shortcut {
             self.probe_shortcut(stand_in, id, stations, &mut crossings).await;
         }
