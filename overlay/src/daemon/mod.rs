@@ -2,8 +2,8 @@
 //!
 //! 1. set the filter of a network that was encrypted when overlayd ran last; choose the external interface and address
 //! 2. resume our own data path, if an earlier run used it
-//! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was, if the lease is still
-//!    valid
+//! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was and set the packet
+//!    filter rules, if the lease is still valid
 //! 4. open the status socket and the device, lease a subnet, give the device its address
 //! 5. set the packet filter rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
@@ -218,8 +218,11 @@ async fn start(
     let found = if let Ok(found) = timeout(STORE_PATIENCE, &mut waiting).await {
         found
     } else {
+        // They end when the store has answered.
+        let mut meanwhile = JoinSet::new();
         if let Some(saved) = &saved {
             saved_subnet::restore(config, saved, &surroundings, &netlink).await;
+            saved_subnet::keep_rules(config, saved, &surroundings, &netlink, &mut meanwhile).await;
         }
         cni::restore(config);
         let routes = surroundings.uncover(&config.endpoints).await;

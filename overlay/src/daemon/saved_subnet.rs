@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use super::cni;
@@ -15,11 +17,15 @@ use super::surroundings::HostWatch;
 use crate::config::Config;
 use crate::file::{self, write_atomically};
 use crate::lease::Held;
+use crate::masq::FirewallConfig;
+use crate::masq::basis::BasisChoice;
 use crate::net::arp;
+use crate::net::firewall::Firewall;
 use crate::net::netlink::Netlink;
 use crate::net::own_routes::OwnRoute;
 use crate::netconf::NetworkConfig;
-use crate::types::Family;
+use crate::networks::{HostNetworks, Reached, ReachedBy};
+use crate::types::{DeviceName, Family, Routing};
 use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
 
@@ -137,6 +143,48 @@ pub(super) async fn restore(
             config.subnet_file.display()
         ),
         Err(error) => warn!("-subnet-file {}: {error}", config.subnet_file.display()),
+    }
+}
+
+/// Keeps the packet filter rules for the subnet that [`restore`] has given to containers, until `tasks` is dropped: without masquerading they
+/// do not reach the outside. There is no tunnel yet, so the rules are those of a backend without one.
+pub(super) async fn keep_rules(
+    config: &Config,
+    saved: &SavedSubnet,
+    surroundings: &HostWatch,
+    netlink: &Netlink,
+    tasks: &mut JoinSet<()>,
+) {
+    let last = super::read_config(&config.kept("config.json"));
+    let Some(last) = last.filter(|_| config.subnet_file.exists()) else { return };
+    let routing = last.backend.routing();
+    for family in Family::ALL {
+        let before = Previous::of(family, &saved.subnet_env);
+        let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
+        let netlink = netlink.of(family);
+        // Only the file was gone: the tunnel is still there, and so are its rules.
+        if netlink.has_address(subnet.base()).await.unwrap_or(true) {
+            continue;
+        }
+        let Ok(host) = netlink.host_state(None, Some(network)).await else { continue };
+        let is_foreign = |r: &Reached| routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+        let networks = HostNetworks::new(network, host.networks.into_iter().filter(is_foreign));
+        let grounds = BasisChoice::of(&networks, subnet);
+        let wanted = FirewallConfig {
+            network,
+            subnet,
+            vni: last.backend.vni(),
+            device: DeviceName::new(&surroundings.endpoint().external.name),
+            uplink: None,
+            basis: grounds.basis,
+            ip_masq: config.ip_masq,
+            forward: config.forward_rules,
+            // These would let in from the uplink what only the tunnel may bring.
+            docker: config.docker_forward_rules && routing != Routing::Tunnel,
+        };
+        if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
+            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(grounds).1));
+        }
     }
 }
 

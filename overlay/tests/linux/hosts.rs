@@ -191,9 +191,13 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
         "this host's subnet from before the reboot overlaps 172.20.0.0/16, the network of interface eth1: containers wait",
     );
     hosts.ip(1, &["link", "del", "eth1"]);
-    let daemon = hosts.overlayd(1, &args, &[]);
+    let daemon = hosts.overlayd(1, &[args[0], "-ip-masq"], &[]);
     says(&daemon, "as before the reboot: the store does not answer, and the lease is still valid");
     assert_eq!(hosts.subnet(1), subnet);
+    eventually("masquerading without the store", SOON, || {
+        let rules = hosts.exec(1, &["iptables", "--wait", "-t", "nat", "-S", "POSTROUTING"]);
+        rules.contains("! -d 224.0.0.0/4 -j MASQUERADE").then_some(())
+    });
 
     stop(daemon);
     std::fs::remove_file(hosts.env_file(1)).unwrap();
