@@ -83,6 +83,8 @@ pub(crate) fn cure(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
         if own_cluster::needs_root() {
             "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
+        } else if std::path::Path::new("weft.hosts").is_file() {
+            "\nTo ask the cluster in weft.hosts, run `cli cluster check`, or this command on one of its hosts, as root"
         } else {
             "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
         }
