@@ -147,7 +147,8 @@ pub(crate) async fn save(path: &Path, client: &Client, v2: &store_client::Client
     saved
 }
 
-async fn receive(file: File, client: &Client, v2: &store_client::Client) -> Result<u64> {
+/// Writes a backup into an open file, and compares its checksum.
+pub(crate) async fn receive(file: File, client: &Client, v2: &store_client::Client) -> Result<u64> {
     let mut answers = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
     let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
     // The last bytes received: they may be the checksum, or a part of it.

@@ -99,6 +99,22 @@ Exit codes: 0 done; 1 stopped half way, or a member may still accept its certifi
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Saves the store's keys in a new file on this machine
+    #[command(after_help = "\
+Examples:
+  cli cluster backup
+  cli cluster backup /srv/backups/monday.db
+
+The file is checked before it gets its name, and only you can read it. A file that exists is never overwritten.
+
+Exit codes: 0 saved; 1 failed, or saved without a majority of the members; 2 usage; 3 the file exists")]
+    Backup {
+        /// File to write [default: weft-DATE-TIME.db]
+        #[arg(value_name = "FILE")]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        hosts: HostsArgs,
+    },
 }
 
 impl ClusterCommand {
@@ -108,7 +124,7 @@ impl ClusterCommand {
             Self::Up(UpArgs { change, .. }) | Self::Replace { change, .. } | Self::Remove { change, .. } => {
                 Some(&change.hosts)
             }
-            Self::Check(args) => Some(args),
+            Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
             Self::Upgrade(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => Some(&args.hosts),
             Self::Pack(_) => None,
         }

@@ -8,7 +8,8 @@
 //! | confirm | [`session`], [`screen`] | |
 //! | apply, verify | [`steps`], [`members`], [`certificates`], [`removal`] | |
 //!
-//! [`up`], [`upkeep`] and [`check`] are the commands. They reach hosts and store only through the trait [`remote::Remote`]: really by
+//! [`up`], [`upkeep`], [`backup`] and [`check`] are the commands.
+//! They reach hosts and store only through the trait [`remote::Remote`]: really by
 //! [`over_ssh`], which runs [`host`] as root on each host, and in tests by a seeded model.
 //!
 //! The store has the list of hosts ([`crate::hosts::Roster`]), which is changed before they are. Only the hosts know how far they are. So a
@@ -17,6 +18,7 @@
 mod address;
 mod args;
 mod authority;
+mod backup;
 mod certificates;
 mod check;
 mod checked;
@@ -99,6 +101,7 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
         ClusterCommand::Check(_) => check::run(session).await,
         ClusterCommand::Upgrade(args) => upkeep::upgrade(session, &args.consent).await,
         ClusterCommand::Renew(args) => upkeep::renew(session, &args.upkeep.consent, args.new_ca).await,
+        ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
         ClusterCommand::Pack(args) => pack::run(args).await,
     }
 }

@@ -5,13 +5,16 @@
 use std::{
     cell::RefCell,
     collections::BTreeMap,
-    io::{self, IsTerminal as _},
+    fs::{self, File},
+    io::{self, IsTerminal as _, Write as _},
     net::Ipv4Addr,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
 use time::OffsetDateTime;
@@ -25,7 +28,7 @@ use super::{
     operations::{Executor, STEP},
     ports::{self, Sent},
     programs::Programs,
-    remote::{Diagnosis, Operation, Remote},
+    remote::{BackupSummary, Diagnosis, Operation, Remote},
     screen::Screen,
     ssh::{Login, Refusal, Ssh},
     store_wire::{StoreChange, StoreState},
@@ -96,6 +99,13 @@ async fn cli(to: &mut Connection, endpoints: &[String], arguments: &[&str]) -> R
     command.push(files::CLI);
     command.extend(arguments);
     to.run(&command, STEP).await
+}
+
+/// Reads what `store status` prints.
+fn summary(status: &str) -> Option<BackupSummary> {
+    let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
+    let (keys, revision) = line.trim().split_once(" keys at revision ")?;
+    Some(BackupSummary { keys: keys.parse().ok()?, revision: revision.parse().ok()? })
 }
 
 impl Remote for OverSsh<'_> {
@@ -183,6 +193,29 @@ impl Remote for OverSsh<'_> {
         let saved = cli(to, endpoints, &["backup", "save", &file]).await?;
         ensure!(saved.code == Some(0), "the store's keys cannot be saved: {}", saved.stderr.trim());
         Ok(file)
+    }
+
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        let is_current: bool = to.ask(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        let mut out = File::options().write(true).truncate(true).open(file)?;
+        loop {
+            let chunk: String = to.ask(Request::ReadBackup).await?;
+            if chunk.is_empty() {
+                return Ok(is_current);
+            }
+            out.write_all(&BASE64_STANDARD.decode(chunk)?)
+                .context("cannot write the backup on this machine")?;
+        }
+    }
+
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
+        let name = file.display();
+        ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
+        let status = crate::store::ask_store(&["status".into(), "--".into(), file.into()])?;
+        let status = status.with_context(|| format!("{name} is damaged, or not a backup"))?;
+        summary(&String::from_utf8_lossy(&status))
+            .context("the program `store` is of another release than `cli`")
     }
 
     async fn diagnose(

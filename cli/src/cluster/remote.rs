@@ -1,6 +1,6 @@
 //! All that the commands can do to hosts and to the store. They do nothing else there, so a model can stand in for both.
 
-use std::net::Ipv4Addr;
+use std::{fmt, net::Ipv4Addr, path::Path};
 
 use anyhow::Result;
 use overlay::types::Subnet;
@@ -69,6 +69,20 @@ pub(super) enum Diagnosis<'a> {
     StoreLog,
 }
 
+/// What a backup has.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct BackupSummary {
+    /// The keys of the v3 API.
+    pub(super) keys: u64,
+    pub(super) revision: i64,
+}
+
+impl fmt::Display for BackupSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} v3 keys at revision {}", self.keys, self.revision)
+    }
+}
+
 /// The hosts, and the store through them. All but [`Self::inspect`] take hosts that were inspected.
 pub(super) trait Remote {
     /// Logs in to these hosts, unless that is done, and looks at them. An error is the reason in words.
@@ -104,6 +118,12 @@ pub(super) trait Remote {
 
     /// Saves the store's keys in a new file on that host, and returns its path.
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String>;
+
+    /// Saves them in a file of this machine, which exists. Returns whether a majority has confirmed that they are up to date.
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
+
+    /// Reads a backup on this machine to its end, and compares its checksum.
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary>;
 
     async fn diagnose(
         &self,

@@ -55,7 +55,8 @@ pub(super) async fn inspect<R: Remote>(
     Ok(Some(layout))
 }
 
-async fn survey<R: Remote>(session: &Session<'_, R>) -> Result<Option<Survey>> {
+/// Logs in to the hosts and asks the store, without any checks. `None` if no host is known, which is told.
+pub(super) async fn survey<R: Remote>(session: &Session<'_, R>) -> Result<Option<Survey>> {
     let named = &session.args.hosts;
     let mut listed = session.read_list()?;
     if listed.is_empty() && named.is_empty() {

@@ -43,6 +43,10 @@ pub(super) enum Request {
     ReadStore { endpoints: Vec<String> },
     /// Changes it (whether the change's condition has held).
     ChangeStore { endpoints: Vec<String>, change: StoreChange },
+    /// Saves its keys in a file without a name, which ends with the connection (whether a majority has confirmed them).
+    SaveBackup { endpoints: Vec<String> },
+    /// The next part of that file (base64, which is empty at the end).
+    ReadBackup,
 }
 
 impl Request {
@@ -52,6 +56,7 @@ impl Request {
             Self::Run { limit_s, .. } => limit_s + 30,
             // Containers stop, and Docker starts twice.
             Self::ConfigureDocker { .. } | Self::ReleaseDocker => 900,
+            Self::SaveBackup { .. } => 1800,
             _ => 120,
         })
     }

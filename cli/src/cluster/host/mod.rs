@@ -113,9 +113,10 @@ async fn serve() -> Result<Exit> {
     let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
     let mut line = String::new();
     let mut answering = reach::Answering::default();
+    let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
         let answer = match serde_json::from_str(&line) {
-            Ok(request) => answer(request, &mut input, &mut answering).await,
+            Ok(request) => answer(request, &mut input, &mut answering, &mut backup).await,
             Err(error) => Err(error.into()),
         };
         let answer = match answer {
@@ -157,6 +158,7 @@ async fn answer(
     request: Request,
     input: &mut BufReader<fs::File>,
     answering: &mut reach::Answering,
+    backup: &mut store::Backup,
 ) -> Result<serde_json::Value> {
     fn json(value: impl Serialize) -> Result<serde_json::Value> {
         Ok(serde_json::to_value(value)?)
@@ -182,6 +184,8 @@ async fn answer(
         Request::ReleaseDocker => json(docker::release().await?),
         Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
+        Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
+        Request::ReadBackup => json(backup.next_chunk()?),
         Request::ClearNetwork => json(clear_network().await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);

@@ -1,6 +1,11 @@
 //! Reads and changes the store for `cli cluster`, with this host's `admin.pem`.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    fs::File,
+    io::{Read as _, Seek as _},
+    net::IpAddr,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -103,6 +108,37 @@ async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Memb
         Ok(Err(_)) | Err(_) => Enforces::Unknown,
     };
     member
+}
+
+/// A backup on its way to the admin's machine.
+#[derive(Default)]
+pub(super) struct Backup(Option<File>);
+
+impl Backup {
+    /// The bytes in one answer.
+    const CHUNK: u64 = 1 << 20;
+
+    /// Saves the keys of a member. Returns whether that was up to date, as a majority has confirmed.
+    pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
+        let all = client(endpoints)?;
+        let (is_current, (member, _)) = match first_answer(&all, false).await {
+            Ok(answer) => (true, answer),
+            Err(_) => (false, first_answer(&all, true).await?),
+        };
+        // /tmp may be in memory.
+        let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
+        crate::backup::receive(file.try_clone()?, &member, member.v2()).await?;
+        file.rewind()?;
+        self.0 = Some(file);
+        Ok(is_current)
+    }
+
+    /// Its next bytes as base64, and nothing at the end.
+    pub(super) fn next_chunk(&mut self) -> Result<String> {
+        let mut chunk = Vec::new();
+        self.0.as_mut().context("no backup was saved")?.take(Self::CHUNK).read_to_end(&mut chunk)?;
+        Ok(BASE64_STANDARD.encode(chunk))
+    }
 }
 
 /// Makes a change. Returns `false` if its condition does not hold.

@@ -8,7 +8,7 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
 };
 
-use super::{answer, inspect::facts, reach::Answering};
+use super::{answer, inspect::facts, reach::Answering, store::Backup};
 use crate::{
     cluster::{
         checks::{self, InspectedHost},
@@ -45,7 +45,7 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
         }
         let request: Request = serde_json::from_str(&line).context("the file is damaged")?;
         let is_program = matches!(request, Request::Run { .. });
-        let done = answer(request, &mut input, &mut answering).await?;
+        let done = answer(request, &mut input, &mut answering, &mut Backup::default()).await?;
         if is_program {
             let output: Output = serde_json::from_value(done)?;
             if output.code != Some(0) {

@@ -11,7 +11,7 @@ use crate::{
 
 const REVOKED: &str = "is no longer in the cluster. Its certificates are revoked at every member";
 
-fn cluster(hosts: &str) -> Scene {
+pub(super) fn cluster(hosts: &str) -> Scene {
     let mut scene = Scene::new(0, 5);
     scene.expect(0, &format!("up {hosts}"), Success, "make a new cluster");
     scene.admins[1].set_list(&scene.admins[0].list());

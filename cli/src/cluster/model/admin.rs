@@ -6,6 +6,7 @@ use std::{
     fs,
     future::poll_fn,
     net::Ipv4Addr,
+    path::{Path, PathBuf},
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker},
@@ -24,7 +25,7 @@ use crate::{
         checks::InspectedHost,
         dispatch,
         ports::Sent,
-        remote::{Diagnosis, Operation, Remote},
+        remote::{BackupSummary, Diagnosis, Operation, Remote},
         screen::Screen,
         session::Session,
         store_wire::{StoreChange, StoreState},
@@ -46,6 +47,11 @@ impl Admin {
 
     pub(super) fn authorities(&self) -> Folders {
         Folders(Some(self.0.path().join("config")))
+    }
+
+    /// Where this admin keeps a file.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
     }
 
     pub(super) fn list(&self) -> Vec<Host> {
@@ -71,7 +77,7 @@ impl Admin {
     /// Types `cli cluster WORDS`. `id` tells this command from all others.
     pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
         let list = self.0.path().join("weft.hosts");
-        let yes = (!words.starts_with("check")).then_some("--yes");
+        let yes = (!words.starts_with("check") && !words.starts_with("backup")).then_some("--yes");
         let all = ["cluster"]
             .into_iter()
             .chain(words.split_whitespace())
@@ -233,6 +239,20 @@ impl Remote for Simulated {
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         self.read_store(through, endpoints).await.map(|_| "backup.db".to_owned())
+    }
+
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
+        self.on(through, |world, at| {
+            let is_current = world.read_store(at, endpoints)?.has_majority;
+            fs::write(file, world.backups.len().to_string())?;
+            world.backups.push(world.store.clone());
+            Ok(is_current)
+        })
+        .await
+    }
+
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
+        Ok(BackupSummary { keys: 2, revision: self.world.borrow().backup(file)?.revision })
     }
 
     async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis<'_>) -> Result<Output> {

@@ -6,12 +6,13 @@
 //! | what is printed about certificates and members is true at that moment, and "nothing was changed" too | [`Scene::step`] |
 //! | when the faults end, `up` ends with a working cluster | [`Scene::assert_works`] |
 //!
-//! [`seeded`] makes up histories, and [`accounts`] has those that have happened to people.
+//! [`seeded`] makes up histories, and [`accounts`] has those that have happened to people. [`recovery`] has backups, and a store that stops.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod accounts;
 mod admin;
+mod recovery;
 mod seeded;
 mod world;
 

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
+    path::Path,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -106,6 +107,8 @@ pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) computers: Vec<Computer>,
     pub(super) store: Store,
+    /// The file of a backup has its place in this list.
+    pub(super) backups: Vec<Store>,
     /// Whether answers get lost, and members lag.
     pub(super) has_faults: bool,
     /// Every certificate that a computer has been given, unless it belongs to a removal.
@@ -135,6 +138,7 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             computers: (1..=count).map(computer).collect(),
             store: Store::default(),
+            backups: Vec::new(),
             has_faults: false,
             issued: Vec::new(),
             removals: BTreeMap::new(),
@@ -145,6 +149,11 @@ impl World {
 
     pub(super) fn roster(&self) -> Option<Roster> {
         self.store.roster.as_deref().map(|json| Roster::parse(json).unwrap())
+    }
+
+    pub(super) fn backup(&self, file: &Path) -> Result<&Store> {
+        let number: usize = std::fs::read_to_string(file)?.parse().context("it is not a backup")?;
+        Ok(&self.backups[number])
     }
 
     pub(super) fn at(&self, address: Ipv4Addr) -> usize {
