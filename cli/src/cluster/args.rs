@@ -99,6 +99,13 @@ Exit codes: 0 done; 1 stopped half way, or a member may still accept its certifi
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Ends the cluster on all hosts
+    #[command(after_help = "\
+On every host the services are stopped, and Docker gets its own network back. Settings, certificates and data are kept under other names, \
+and the programs stay. It needs no working store.
+
+Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+    Down(UpkeepArgs),
     /// Saves the store's keys in a new file on this machine
     #[command(after_help = "\
 Examples:
@@ -125,7 +132,9 @@ impl ClusterCommand {
                 Some(&change.hosts)
             }
             Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
-            Self::Upgrade(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => Some(&args.hosts),
+            Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => {
+                Some(&args.hosts)
+            }
             Self::Pack(_) => None,
         }
     }

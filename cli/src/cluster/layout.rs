@@ -33,6 +33,8 @@ pub(super) struct Wishes<'a> {
     pub(super) stores: &'a [String],
     /// Whether ports may be opened in their firewalls.
     pub(super) may_open: bool,
+    /// Whether the store is about to be stopped. Then the hosts are taken as they are while it is.
+    pub(super) stops_store: bool,
 }
 
 /// How far the store is.
@@ -75,7 +77,7 @@ impl Layout {
         let roster = survey.present_roster();
         let mut matches = survey.recognize(&roster);
         let mut layout = Self {
-            status: status(&survey, &roster, &matches),
+            status: if wishes.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
             store: survey.store.clone().unwrap_or_default(),
             survey,
             roster,
@@ -120,6 +122,12 @@ impl Layout {
 
     pub(super) fn target(&self, id: HostId) -> Option<&Target> {
         self.targets.iter().find(|target| target.id == id)
+    }
+
+    /// Whether this host was reached, or another machine that has its address.
+    pub(super) fn is_reached(&self, host: &Host) -> bool {
+        self.targets.iter().any(|target| target.host.reached_at() == host.reached_at())
+            || self.survey.machines.iter().any(|machine| is_at(&machine.inspected, host))
     }
 
     /// Whether the store has this roster already.

@@ -8,7 +8,7 @@
 //! | confirm | [`session`], [`screen`] | |
 //! | apply, verify | [`steps`], [`members`], [`certificates`], [`removal`] | |
 //!
-//! [`up`], [`upkeep`], [`backup`] and [`check`] are the commands.
+//! [`up`], [`upkeep`], [`backup`], [`down`] and [`check`] are the commands.
 //! They reach hosts and store only through the trait [`remote::Remote`]: really by
 //! [`over_ssh`], which runs [`host`] as root on each host, and in tests by a seeded model.
 //!
@@ -27,6 +27,7 @@ mod connection;
 mod credentials;
 mod docker;
 mod dockerd;
+mod down;
 mod files;
 pub(crate) mod host;
 mod layout;
@@ -99,6 +100,7 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             up::run(session, change, network, Some(Departure { name, is_replaced: false })).await
         }
         ClusterCommand::Check(_) => check::run(session).await,
+        ClusterCommand::Down(args) => down::run(session, &args.consent).await,
         ClusterCommand::Upgrade(args) => upkeep::upgrade(session, &args.consent).await,
         ClusterCommand::Renew(args) => upkeep::renew(session, &args.upkeep.consent, args.new_ca).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,

@@ -187,7 +187,7 @@ fn summary(
 }
 
 /// Docker on a host that leaves, if it has to be restarted.
-fn running_docker(target: &Target) -> Option<&Docker> {
+pub(super) fn running_docker(target: &Target) -> Option<&Docker> {
     target.machine.facts.docker.as_ref().filter(|docker| docker.is_running)
 }
 

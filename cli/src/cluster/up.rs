@@ -38,7 +38,13 @@ pub(super) async fn run<R: Remote>(
     asked: &NetworkArgs,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let wishes = Wishes { may_add: true, departure, stores: &args.store, may_open: args.open_ports };
+    let wishes = Wishes {
+        may_add: true,
+        departure,
+        stores: &args.store,
+        may_open: args.open_ports,
+        stops_store: false,
+    };
     let mut may_restart = true;
     loop {
         let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };

@@ -111,6 +111,8 @@ pub(super) struct World {
     pub(super) backups: Vec<Store>,
     /// Whether answers get lost, and members lag.
     pub(super) has_faults: bool,
+    /// Whether an admin wants to end the cluster.
+    pub(super) is_ending: bool,
     /// Every certificate that a computer has been given, unless it belongs to a removal.
     pub(super) issued: Vec<(usize, String)>,
     /// The certificates that had been given to the computer when this host began to leave.
@@ -140,6 +142,7 @@ impl World {
             store: Store::default(),
             backups: Vec::new(),
             has_faults: false,
+            is_ending: false,
             issued: Vec::new(),
             removals: BTreeMap::new(),
             signatures: BTreeMap::new(),
@@ -323,7 +326,7 @@ impl World {
             Operation::Docker(_) => self.write(at, dockerd::DROP_IN, "[Service]"),
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
-                let is_end = is_last && matches!(operation, Operation::PutAllAside);
+                let is_end = (is_last || self.is_ending) && matches!(operation, Operation::PutAllAside);
                 assert!(
                     is_end || !self.is_member(&self.computers[at]),
                     "the data of the member at {address} is put aside"
