@@ -122,15 +122,32 @@ Exit codes: 0 saved; 1 failed, or saved without a majority of the members; 2 usa
         #[command(flatten)]
         hosts: HostsArgs,
     },
+    /// Gives the store the keys of a backup, also if most members are lost
+    #[command(after_help = "\
+Example:
+  cli cluster restore weft-2026-12-19-031500.db
+
+All members are stopped, and their data is kept under other names. The list of hosts and the revoked certificates stay as they are now, as \
+far as the members and hosts that are left know them. Hosts with a member that are lost leave the cluster. If it is cut off, run it again.
+
+Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+    Restore {
+        /// A file of `cli cluster backup` or `cli backup save`
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
 }
 
 impl ClusterCommand {
     /// Which hosts it logs in to.
     pub(super) fn hosts(&self) -> Option<&HostsArgs> {
         match self {
-            Self::Up(UpArgs { change, .. }) | Self::Replace { change, .. } | Self::Remove { change, .. } => {
-                Some(&change.hosts)
-            }
+            Self::Up(UpArgs { change, .. })
+            | Self::Replace { change, .. }
+            | Self::Remove { change, .. }
+            | Self::Restore { change, .. } => Some(&change.hosts),
             Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
             Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => {
                 Some(&args.hosts)

@@ -21,7 +21,7 @@ pub(super) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
         return Ok(session.give_up(&format!(": {} exists. Name another file.", file.display())));
     }
-    let Some(survey) = survey::survey(session).await? else { return Ok(Exit::Usage) };
+    let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
     let hosts = survey.present_roster().list();
     let can_ask = |machine: &&Machine| {
         machine.credentials.has("admin") && hosts.iter().any(|host| is_at(&machine.inspected, host))

@@ -21,6 +21,8 @@ pub(super) const DATA: &str = "/var/lib/weft/store";
 
 /// The list of hosts, which only a cluster of `cli cluster` has.
 pub(super) const HOSTS: &str = crate::hosts::FILE;
+/// What a restore that is not finished must keep.
+pub(super) const JOURNAL: &str = "/etc/weft/restore.json";
 pub(super) const STORE_ENV: &str = "/etc/weft/store.env";
 pub(super) const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
 pub(super) const CLI_ENV: &str = "/etc/profile.d/weft-cli.sh";
@@ -38,8 +40,9 @@ pub(super) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 pub(super) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
-pub(super) const SEEN: [&str; 12] = [
+pub(super) const SEEN: [&str; 13] = [
     HOSTS,
+    JOURNAL,
     STORE_ENV,
     OVERLAYD_ENV,
     CLI_ENV,

@@ -8,7 +8,7 @@
 //! | confirm | [`session`], [`screen`] | |
 //! | apply, verify | [`steps`], [`members`], [`certificates`], [`removal`] | |
 //!
-//! [`up`], [`upkeep`], [`backup`], [`down`] and [`check`] are the commands.
+//! [`up`], [`upkeep`], [`backup`], [`restore`], [`down`] and [`check`] are the commands.
 //! They reach hosts and store only through the trait [`remote::Remote`]: really by
 //! [`over_ssh`], which runs [`host`] as root on each host, and in tests by a seeded model.
 //!
@@ -30,6 +30,7 @@ mod dockerd;
 mod down;
 mod files;
 pub(crate) mod host;
+mod journal;
 mod layout;
 mod members;
 #[cfg(test)]
@@ -44,6 +45,7 @@ mod programs;
 mod recognize;
 mod remote;
 mod removal;
+mod restore;
 mod screen;
 mod session;
 mod ssh;
@@ -104,6 +106,7 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
         ClusterCommand::Upgrade(args) => upkeep::upgrade(session, &args.consent).await,
         ClusterCommand::Renew(args) => upkeep::renew(session, &args.upkeep.consent, args.new_ca).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
+        ClusterCommand::Restore { file, change } => restore::run(session, change, file).await,
         ClusterCommand::Pack(args) => pack::run(args).await,
     }
 }

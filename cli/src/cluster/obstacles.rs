@@ -84,7 +84,7 @@ pub(super) fn stopped(layout: &Layout) -> Finding {
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
     let cure = if layout.has_worked() || layout.targets.iter().any(|target| target.machine.has_data()) {
-        "Bring most of them back. If they are lost, docs/recovery.md says how to go on"
+        "Bring most of them back. If they are lost, `cli cluster restore FILE` goes on from a backup, and docs/recovery.md says how without one"
     } else {
         "If there is no cluster yet, and a host is not to come, take its line out of your list of hosts"
     };
@@ -94,7 +94,7 @@ pub(super) fn stopped(layout: &Layout) -> Finding {
 
 /// Says that the cluster has had a store, whose data is nowhere.
 pub(super) fn lost_data(layout: &Layout) -> Option<Finding> {
-    let text = "no host has the store's data any more: restore a backup, as docs/recovery.md says. With --ignore store, the cluster gets an \
+    let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With --ignore store, the cluster gets an \
                 empty store, which does not know what was revoked: run `cli cluster renew --new-ca` then";
     let is_lost = layout.status == Status::Missing && layout.has_worked() && !layout.roster.hosts.is_empty();
     is_lost.then(|| Finding::problem("store", "all hosts", text))

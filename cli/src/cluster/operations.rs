@@ -1,6 +1,6 @@
 //! How a host carries out each [`Operation`].
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 
@@ -24,6 +24,13 @@ const PUT_DATA_ASIDE: &str = "set -e
     systemctl stop store 2>/dev/null || ! systemctl is-active --quiet store
     path=/var/lib/weft/store
     [ -z \"$(ls -A $path 2>/dev/null)\" ] || mv -T $path $path.$(date +%Y%m%d-%H%M%S)";
+
+/// What it may take to make a member's data from a backup.
+const RESTORE: Duration = Duration::from_secs(1800);
+/// A backup, while that is done.
+const BACKUP: &str = "/var/lib/weft/restore.db";
+/// The data that is made from it, until it is used.
+const STAGED: &str = "/var/lib/weft/restored";
 
 /// What a host does that has left the cluster. Its files stay, under names that nothing reads.
 const PUT_ALL_ASIDE: &str = "set -e
@@ -68,6 +75,11 @@ impl Executor<'_> {
                 Ok(())
             }
             Operation::PutDataAside => to.shell(PUT_DATA_ASIDE, STEP).await.map(drop),
+            Operation::StageBackup { file, token, bump } => self.stage_backup(to, file, token, bump).await,
+            Operation::UseBackup => {
+                // This fails if there is any data.
+                to.shell(&format!("mv -T {STAGED} {} && sync", files::DATA), STEP).await.map(drop)
+            }
             Operation::PutAllAside => {
                 to.shell("systemctl disable --now overlayd store", STEP).await?;
                 to.ask::<()>(Request::ClearNetwork).await?;
@@ -91,6 +103,20 @@ impl Executor<'_> {
         }
         to.shell(files::complete_installation(systemd), STEP).await?;
         to.ask(Request::InstallCli { path: cli.into() }).await
+    }
+
+    async fn stage_backup(&self, to: &mut Connection, file: &Path, token: &str, bump: i64) -> Result<()> {
+        let (name, url) = (&self.host.name, files::peer_url(self.host.reached_at()));
+        to.copy(BACKUP, 0o600, file).await?;
+        let script = format!(
+            "set -e
+            trap 'rm -f {BACKUP}' EXIT
+            rm -rf {STAGED}
+            install -d -m 0700 -o weft-store -g \"$(id -g weft-store)\" {STAGED}
+            /usr/bin/store restore {BACKUP} --data-dir={STAGED} --name={name} --initial-advertise-peer-urls={url} \
+            --initial-cluster={name}={url} --initial-cluster-token={token} --bump-revision={bump} --mark-compacted"
+        );
+        to.shell(&script, RESTORE).await.map(drop)
     }
 
     async fn restart(&self, to: &mut Connection, service: Service) -> Result<()> {

@@ -54,6 +54,14 @@ pub(super) enum Operation<'a> {
     Docker(&'a docker::Work),
     /// Stops the member, and gives its data another name.
     PutDataAside,
+    /// Makes the data of a store's only member from a backup on this machine, beside the present data. `bump` raises its revision.
+    StageBackup {
+        file: &'a Path,
+        token: &'a str,
+        bump: i64,
+    },
+    /// Moves that to where the member's data was put aside from.
+    UseBackup,
     /// Stops the services, undoes the network, and gives data, settings and certificates other names.
     PutAllAside,
 }

@@ -66,7 +66,7 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Tells the store, if a member's release can listen. Otherwise [`Self::doubts`] says why it has not.
-    async fn revoke(&self, revocations: Vec<Revocation>) -> Result<()> {
+    pub(super) async fn revoke(&self, revocations: Vec<Revocation>) -> Result<()> {
         let members = self.read_store().await?.members;
         if members
             .iter()
@@ -94,7 +94,7 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Asks every member whether it refuses these certificates. Returns for each that does not why, and what to do.
-    async fn doubts(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
+    pub(super) async fn doubts(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
         let end = self.remote.elapsed_s() + SPREAD_S;
         loop {
             let mut members = self.read_store().await?.members;

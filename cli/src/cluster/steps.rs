@@ -40,6 +40,8 @@ pub(super) struct Cluster<'a, R> {
     pub(super) targets: Vec<Target>,
     /// The hosts that leave, and still have their files.
     pub(super) departures: Vec<Target>,
+    /// Where the store is asked while it does not listen at its usual URLs.
+    pub(super) only_endpoint: Option<String>,
     /// The hosts on which a step has failed.
     pub(super) unfinished: BTreeSet<String>,
     /// Something else was not achieved, which has been told.
@@ -80,6 +82,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
             revision: layout.store.revision,
             targets: layout.targets.clone(),
             departures: layout.departures.clone(),
+            only_endpoint: None,
             unfinished: BTreeSet::new(),
             has_failed: false,
         }
@@ -126,6 +129,9 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     fn endpoints(&self) -> Vec<String> {
+        if let Some(url) = &self.only_endpoint {
+            return vec![url.clone()];
+        }
         let mut urls = files::client_urls(&self.roster.list());
         // While the store is stopped, the roster may be out of date.
         for target in self.targets.iter().filter(|target| target.machine.has_data()) {

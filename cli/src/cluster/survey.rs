@@ -6,9 +6,10 @@ use anyhow::{Result, anyhow};
 use futures_util::future::join_all;
 
 use super::{
-    checks::{self, InspectedHost},
+    checks::{self, Finding, InspectedHost},
     credentials::{Credentials, Trusted},
     files,
+    journal::Journal,
     layout::{Layout, Wishes},
     obstacles, ports,
     recognize::{Machine, Survey, is_at, is_way_to},
@@ -30,7 +31,7 @@ pub(super) async fn inspect<R: Remote>(
     session: &Session<'_, R>,
     wishes: Wishes<'_>,
 ) -> Result<Option<Layout>> {
-    let Some(survey) = survey(session).await? else { return Ok(None) };
+    let Some(survey) = survey(session, wishes.stops_store).await? else { return Ok(None) };
     let mut layout = match Layout::new(survey, wishes, &session.seed) {
         Ok(layout) => layout,
         Err(why) => {
@@ -40,6 +41,10 @@ pub(super) async fn inspect<R: Remote>(
     };
     let found = obstacles::identities(&layout);
     layout.findings.extend(found);
+    if !wishes.stops_store && Journal::find(&layout.survey).is_some() {
+        let text = "a restore is not finished: run `cli cluster restore FILE` again";
+        layout.findings.push(Finding::problem("store", "all hosts", text));
+    }
     if session.has_problems(&mut layout.findings) {
         return Ok(Some(layout));
     }
@@ -56,7 +61,11 @@ pub(super) async fn inspect<R: Remote>(
 }
 
 /// Logs in to the hosts and asks the store, without any checks. `None` if no host is known, which is told.
-pub(super) async fn survey<R: Remote>(session: &Session<'_, R>) -> Result<Option<Survey>> {
+/// With `uses_journal`, a restore that was cut off says who belongs to the cluster: the store may have the hosts of the backup.
+pub(super) async fn survey<R: Remote>(
+    session: &Session<'_, R>,
+    uses_journal: bool,
+) -> Result<Option<Survey>> {
     let named = &session.args.hosts;
     let mut listed = session.read_list()?;
     if listed.is_empty() && named.is_empty() {
@@ -82,6 +91,9 @@ pub(super) async fn survey<R: Remote>(session: &Session<'_, R>) -> Result<Option
     loop {
         if !survey.has_majority() {
             read_store(session.remote, &mut survey).await?;
+        }
+        if uses_journal && let Some(journal) = Journal::find(&survey) {
+            survey.roster = Some(journal.roster);
         }
         let more = unvisited(&survey);
         if more.is_empty() {

@@ -77,3 +77,83 @@ fn down_can_be_cut_off_anywhere() {
         assert_down(&scene);
     }
 }
+
+/// A cluster with a backup, after which a key is changed, web4 is removed and web5 is added. Returns the command that restores it, and the
+/// certificate of web4.
+fn changed_since_backup() -> (Scene, String, String) {
+    let mut scene = cluster("@1 @2 @3 @4");
+    let file = scene.admins[0].path("store.db");
+    scene.world().store.value = 1;
+    scene.expect(0, &format!("backup {}", file.display()), Success, "");
+    scene.world().store.value = 2;
+    let removed = scene.world().computers[3].certificate("overlay").to_owned();
+    scene.expect(0, "remove web4", Success, "");
+    scene.expect(0, "up @5", Success, "");
+    (scene, format!("restore {}", file.display()), removed)
+}
+
+/// No member that other hosts can reach accepts this certificate.
+fn assert_refused(scene: &Scene, certificate: &str) {
+    let mut world = scene.world();
+    for member in world.store.members.clone() {
+        if let Some(address) = world.running(&member).filter(|it| it.is_public()).map(|it| it.address) {
+            let at = world.at(address);
+            assert!(!world.accepts(at, certificate), "{address} accepts it");
+        }
+    }
+}
+
+fn assert_restored(scene: &Scene, removed: &str, hosts: &[&str]) {
+    scene.assert_works();
+    assert_refused(scene, removed);
+    assert_eq!(scene.world().store.value, 1);
+    let names: Vec<String> = scene.admins[0].list().into_iter().map(|host| host.name).collect();
+    assert_eq!(names, hosts);
+}
+
+#[test]
+fn a_restore_brings_back_keys_and_no_removed_host() {
+    let (mut scene, restore, removed) = changed_since_backup();
+    let other = scene.admins[0].path("weft.hosts");
+    scene.expect(0, &format!("restore {}", other.display()), Unchanged, "it is not a backup");
+    scene.world().computers[2].has_ssh = false;
+    scene.expect(0, &restore, Unchanged, "web3: web1 reaches it, so it is not lost");
+    scene.world().computers[2].has_ssh = true;
+    let (exit, said) = scene.run(0, &restore);
+    assert!(exit == Success && !said.contains("--new-ca"));
+    assert_restored(&scene, &removed, &["web1", "web2", "web3", "web5"]);
+}
+
+#[test]
+fn a_restore_without_any_member_says_what_it_cannot_know() {
+    let (mut scene, restore, removed) = changed_since_backup();
+    for computer in &mut scene.world().computers {
+        (computer.disk.data, computer.disk.store) = (None, None);
+    }
+    scene.expect(0, "up", Unchanged, "cli cluster restore FILE");
+    scene.expect(0, &restore, Success, "revocations from after the backup may be missing");
+    assert_restored(&scene, &removed, &["web1", "web2", "web3", "web5"]);
+}
+
+#[test]
+fn a_restore_with_most_members_lost_can_be_cut_off() {
+    // A cut after every step takes five times as long.
+    for steps in (1..).step_by(5) {
+        let (mut scene, restore, removed) = changed_since_backup();
+        let lost = scene.world().computers[0].certificate("admin").to_owned();
+        scene.world().computers[0].is_on = false;
+        scene.reinstall(2);
+        let has_ended = scene.cut_off(&restore, steps, |scene| assert_refused(scene, &removed));
+        if !scene.world().computers[1].file(crate::cluster::files::JOURNAL).is_empty() {
+            scene.expect(0, "up", Unchanged, "a restore is not finished");
+        }
+        if !has_ended {
+            scene.expect(0, &restore, Success, "web2 serves the keys");
+        }
+        assert_restored(&scene, &removed, &["web2", "web3", "web5"]);
+        assert_refused(&scene, &lost);
+        if has_ended {
+            break;
+        }
+    }
+}

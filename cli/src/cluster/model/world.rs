@@ -45,6 +45,8 @@ pub(super) struct Disk {
     pub(super) keys: BTreeMap<String, String>,
     /// The member whose data it has.
     pub(super) data: Option<u64>,
+    /// What was made from a backup, and is not in use yet.
+    pub(super) staged: Option<Store>,
     /// What that member has learnt.
     pub(super) revoked: BTreeSet<Revocation>,
     /// The release of the store that runs.
@@ -73,6 +75,12 @@ impl Computer {
         self.file(&files::certificate(name)[0])
     }
 
+    /// Whether its member listens for other computers.
+    pub(super) fn is_public(&self) -> bool {
+        let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
+        urls != Some(files::client_url(Ipv4Addr::LOCALHOST).as_str())
+    }
+
     pub(super) fn destination(&self) -> String {
         format!("root@{}", self.address)
     }
@@ -98,9 +106,13 @@ pub(super) struct Store {
     pub(super) has_worked: bool,
     pub(super) roster: Option<String>,
     pub(super) revision: i64,
+    /// How many revisions the next write skips.
+    bump: i64,
     pub(super) network: Option<String>,
     pub(super) revoked: BTreeSet<Revocation>,
     pub(super) leases: BTreeSet<Ipv4Addr>,
+    /// Stands for the keys of its users.
+    pub(super) value: u32,
 }
 
 pub(super) struct World {
@@ -238,8 +250,12 @@ impl World {
     fn connect(&mut self, from: usize, name: &str, endpoints: &[String]) -> Result<()> {
         let certificate = self.computers[from].certificate(name).to_owned();
         let running = self.store.members.iter().filter_map(|member| self.running(member));
-        let asked: Vec<Ipv4Addr> =
-            running.map(|it| it.address).filter(|it| endpoints.contains(&files::client_url(*it))).collect();
+        let is_asked = |it: &&Computer| {
+            let address = if it.is_public() { it.address } else { Ipv4Addr::LOCALHOST };
+            endpoints.contains(&files::client_url(address))
+                && (it.is_public() || it.address == self.computers[from].address)
+        };
+        let asked: Vec<Ipv4Addr> = running.filter(is_asked).map(|it| it.address).collect();
         ensure!(!asked.is_empty(), "connection refused");
         ensure!(
             asked.into_iter().any(|address| self.accepts(self.at(address), &certificate)),
@@ -313,7 +329,15 @@ impl World {
                 self.computers[at].disk.programs = Some(Release::This);
             }
             Operation::Write { path, contents, .. } => self.write(at, path, contents),
-            Operation::Delete { path } => drop(self.computers[at].disk.keys.remove(path)),
+            Operation::Delete { path } => {
+                self.computers[at].disk.keys.remove(path);
+                self.computers[at].disk.files.remove(path);
+            }
+            Operation::StageBackup { file, bump, .. } => {
+                let backup = self.backup(file)?.clone();
+                self.computers[at].disk.staged = Some(Store { bump, ..backup });
+            }
+            Operation::UseBackup => self.use_backup(at),
             Operation::StartStore => self.start_store(at),
             Operation::Restart(Service::Store) => {
                 self.start_store(at);
@@ -327,8 +351,12 @@ impl World {
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
                 let is_end = (is_last || self.is_ending) && matches!(operation, Operation::PutAllAside);
+                let is_restore = self
+                    .computers
+                    .iter()
+                    .any(|it| it.disk.staged.is_some() && !it.file(files::JOURNAL).is_empty());
                 assert!(
-                    is_end || !self.is_member(&self.computers[at]),
+                    is_end || is_restore || !self.is_member(&self.computers[at]),
                     "the data of the member at {address} is put aside"
                 );
                 let disk = &mut self.computers[at].disk;
@@ -339,6 +367,16 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn use_backup(&mut self, at: usize) {
+        assert!(self.store.members.iter().all(|member| self.running(member).is_none()), "an old member runs");
+        assert_eq!(self.computers[at].disk.data, None, "data is overwritten");
+        let backup = self.computers[at].disk.staged.take().unwrap();
+        self.store = Store { members: Vec::new(), ..backup };
+        self.add_member(&files::peer_url(self.computers[at].address), true);
+        self.store.members[0].has_had_data = true;
+        self.computers[at].disk.data = Some(self.next_member);
     }
 
     pub(super) fn start_store(&mut self, at: usize) {
@@ -496,6 +534,6 @@ impl World {
             }
         }
         self.store.roster = Some(json.to_owned());
-        self.store.revision += 1;
+        self.store.revision += 1 + std::mem::take(&mut self.store.bump);
     }
 }
