@@ -1,0 +1,181 @@
+//! From the network config to this host's lease: checks that the host can join, opens the devices, and leases a subnet.
+
+use tracing::info;
+
+use super::second_stack::{Ipv6Host, SecondStack};
+use super::start::{Resumed, Start};
+use super::surroundings::HostWatch;
+use super::upkeep::Upkeep;
+use super::{DaemonError, saved_subnet};
+use crate::backend::claim::VniClaim;
+use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
+use crate::datapath::status::server::StatusServer;
+use crate::endpoint::Endpoint;
+use crate::file::Directory;
+use crate::lease::{Keeper, KeeperSettings};
+use crate::networks::HostNetworks;
+use crate::twin::{self, Claim, TwinError};
+use crate::types::{Family, HostId};
+use crate::wire::env::Previous;
+use crate::wire::lease::{LeaseName, LeaseValue};
+
+/// This host, before anything is changed on it.
+pub(super) struct SurveyedHost {
+    surroundings: HostWatch,
+    endpoint: Endpoint,
+    /// What it reaches inside the overlay network.
+    networks: HostNetworks,
+    /// What the device is opened with.
+    setup: HostSetup,
+    /// In a network with both families.
+    ipv6: Option<Ipv6Host>,
+}
+
+/// This host with its lease, and devices that have no address yet.
+pub(super) struct LeasedHost {
+    pub(super) surroundings: HostWatch,
+    pub(super) endpoint: Endpoint,
+    pub(super) datapath: Box<dyn DataPath>,
+    /// In a network with both families.
+    pub(super) second: Option<SecondStack>,
+    pub(super) upkeep: Upkeep,
+    pub(super) name: LeaseName,
+    pub(super) id: HostId,
+}
+
+impl Start<'_> {
+    /// The family of the network, or the first of its two.
+    pub(super) fn family(&self) -> Family {
+        self.network.network.family()
+    }
+
+    /// What an earlier run had in that family.
+    pub(super) fn previous(&self) -> Previous {
+        Previous::of(self.family(), &self.left)
+    }
+
+    /// Checks that the backend can carry the network on this host.
+    pub(super) async fn survey(
+        &self,
+        mut surroundings: HostWatch,
+        mut endpoint: Endpoint,
+        [(local, resumed), second]: [Resumed; 2],
+        mac: [u8; 6],
+    ) -> Result<SurveyedHost, DaemonError> {
+        let Self { config, netlink, registry, network, left, .. } = self;
+        let (backend, family) = (&*network.backend, self.family());
+        info!(network = %network.network, "using network config");
+        if let Some(why) = network.networks().find_map(|network| backend.lacks(network.family())) {
+            return Err(DeviceError::Family(why).into());
+        }
+        if Family::of(endpoint.public_ip) != family {
+            (surroundings, endpoint) = HostWatch::new(netlink, config, family).await?;
+        }
+        let networks = surroundings.survey(network.network, backend, registry).await?.clone();
+        let ipv6 = if let Some(ipv6) = network.ipv6 {
+            let mut host = Ipv6Host::find(netlink, config, ipv6, left, registry, backend, second).await?;
+            host.setup.has_moved = self.has_moved;
+            Some(host)
+        } else {
+            vxlan::end(second.1, &second.0);
+            None
+        };
+        if backend.takes_all() {
+            let of_ipv6 = ipv6.as_ref().map(Ipv6Host::networks);
+            let hidden = [Some(&networks), of_ipv6].into_iter().flatten().find_map(HostNetworks::lone_member);
+            if let Some(address) = hidden {
+                // The leases of one do not say what they are.
+                let name = Some(backend.lease_type()).filter(|name| !name.is_empty()).unwrap_or("udp");
+                return Err(DaemonError::StoreHidden { address, backend: name });
+            }
+        }
+        let place = Place {
+            netlink: netlink.of(family),
+            external: endpoint.external.clone(),
+            network: network.network,
+            former: self.previous().network.filter(|former| *former != network.network),
+            key_file: config.kept("wgkey"),
+        };
+        let setup = HostSetup { place, local, random: mac, resumed, has_moved: self.has_moved };
+        Ok(SurveyedHost { surroundings, endpoint, networks, setup, ipv6 })
+    }
+
+    /// Fails if another network of this host has the same files or VNI, so it comes before anything is changed.
+    pub(super) async fn claim_files_and_vni(&self) -> Result<(Option<StatusServer>, VniClaim), DaemonError> {
+        let config = self.config;
+        Directory::make_for(&config.subnet_file)
+            .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
+        let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
+        Ok((status, VniClaim::take(self.network.backend.vni(), self.registry.prefix()).await?))
+    }
+
+    /// Opens the devices and leases a subnet. `mac` becomes the hardware address that the lease names.
+    pub(super) async fn lease(
+        &self,
+        mut host: SurveyedHost,
+        mac: &mut [u8; 6],
+    ) -> Result<LeasedHost, DaemonError> {
+        self.settle_identity(&mut host).await?;
+        let SurveyedHost { surroundings, endpoint, networks, setup, ipv6 } = host;
+        let backend = &*self.network.backend;
+        let (datapath, second) = match ipv6 {
+            Some(host) => host.open(backend, setup).await.map(|(first, second)| (first, Some(second)))?,
+            None => (backend.open(setup).await?, None),
+        };
+        self.carries.send_replace(Some(datapath.source()));
+
+        let value = LeaseValue {
+            public_ip: endpoint.public_ip,
+            backend_type: backend.lease_type().to_owned(),
+            backend_data: datapath.lease_data(),
+            ipv6: second.as_ref().map(|second| second.half.clone()),
+        };
+        let id = value.host_id().unwrap_or(HostId::Address);
+        if let HostId::Vtep(own) = id {
+            *mac = own.octets();
+        }
+        let settings = KeeperSettings {
+            value,
+            id,
+            network: self.network.network,
+            range: self.network.range,
+            host: networks,
+            previous: self.previous().subnet,
+            ipv6: second.as_ref().map(|second| second.settings.clone()),
+            has_moved: self.has_moved,
+            renew_margin: self.config.renew_margin,
+            seed: rand::random(),
+        };
+        let mut upkeep = Upkeep::new(Keeper::new(settings), self.registry.clone());
+        let name = upkeep.acquire().await?;
+        Ok(LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id })
+    }
+
+    /// Fails if another host has this one's address, and takes a new id if this host is a copy of another one.
+    async fn settle_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
+        let (backend, previous) = (&*self.network.backend, self.previous().subnet);
+        let id = backend.known_id(&host.setup.place).await?;
+        let is_there = match previous {
+            Some(subnet) => self.netlink.has_address(subnet.base()).await?,
+            None => false,
+        };
+        let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
+        let claim = Claim { public_ip, id, previous, is_there, has_moved: self.has_moved, network };
+        let settled =
+            twin::settle(&self.registry, &self.netlink, claim, &self.config.kept("refused.json")).await;
+        if let Err(TwinError::SamePublicIp { .. } | TwinError::Neighbour { .. }) = &settled {
+            // This host has no lease, and what it knows of one may be another host's.
+            saved_subnet::forget(self.config);
+        }
+        let is_copy = settled?;
+        // Afterwards, because another host that has the address is the better explanation.
+        host.surroundings.check().await?;
+        if is_copy {
+            backend.take_new_id(&mut host.setup).await?;
+            if let Some(ipv6) = &mut host.ipv6 {
+                backend.take_new_id(&mut ipv6.setup).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,190 @@
+//! From this host's lease to the main loop: sets up devices and rules, tells the container runtimes, and starts the tasks that run beside
+//! the loop.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use super::leasing::LeasedHost;
+use super::main_loop::MainLoop;
+use super::reporter::Reporter;
+use super::saved_subnet::Saver;
+use super::setting_up::SettingUp;
+use super::stack::Stack;
+use super::start::Start;
+use super::upkeep::Upkeep;
+use super::{DaemonError, cni};
+use crate::backend::DualStack;
+use crate::datapath::status::Source;
+use crate::endpoint::Endpoint;
+use crate::file::write_atomically;
+use crate::lease::peers::ThisHost;
+use crate::leftovers;
+use crate::net::netlink::Netlink;
+use crate::net::notifications::watch_kernel;
+use crate::net::sysctl;
+use crate::networks::HostNetworks;
+use crate::probe::{self, Identity, ProbeContext, Prober};
+use crate::types::Family;
+use crate::wire::cni::CniNetwork;
+use crate::wire::env::SubnetEnv;
+use crate::wire::lease::LeaseName;
+
+/// Changes of leases that wait while the device is programmed. With more the watch waits as well.
+const UPDATES: usize = 4096;
+
+/// This host with its devices and rules, without peers.
+pub(super) struct Node {
+    endpoint: Endpoint,
+    upkeep: Upkeep,
+    name: LeaseName,
+    /// One for each family.
+    stacks: Vec<Stack>,
+    /// One for each stack.
+    probed: Vec<ProbeContext>,
+    /// What container runtimes are told.
+    env: SubnetEnv,
+    /// What the status socket and `/metrics` report.
+    pub(super) source: Arc<dyn Source>,
+}
+
+impl Start<'_> {
+    /// Gives the devices their addresses, and keeps the packet filter rules from now on.
+    pub(super) async fn set_up(
+        &self,
+        host: LeasedHost,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Node, DaemonError> {
+        let Self { config, netlink, network, left, .. } = self;
+        let LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id } = host;
+        let us = |name: &LeaseName, id, of| ThisHost {
+            name: name.clone(),
+            id,
+            backend: network.backend.lease_type(),
+            network: of,
+            networks: HostNetworks::default(),
+        };
+        let setting_up = SettingUp { config, network, left };
+        let (stack, probed) =
+            setting_up.stack(us(&name, id, network.network), datapath, surroundings, tasks).await?;
+        for other in
+            Family::ALL.into_iter().filter(|other| network.networks().all(|it| it.family() != *other))
+        {
+            leftovers::remove(netlink, other, left, network.backend.vni(), network.nftables).await?;
+        }
+        setting_up.tell_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
+        let mut mtu = stack.datapath.mtu();
+        let mut source = stack.datapath.source();
+        let (mut stacks, mut probed) = (vec![stack], vec![probed]);
+        let mut ipv6 = None;
+        if let Some((second, half)) = second.zip(name.of_ipv6()) {
+            ipv6 = Some((second.settings.network, half.subnet));
+            let us = us(&half, second.id, second.settings.network);
+            let (stack, context) = setting_up.stack(us, second.datapath, second.surroundings, tasks).await?;
+            probed.push(context);
+            // Containers have one MTU for both.
+            mtu = mtu.min(stack.datapath.mtu());
+            source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
+            stacks.push(stack);
+        }
+        for context in &probed {
+            tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()));
+        }
+        let source = setting_up.shortcut(&stacks, source, tasks)?;
+        self.carries.send_replace(Some(Arc::clone(&source)));
+        let env =
+            SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
+        Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
+    }
+
+    /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will have.
+    pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
+        let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
+        write_atomically(file, &env.render())
+            .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
+        info!(file = %file.display(), "Wrote subnet file to {}", file.display());
+        let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
+        let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
+        cni::offer(self.config, offered, backend.is_encrypted(), tasks)
+    }
+
+    /// Starts to follow the leases and the kernel, and to answer `cli`. Returns the main loop, which programs the peers and says when the
+    /// host is `ready`.
+    pub(super) fn serve(
+        &self,
+        node: Node,
+        bridge: &str,
+        ready: watch::Sender<bool>,
+        is_ready: watch::Receiver<bool>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<MainLoop, DaemonError> {
+        let Self { config, registry, .. } = self;
+        let identities = self.identities(&node, bridge);
+        let Node { endpoint, upkeep, name, stacks, probed, env, source } = node;
+        let (updates, received) = mpsc::channel(UPDATES);
+        tasks.spawn(registry.clone().watch(updates));
+
+        let mut probers = Vec::new();
+        for (me, context) in identities.iter().zip(probed) {
+            tasks.spawn(probe::respond(me.clone(), context.heard.clone()));
+            let prober = Arc::new(Prober::new(me.clone(), context, Arc::clone(&source)));
+            tasks.spawn(probe::watch(Arc::clone(&prober)));
+            probers.push(prober);
+        }
+        let (keys, prefix) = (registry.keys().clone(), registry.prefix().to_owned());
+        let (asked, is_asked) = watch::channel(0);
+        tasks.spawn(probe::serve(keys.clone(), prefix.clone(), probers, asked));
+
+        let (device_changed, device_changes) = mpsc::channel(1);
+        for stack in &stacks {
+            let devices =
+                [stack.datapath.device(), &stack.surroundings.endpoint().external.name].map(str::to_owned);
+            tasks.spawn(watch_kernel(devices, device_changed.clone()));
+        }
+        let reporter = Reporter {
+            keys,
+            prefix,
+            me: identities[0].clone(),
+            ipv6: identities.get(1).cloned(),
+            netlink: Netlink::open()?.of(self.family()),
+            external: endpoint.external,
+            renew_margin: config.renew_margin,
+            certificate: config.tls.cert.clone(),
+            compare: device_changed,
+            compared: is_ready,
+        };
+        tasks.spawn(reporter.serve(is_asked));
+
+        let saver = Saver::new(config, env.render(), endpoint.public_ip);
+        Ok(MainLoop {
+            upkeep,
+            own: name,
+            stacks,
+            updates: received,
+            ready,
+            device_changes,
+            saver,
+            is_listed: false,
+        })
+    }
+
+    /// What probes and reports say of this host, for each family.
+    fn identities(&self, node: &Node, bridge: &str) -> Vec<Identity> {
+        let backend = &self.network.backend;
+        let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {
+            subnet: context.wanted.subnet,
+            public_ip: stack.surroundings.endpoint().public_ip,
+            hostname: sysctl::hostname(),
+            network: context.wanted.network,
+            vni: backend.vni(),
+            device: context.wanted.device,
+            wrapping: backend.wrapping(context.wanted.network.family()),
+            is_encrypted: backend.is_encrypted(),
+            mtu: node.env.mtu,
+            bridge: bridge.to_owned(),
+        };
+        node.stacks.iter().zip(&node.probed).map(identity).collect()
+    }
+}
