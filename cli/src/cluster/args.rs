@@ -6,8 +6,8 @@ use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use overlay::types::Subnet;
 
 use super::{
-    checks::{self, Finding},
-    files,
+    planning::checks::{self, Finding},
+    protocol::files,
 };
 use crate::{
     hosts::{self, Host},
@@ -18,11 +18,11 @@ use crate::{
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
-    pub(super) command: ClusterCommand,
+    pub(crate) command: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Makes the cluster, finishes it, or adds the hosts named
     #[command(after_help = "\
 Examples:
@@ -142,7 +142,7 @@ Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 no
 
 impl ClusterCommand {
     /// Which hosts it logs in to.
-    pub(super) fn hosts(&self) -> Option<&HostsArgs> {
+    pub(crate) fn hosts(&self) -> Option<&HostsArgs> {
         match self {
             Self::Up(UpArgs { change, .. })
             | Self::Replace { change, .. }
@@ -159,129 +159,129 @@ impl ClusterCommand {
 
 /// Which hosts.
 #[derive(Debug, Args)]
-pub(super) struct HostsArgs {
+pub(crate) struct HostsArgs {
     /// Hosts, as ssh takes them, beside those of the list
     #[arg(value_name = "HOST")]
-    pub(super) hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     /// Names some of the cluster's hosts, which are asked for the others
     #[arg(long, value_name = "FILE", default_value = "weft.hosts")]
-    pub(super) list: PathBuf,
+    pub(crate) list: PathBuf,
     /// Directory with store, overlayd and cli for the hosts, one for each kind of processor. Repeatable [default: that of this program]
     #[arg(long, value_name = "DIR")]
-    pub(super) programs: Vec<PathBuf>,
+    pub(crate) programs: Vec<PathBuf>,
     /// Pass over the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(checks::NAMES))]
-    pub(super) ignore: Vec<String>,
+    pub(crate) ignore: Vec<String>,
     /// How to print the result: simple, or json for scripts, which are not asked anything
     #[arg(long, short, value_enum, default_value_t, value_name = "FORMAT")]
-    pub(super) output: OutputFormat,
+    pub(crate) output: OutputFormat,
 }
 
 impl HostsArgs {
-    pub(super) fn ignores(&self, check: &str) -> bool {
+    pub(crate) fn ignores(&self, check: &str) -> bool {
         self.ignore.iter().any(|name| name == check)
     }
 
     /// Drops the problems that are to be ignored.
-    pub(super) fn drop_ignored(&self, found: &mut Vec<Finding>) {
+    pub(crate) fn drop_ignored(&self, found: &mut Vec<Finding>) {
         found.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
     }
 }
 
 /// What is decided without asking.
 #[derive(Debug, Args)]
-pub(super) struct ConsentArgs {
+pub(crate) struct ConsentArgs {
     /// Directory with ca-key.pem; for a new cluster also with ca.pem [default: below ~/.config/weft]
     #[arg(long, value_name = "DIR")]
-    pub(super) ca: Option<PathBuf>,
+    pub(crate) ca: Option<PathBuf>,
     /// Do not ask. Containers are stopped only with --restart-docker
     #[arg(long, short)]
-    pub(super) yes: bool,
+    pub(crate) yes: bool,
     /// With --yes: restart Docker also where containers run
     #[arg(long)]
-    pub(super) restart_docker: bool,
+    pub(crate) restart_docker: bool,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct UpArgs {
+pub(crate) struct UpArgs {
     #[command(flatten)]
-    pub(super) change: ChangeArgs,
+    pub(crate) change: ChangeArgs,
     #[command(flatten)]
-    pub(super) network: NetworkArgs,
+    pub(crate) network: NetworkArgs,
 }
 
 /// What a change of the cluster's hosts needs to know.
 #[derive(Debug, Args)]
-pub(super) struct ChangeArgs {
+pub(crate) struct ChangeArgs {
     #[command(flatten)]
-    pub(super) hosts: HostsArgs,
+    pub(crate) hosts: HostsArgs,
     /// Hosts with a member of the store, separated by commas [default: the first three, or the first of two]
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
-    pub(super) store: Vec<String>,
+    pub(crate) store: Vec<String>,
     /// Open the cluster's ports in ufw or firewalld, on hosts where they are shut
     #[arg(long)]
-    pub(super) open_ports: bool,
+    pub(crate) open_ports: bool,
     #[command(flatten)]
-    pub(super) consent: ConsentArgs,
+    pub(crate) consent: ConsentArgs,
 }
 
 /// The containers' network.
 #[derive(Debug, Default, Args)]
-pub(super) struct NetworkArgs {
+pub(crate) struct NetworkArgs {
     /// Addresses for containers, such as 10.77.0.0/16; without it, a network that no host uses
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
-    pub(super) network: Option<Subnet>,
+    pub(crate) network: Option<Subnet>,
     /// IPv6 addresses for the containers of a new cluster as well, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
-    pub(super) ipv6_network: Option<Subnet>,
+    pub(crate) ipv6_network: Option<Subnet>,
     /// Encrypt containers' packets between the hosts of a new cluster (WireGuard)
     #[arg(long)]
-    pub(super) encrypt: bool,
+    pub(crate) encrypt: bool,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct RenewArgs {
+pub(crate) struct RenewArgs {
     /// Make another CA. It takes no key of the old one, and every host must be reached
     #[arg(long)]
-    pub(super) new_ca: bool,
+    pub(crate) new_ca: bool,
     #[command(flatten)]
-    pub(super) upkeep: UpkeepArgs,
+    pub(crate) upkeep: UpkeepArgs,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct UpkeepArgs {
+pub(crate) struct UpkeepArgs {
     #[command(flatten)]
-    pub(super) hosts: HostsArgs,
+    pub(crate) hosts: HostsArgs,
     #[command(flatten)]
-    pub(super) consent: ConsentArgs,
+    pub(crate) consent: ConsentArgs,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct PackArgs {
+pub(crate) struct PackArgs {
     /// All hosts of the cluster, with their addresses
     #[arg(value_name = "NAME=ADDRESS", required = true, value_parser = host)]
-    pub(super) hosts: Vec<Host>,
+    pub(crate) hosts: Vec<Host>,
     /// Addresses for containers, which no host uses for anything else
     #[arg(long, value_name = "NETWORK", default_value = "172.17.0.0/16", value_parser = files::ipv4_network)]
-    pub(super) network: Subnet,
+    pub(crate) network: Subnet,
     /// IPv6 addresses for containers as well, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
-    pub(super) ipv6_network: Option<Subnet>,
+    pub(crate) ipv6_network: Option<Subnet>,
     /// Encrypt containers' packets between the hosts (WireGuard)
     #[arg(long)]
-    pub(super) encrypt: bool,
+    pub(crate) encrypt: bool,
     /// Directory with store, overlayd and cli for the hosts [default: that of this program]
     #[arg(long, value_name = "DIR")]
-    pub(super) programs: Option<PathBuf>,
+    pub(crate) programs: Option<PathBuf>,
     /// Directory for the files
     #[arg(long, value_name = "DIR", default_value = ".")]
-    pub(super) out: PathBuf,
+    pub(crate) out: PathBuf,
     /// Directory of the CA, which has ca.pem and ca-key.pem [default: below ~/.config/weft]
     #[arg(long, value_name = "DIR")]
-    pub(super) ca: Option<PathBuf>,
+    pub(crate) ca: Option<PathBuf>,
 }
 
-pub(super) fn host(text: &str) -> Result<Host, String> {
+pub(crate) fn host(text: &str) -> Result<Host, String> {
     let (name, address) = text.split_once('=').ok_or("write it as web1=192.168.31.63")?;
     if !hosts::is_name(name) {
         return Err(format!("{name:?} is no name of a host"));

@@ -24,7 +24,7 @@ use pki::{
 };
 use time::OffsetDateTime;
 
-use super::{credentials, files};
+use super::{planning::credentials, protocol::files};
 use crate::hosts::Host;
 
 /// The last line of a certificate.
@@ -33,10 +33,10 @@ const END: &str = "-----END CERTIFICATE-----\n";
 const FIRST_HOST: &str = "first-host";
 
 /// The directory that has this user's CAs, each in a directory of its own. `None` if the user has no home.
-pub(super) struct Folders(pub(super) Option<PathBuf>);
+pub(crate) struct Folders(pub(crate) Option<PathBuf>);
 
 impl Folders {
-    pub(super) fn of_user() -> Self {
+    pub(crate) fn of_user() -> Self {
         let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
         let dir =
             env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()).or_else(home);
@@ -50,7 +50,7 @@ impl Folders {
     }
 
     /// The directory with the key of the first of these CAs.
-    pub(super) fn folder_of(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
+    pub(crate) fn folder_of(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
         if let Some(given) = given {
             let key = &files_of(given)[1];
             ensure!(key.exists(), "--ca {}: there is no ca-key.pem", given.display());
@@ -73,12 +73,12 @@ impl Folders {
     }
 
     /// The CA that the hosts trust.
-    pub(super) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
+    pub(crate) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
         Authority::open(self.folder_of(trusted, given)?, trusted)
     }
 
     /// The CA in the `given` directory, or a new one.
-    pub(super) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
+    pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
         let Some(given) = given else { return self.create(first) };
         let there = files_of(given).iter().any(|file| file.exists());
         ensure!(there, "--ca {}: there is no ca.pem with its ca-key.pem", given.display());
@@ -86,7 +86,7 @@ impl Folders {
     }
 
     /// A new CA, in a new directory that is called like the cluster's first host. Any other may be another cluster's, or have a stolen key.
-    pub(super) fn create(&self, first: &Host) -> Result<Authority> {
+    pub(crate) fn create(&self, first: &Host) -> Result<Authority> {
         let folder = self.numbered(&first.name)?.find(|folder| !folder.exists()).context("a free name")?;
         disk::create_dir(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
@@ -104,7 +104,7 @@ impl Folders {
     }
 
     /// The newest CA of a cluster with the same first host, so that the files of `pack` fit those of an earlier time.
-    pub(super) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
+    pub(crate) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
         let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
         Ok(newest.filter(|folder| {
             let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
@@ -127,16 +127,16 @@ impl Folders {
 }
 
 /// A CA that can sign.
-pub(super) struct Authority {
+pub(crate) struct Authority {
     signer: issue::Authority,
     /// What hosts trust: its certificate, and that of the CA whose place it is taking.
-    pub(super) pem: String,
+    pub(crate) pem: String,
     folder: PathBuf,
 }
 
 impl Authority {
     /// The first of these CAs, whose key is in this directory.
-    pub(super) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
+    pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
         let key = &files_of(&folder)[1];
         let (secret, key_name) = (disk::read(key)?, key.display().to_string());
         let signer = issue::Authority::new(files::CA, trusted.as_bytes(), &key_name, &secret, now())?;
@@ -152,7 +152,7 @@ impl Authority {
     }
 
     /// The same CA with the same key, valid for another ten years, also if it has ended. What it has signed stays valid.
-    pub(super) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
+    pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
         let [certificate, key] = files_of(&folder);
         let (secret, key_name) = (disk::read(&key)?, key.display().to_string());
         let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
@@ -160,28 +160,28 @@ impl Authority {
         Self::read(folder)
     }
 
-    pub(super) fn own_certificate(&self) -> &str {
+    pub(crate) fn own_certificate(&self) -> &str {
         self.pem.split_inclusive(END).next().unwrap_or_default()
     }
 
     /// The same CA, while hosts also trust those whose place it takes. It is first, as the one by which the key is found.
-    pub(super) fn beside(self, others: &str) -> Self {
+    pub(crate) fn beside(self, others: &str) -> Self {
         let pem = if others.contains(&self.pem) { others.to_owned() } else { self.pem + others };
         Self { pem, ..self }
     }
 
     /// Where its key is.
-    pub(super) fn key(&self) -> PathBuf {
+    pub(crate) fn key(&self) -> PathBuf {
         files_of(&self.folder)[1].clone()
     }
 
     /// Whether an earlier release has signed with it, whose certificates name no host.
-    pub(super) fn is_of_earlier_release(&self) -> bool {
+    pub(crate) fn is_of_earlier_release(&self) -> bool {
         self.folder.join("issued").exists()
     }
 
     /// The certificate of this name for the key of a request. What stands in it is decided here.
-    pub(super) fn sign(
+    pub(crate) fn sign(
         &self,
         name: &str,
         host: &Host,
@@ -193,7 +193,7 @@ impl Authority {
 
     /// The same as earlier releases made it.
     #[cfg(test)]
-    pub(super) fn sign_without_id(&self, name: &str, host: &Host, request: &str) -> Result<String> {
+    pub(crate) fn sign_without_id(&self, name: &str, host: &Host, request: &str) -> Result<String> {
         self.sign_with(host, request, |spec| cluster::leaf(name, spec))
     }
 

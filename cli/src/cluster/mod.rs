@@ -1,62 +1,31 @@
 //! `cli cluster`: makes a cluster out of bare hosts, over SSH, and takes care of it.
 //!
-//! | phase | modules | pure |
+//! | folder | job | uses |
 //! |---|---|---|
-//! | inspect: log in to the hosts, and ask the store | [`survey`] | |
-//! | plan: which machine is which host, and what is to become of it | [`recognize`], [`layout`] | yes |
-//! | what is in the way, and what is left to do | [`checks`], [`obstacles`], [`plan`] | yes |
-//! | confirm | [`session`], [`screen`] | |
-//! | apply, verify | [`steps`], [`members`], [`certificates`], [`removal`] | |
+//! | [`commands`] | each command: inspect, plan, confirm, apply, verify | all below |
+//! | [`apply`] | the steps that change hosts and store | `planning`, [`remote`] |
+//! | [`transport`] | reaches the hosts by `ssh` | `planning`, [`remote`] |
+//! | [`host`] | runs as root on each host, and answers requests | `planning` |
+//! | [`planning`] | what is in the way, and what is left to do; pure | `protocol` |
+//! | [`protocol`] | requests, answers, and the files of a host | |
 //!
-//! [`up`], [`upkeep`], [`backup`], [`restore`], [`down`] and [`check`] are the commands.
-//! They reach hosts and store only through the trait [`remote::Remote`]: really by
-//! [`over_ssh`], which runs [`host`] as root on each host, and in tests by a seeded model.
+//! The commands reach hosts and store only through the trait [`remote::Remote`]: really by [`transport`], and in tests by a seeded model.
 //!
 //! The store has the list of hosts ([`crate::hosts::Roster`]), which is changed before they are. Only the hosts know how far they are. So a
 //! command that was cut off is run again, by any admin, and does what is missing.
 
-mod address;
+mod apply;
 mod args;
 mod authority;
-mod backup;
-mod certificates;
-mod check;
-mod checked;
-mod checks;
-mod connection;
-mod credentials;
-mod docker;
-mod dockerd;
-mod down;
-mod files;
+mod commands;
 pub(crate) mod host;
-mod journal;
-mod layout;
-mod members;
 #[cfg(test)]
 mod model;
-mod obstacles;
-mod operations;
-mod over_ssh;
-mod pack;
-mod plan;
-mod ports;
-mod programs;
-mod recognize;
+mod planning;
+mod protocol;
 mod remote;
-mod removal;
-mod restore;
 mod screen;
-mod session;
-mod ssh;
-mod steps;
-mod store_wire;
-mod survey;
-mod target;
-mod tunnel;
-mod up;
-mod upkeep;
-mod wire;
+mod transport;
 
 use anyhow::Result;
 
@@ -64,12 +33,11 @@ pub(crate) use self::args::ClusterArgs;
 use self::{
     args::{ClusterCommand, NetworkArgs},
     authority::Folders,
-    layout::Departure,
-    over_ssh::OverSsh,
-    programs::Programs,
+    commands::{backup, check, down, pack, restore, session::Session, up, upkeep},
+    planning::layout::Departure,
     remote::Remote,
     screen::Screen,
-    session::Session,
+    transport::{over_ssh::OverSsh, programs::Programs},
 };
 use crate::{exit::Exit, hosts};
 

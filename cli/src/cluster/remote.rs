@@ -6,23 +6,23 @@ use anyhow::Result;
 use overlay::types::Subnet;
 
 use super::{
-    checks::InspectedHost,
-    docker,
-    ports::Sent,
-    store_wire::{StoreChange, StoreState},
-    wire::{Firewall, Output},
+    planning::{checks::InspectedHost, docker, ports::Sent},
+    protocol::{
+        store_wire::{StoreChange, StoreState},
+        wire::{Firewall, Output},
+    },
 };
 use crate::hosts::Host;
 
 /// One of Weft's services on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Service {
+pub(crate) enum Service {
     Store,
     Overlayd,
 }
 
 impl Service {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Store => "store",
             Self::Overlayd => "overlayd",
@@ -32,7 +32,7 @@ impl Service {
 
 /// A change of one host. Each can be made again.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Operation<'a> {
+pub(crate) enum Operation<'a> {
     /// Opens its ports, and lets these networks of containers pass.
     OpenPorts(Firewall, &'a [Subnet]),
     /// Installs the programs, and what belongs to them.
@@ -68,7 +68,7 @@ pub(super) enum Operation<'a> {
 
 /// What a host can tell about the cluster, for people.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Diagnosis<'a> {
+pub(crate) enum Diagnosis<'a> {
     /// What `cli health` says in this format.
     Health(&'a str),
     /// What `cli ping-mesh` says in this format.
@@ -79,10 +79,10 @@ pub(super) enum Diagnosis<'a> {
 
 /// What a backup has.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BackupSummary {
+pub(crate) struct BackupSummary {
     /// The keys of the v3 API.
-    pub(super) keys: u64,
-    pub(super) revision: i64,
+    pub(crate) keys: u64,
+    pub(crate) revision: i64,
 }
 
 impl fmt::Display for BackupSummary {
@@ -92,7 +92,7 @@ impl fmt::Display for BackupSummary {
 }
 
 /// The hosts, and the store through them. All but [`Self::inspect`] take hosts that were inspected.
-pub(super) trait Remote {
+pub(crate) trait Remote {
     /// Logs in to these hosts, unless that is done, and looks at them. An error is the reason in words.
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>>;
 

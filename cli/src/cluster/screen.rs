@@ -17,10 +17,10 @@ use serde::Serialize;
 use serde_json::Value;
 use store_client::Printable;
 
-use super::checks::Finding;
+use super::planning::checks::Finding;
 use crate::output::{OutputFormat, print_json};
 
-pub(super) struct Screen {
+pub(crate) struct Screen {
     started: Instant,
     /// What a script gets. `None` for people.
     report: Option<Mutex<Report>>,
@@ -49,13 +49,13 @@ struct Step {
 }
 
 impl Screen {
-    pub(super) fn new(format: OutputFormat) -> Self {
+    pub(crate) fn new(format: OutputFormat) -> Self {
         let report = (format == OutputFormat::Json).then(Mutex::default);
         Self { started: Instant::now(), report, is_waiting: AtomicBool::new(false) }
     }
 
     /// How the programs that are asked about the cluster are to answer.
-    pub(super) fn format(&self) -> &'static str {
+    pub(crate) fn format(&self) -> &'static str {
         if self.report.is_some() { "json" } else { "simple" }
     }
 
@@ -73,25 +73,25 @@ impl Screen {
     }
 
     /// Prints lines as they are.
-    pub(super) fn print(&self, text: &str) {
+    pub(crate) fn print(&self, text: &str) {
         self.tell(text, |report| report.notes.push(text.to_owned()));
     }
 
     /// Tells what is going to be done, a line for each thing.
-    pub(super) fn to_do(&self, text: &str) {
+    pub(crate) fn to_do(&self, text: &str) {
         let lines = text.lines().map(|line| line.trim().to_owned());
         self.tell(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
     }
 
     /// Tells that a step is done.
-    pub(super) fn step(&self, text: &str) {
+    pub(crate) fn step(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs_f64();
         let step = Step { seconds: (seconds * 10.0).round() / 10.0, text: text.to_owned() };
         self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
     /// Says on a terminal what is waited for, until the next line.
-    pub(super) fn wait(&self, text: &str) {
+    pub(crate) fn wait(&self, text: &str) {
         let mut out = io::stdout();
         if self.report.is_none() && out.is_terminal() {
             self.is_waiting.store(true, Ordering::Relaxed);
@@ -102,7 +102,7 @@ impl Screen {
     }
 
     /// Prints what a program has said about the cluster, in the [`Self::format`] that was asked for.
-    pub(super) fn answer(&self, name: &'static str, text: &str) {
+    pub(crate) fn answer(&self, name: &'static str, text: &str) {
         let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
         self.tell(text.trim_end(), |report| {
             report.answers.insert(name, value());
@@ -110,7 +110,7 @@ impl Screen {
     }
 
     /// Prints how many hosts were looked at, and what was found.
-    pub(super) fn findings(&self, hosts: usize, found: &[Finding]) {
+    pub(crate) fn findings(&self, hosts: usize, found: &[Finding]) {
         let seconds = self.started.elapsed().as_secs_f64();
         let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
         let problems = found.iter().filter(|finding| finding.is_problem).count();
@@ -127,7 +127,7 @@ impl Screen {
     }
 
     /// Prints findings, a line for each.
-    pub(super) fn found<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
+    pub(crate) fn found<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
         for finding in found {
             let text = format!("  {}: {}", finding.host, finding.text);
             self.tell(&text, |report| report.findings.push(finding.clone()));
@@ -135,7 +135,7 @@ impl Screen {
     }
 
     /// Asks whether to go on. `None` if there is nobody to ask.
-    pub(super) fn ask(&self) -> io::Result<Option<bool>> {
+    pub(crate) fn ask(&self) -> io::Result<Option<bool>> {
         if self.report.is_some() || !io::stdin().is_terminal() {
             return Ok(None);
         }
@@ -149,7 +149,7 @@ impl Screen {
 
     /// What a script would get, as far as that is new since the last call.
     #[cfg(test)]
-    pub(super) fn take_lines(&self) -> Vec<String> {
+    pub(crate) fn take_lines(&self) -> Vec<String> {
         let Some(report) = &self.report else { return Vec::new() };
         let Report { findings, to_do, steps, notes, .. } =
             std::mem::take(&mut *report.lock().unwrap_or_else(PoisonError::into_inner));
@@ -158,7 +158,7 @@ impl Screen {
     }
 
     /// Prints what a script is waiting for.
-    pub(super) fn end(&self) -> io::Result<()> {
+    pub(crate) fn end(&self) -> io::Result<()> {
         let Some(report) = &self.report else { return Ok(()) };
         print_json(&mut io::stdout(), &*report.lock().unwrap_or_else(PoisonError::into_inner))
     }

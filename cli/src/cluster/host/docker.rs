@@ -16,10 +16,12 @@ use serde_json::Value;
 use super::run::{LIMIT, output, said};
 use crate::{
     cluster::{
-        checked::last_line,
-        dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
-        files,
-        wire::{Docker, DockerOption},
+        planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
+        protocol::{
+            checked::last_line,
+            files,
+            wire::{Docker, DockerOption},
+        },
     },
     replace::replace,
 };

@@ -27,9 +27,11 @@ use super::{
     run::{LIMIT, output, said},
 };
 use crate::cluster::{
-    files::{self, SEEN, sha256},
-    ports,
-    wire::{Address, Facts, Firewall, Installed, Port, Tunnel},
+    planning::ports,
+    protocol::{
+        files::{self, SEEN, sha256},
+        wire::{Address, Facts, Firewall, Installed, Port, Tunnel},
+    },
 };
 
 /// That of a network which `cli cluster` has configured.

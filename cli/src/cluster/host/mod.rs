@@ -43,9 +43,11 @@ use tokio::{
 };
 
 use super::{
-    files,
+    protocol::{
+        files,
+        wire::{Answer, READY, Request},
+    },
     screen::Screen,
-    wire::{Answer, READY, Request},
 };
 use crate::{exit::Exit, output::OutputFormat};
 

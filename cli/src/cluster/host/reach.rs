@@ -17,8 +17,8 @@ use tokio::{
 };
 
 use crate::cluster::{
-    ports,
-    wire::{Port, Reached, Target},
+    planning::ports,
+    protocol::wire::{Port, Reached, Target},
 };
 
 /// How long an answer is waited for.

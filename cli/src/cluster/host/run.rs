@@ -4,7 +4,7 @@ use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context as _, Result};
 
-use crate::cluster::wire::Output;
+use crate::cluster::protocol::wire::Output;
 
 /// How long a program may take that only tells something.
 pub(super) const LIMIT: Duration = Duration::from_secs(10);

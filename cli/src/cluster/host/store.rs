@@ -27,7 +27,7 @@ use store_client::{ClientError, Config, Node, TlsFiles, v3::Client};
 use tokio::time::timeout;
 
 use crate::{
-    cluster::{
+    cluster::protocol::{
         files,
         store_wire::{Enforces, Member, StoreChange, StoreState},
     },

@@ -11,12 +11,12 @@ use tokio::{
 use super::{answer, inspect::facts, reach::Answering, store::Backup};
 use crate::{
     cluster::{
-        checks::{self, InspectedHost},
-        hosts,
+        planning::checks::{self, InspectedHost},
+        protocol::wire::{Output, Request},
         screen::Screen,
-        wire::{Output, Request},
     },
     exit::Exit,
+    hosts,
     output::OutputFormat,
 };
 

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use super::{Scene, world::Release};
 use crate::{
-    cluster::files,
+    cluster::protocol::files,
     exit::Exit::{Failure, Success, Unchanged},
     hosts,
 };

@@ -25,7 +25,11 @@ use self::{
     admin::{Admin, Command},
     world::{Disk, Release, World, identity},
 };
-use super::{files, members, steps, target::Target};
+use super::{
+    apply::{members, steps},
+    planning::{checks::InspectedHost, credentials::Credentials, dockerd, target::Target},
+    protocol::files,
+};
 use crate::{
     exit::Exit,
     hosts::{self, Entry, Host},
@@ -169,12 +173,8 @@ impl Scene {
                 let request = world.signing_request(at, &key);
                 world.write(at, &certificate, &authority.sign_without_id(name, host, &request).unwrap());
             }
-            let machine = super::checks::InspectedHost { facts: world.facts(at), ..Default::default() };
-            let target = Target::new(
-                &Entry::founding(host.clone()),
-                machine,
-                super::credentials::Credentials::default(),
-            );
+            let machine = InspectedHost { facts: world.facts(at), ..Default::default() };
+            let target = Target::new(&Entry::founding(host.clone()), machine, Credentials::default());
             for (path, _, contents) in steps::settings(&target, &list) {
                 world.write(at, path, &contents);
             }
@@ -191,7 +191,7 @@ impl Scene {
         let mut world = self.world();
         for (at, host) in list.iter().enumerate() {
             world.computers[at].disk.programs = Some(Release::Earlier);
-            world.write(at, super::dockerd::DROP_IN, "[Service]");
+            world.write(at, dockerd::DROP_IN, "[Service]");
             if host.is_store {
                 world.start_store(at);
             }

@@ -144,7 +144,7 @@ fn a_restore_with_most_members_lost_can_be_cut_off() {
         scene.world().computers[0].is_on = false;
         scene.reinstall(2);
         let has_ended = scene.cut_off(&restore, steps, |scene| assert_refused(scene, &removed));
-        if !scene.world().computers[1].file(crate::cluster::files::JOURNAL).is_empty() {
+        if !scene.world().computers[1].file(crate::cluster::protocol::files::JOURNAL).is_empty() {
             scene.expect(0, "up", Unchanged, "a restore is not finished");
         }
         if !has_ended {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{Scene, admin::Command};
-use crate::{cluster::files, exit::Exit, hosts};
+use crate::{cluster::protocol::files, exit::Exit, hosts};
 
 const COMPUTERS: u8 = 6;
 const COMMANDS: usize = 10;

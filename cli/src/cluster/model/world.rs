@@ -18,12 +18,13 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     cluster::{
-        credentials::certificates,
-        dockerd, files,
-        plan::VERSION,
+        planning::{credentials::certificates, dockerd, plan::VERSION},
+        protocol::{
+            files,
+            store_wire::{Enforces, Member, StoreChange, StoreState},
+            wire::{Address, Facts, Installed},
+        },
         remote::{Operation, Service},
-        store_wire::{Enforces, Member, StoreChange, StoreState},
-        wire::{Address, Facts, Installed},
     },
     hosts::{self, Roster},
 };

@@ -1,0 +1,194 @@
+//! Takes hosts and keys out of the cluster. A certificate is called revoked when every member has been seen to refuse it.
+
+use anyhow::Result;
+use pki::identity::{KeyHash, Revocation};
+
+use super::steps::Cluster;
+use crate::{
+    cluster::{
+        planning::{obstacles, target::Target},
+        protocol::{
+            files,
+            store_wire::{Enforces, Member, StoreChange},
+        },
+        remote::{Operation, Remote},
+    },
+    hosts::{Entry, Leaver, Roster},
+    output::with_causes,
+};
+
+/// How long members may take to learn of a revocation, in seconds.
+const SPREAD_S: u64 = 5;
+
+impl<R: Remote> Cluster<'_, R> {
+    /// Removes the members, files, certificates and leases of the hosts that leave. Returns those whose member is gone.
+    pub(crate) async fn dismiss(&mut self) -> Result<Vec<Leaver>> {
+        let mut leavers = self.roster.leaving.clone();
+        if leavers.is_empty() {
+            return Ok(leavers);
+        }
+        // Those that still work are needed for a majority until the others are gone.
+        let store = self.read_store().await?;
+        leavers.sort_by_key(|leaver| {
+            store.members.iter().any(|member| Some(member.id) == leaver.member && member.is_serving)
+        });
+        let mut dismissed = Vec::new();
+        for leaver in leavers {
+            match self.dismiss_one(&leaver).await {
+                Ok(()) => dismissed.push(leaver),
+                Err(error) => self.fail(&format!(
+                    "{} is not out of the cluster yet: {}. When that is fixed, run `cli cluster up`",
+                    leaver.entry.host.name,
+                    with_causes(&error)
+                )),
+            }
+        }
+        Ok(dismissed)
+    }
+
+    async fn dismiss_one(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
+        if let Some(id) = member {
+            self.remove_member(*id).await?;
+        }
+        let revocations = self.roster.revocations_of(entry);
+        self.revoke(revocations.clone()).await?;
+        if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
+            self.put_aside(target, Operation::PutAllAside).await?;
+        }
+        // A host that has its address now takes over its subnet.
+        let address = entry.host.reached_at();
+        if self.roster.hosts.iter().all(|other| other.host.reached_at() != address) {
+            self.change_store(StoreChange::DeleteLeases {
+                address: address.into(),
+                certificates: revocations,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Tells the store, if a member's release can listen. Otherwise [`Self::doubts`] says why it has not.
+    pub(crate) async fn revoke(&self, revocations: Vec<Revocation>) -> Result<()> {
+        let members = self.read_store().await?.members;
+        if members
+            .iter()
+            .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::Nothing))
+        {
+            self.change_store(StoreChange::Revoke { revocations }).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts aside what hosts that join have from an earlier time.
+    pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
+        for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
+        {
+            let done = if has_store {
+                self.put_aside(&target, Operation::PutAllAside).await
+            } else {
+                target.apply(self.remote, Operation::PutAllAside).await
+            };
+            if let Err(why) = done.map_err(|error| with_causes(&error)) {
+                self.each(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}"))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks every member whether it refuses these certificates. Returns for each that does not why, and what to do.
+    pub(crate) async fn doubts(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
+        let end = self.remote.elapsed_s() + SPREAD_S;
+        loop {
+            let mut members = self.read_store().await?.members;
+            members.retain(|member| !revocations.iter().all(|one| member.refuses(one)));
+            if members.is_empty() || self.remote.elapsed_s() >= end {
+                return Ok(members.iter().map(|member| self.doubt(member)).collect());
+            }
+            self.remote.pause().await;
+        }
+    }
+
+    fn doubt(&self, member: &Member) -> String {
+        let is_its = |entry: &&Entry| member.peer_urls.contains(&files::peer_url(entry.host.reached_at()));
+        let host = self.roster.hosts.iter().find(is_its);
+        let name =
+            host.map_or_else(|| format!("the member {:x}", member.id), |entry| entry.host.name.clone());
+        match member.enforces {
+            Enforces::Unknown => {
+                format!("{name} does not answer: run `cli cluster up` when it is back, or replace it")
+            }
+            Enforces::TooOld => {
+                format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
+            }
+            Enforces::Nothing => format!(
+                "{name} serves clients without a certificate: see to ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
+                files::STORE_ENV
+            ),
+            Enforces::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),
+        }
+    }
+
+    /// Tells which of these hosts every member refuses, and takes those out of the roster.
+    pub(crate) async fn verify_removals(&mut self, dismissed: &[Leaver]) -> Result<()> {
+        for Leaver { entry, .. } in dismissed {
+            let name = &entry.host.name;
+            let has_heir =
+                self.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+            let who = if has_heir { format!("the earlier installation of {name}") } else { name.clone() };
+            let doubts = self.doubts(&self.roster.revocations_of(entry)).await?;
+            if !doubts.is_empty() {
+                let doubts = doubts.join("\n  ");
+                self.fail(&format!("{who} is no longer in the cluster, but its certificates may still be accepted:\n  {doubts}"));
+                continue;
+            }
+            let is_complete = self.roster.can_revoke(entry);
+            if is_complete {
+                self.screen.step(&format!(
+                    "{who} is no longer in the cluster. Its certificates are revoked at every member"
+                ));
+            } else {
+                self.fail(&format!("{who}: {}", obstacles::UNREVOKED));
+            }
+            self.update_roster(|roster: &mut Roster| {
+                roster.leaving.retain(|leaver| leaver.entry.id != entry.id);
+                roster.unrevoked.extend((!is_complete).then(|| name.clone()));
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Revokes the keys that nodes had before, whose overlayd has been restarted with the new one.
+    pub(crate) async fn revoke_old_keys(&mut self) -> Result<()> {
+        for Target { id, host, credentials, .. } in
+            self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
+        {
+            let Some(entry) = self.roster.entry(id) else { continue };
+            let old: Vec<KeyHash> = entry.keys.difference(&credentials.keys()).copied().collect();
+            let own = old.iter().filter(|key| !self.roster.is_shared(key, id));
+            let revocations: Vec<Revocation> = own.copied().map(Revocation::Key).collect();
+            self.revoke(revocations.clone()).await?;
+            let doubts = self.doubts(&revocations).await?;
+            let name = &host.name;
+            if !doubts.is_empty() {
+                self.fail(&format!(
+                    "{name} has a new key, but the old one may still be accepted:\n  {}",
+                    doubts.join("\n  ")
+                ));
+                continue;
+            }
+            self.screen.step(&if revocations.len() == old.len() {
+                format!("{name} may only do what overlayd needs. Its old key is revoked at every member")
+            } else {
+                format!("{name} has a new key. The old one stays valid, because another host has it too")
+            });
+            self.update_roster(|roster: &mut Roster| {
+                if let Some(entry) = roster.entry_mut(id) {
+                    entry.keys.retain(|key| !old.contains(key));
+                }
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,387 @@
+//! The cluster while it is changed, and the steps that its hosts have in common. Each can be done again, and does nothing where it is done.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures_util::future::join_all;
+use overlay::types::Subnet;
+
+use crate::{
+    cluster::{
+        planning::{checks::Finding, layout::Layout, plan::newest_crl, ports, target::Target, tunnel},
+        protocol::{
+            files,
+            store_wire::{StoreChange, StoreState},
+            wire::Output,
+        },
+        remote::{Diagnosis, Operation, Remote, Service},
+        screen::Screen,
+    },
+    exit::Exit,
+    hosts::{self, Host, Roster},
+    output::with_causes,
+};
+
+/// How long the store is asked again while it may be electing a leader, in seconds.
+const RETRY_S: u64 = 15;
+
+/// All that the steps know.
+pub(crate) struct Cluster<'a, R> {
+    pub(crate) remote: &'a R,
+    pub(crate) screen: &'a Screen,
+    /// Every host, reached or not.
+    pub(crate) roster: Roster,
+    /// The revision of the roster from which the plan was made.
+    revision: i64,
+    /// The hosts that are still worked on.
+    pub(crate) targets: Vec<Target>,
+    /// The hosts that leave, and still have their files.
+    pub(crate) departures: Vec<Target>,
+    /// Where the store is asked while it does not listen at its usual URLs.
+    pub(crate) only_endpoint: Option<String>,
+    /// The hosts on which a step has failed.
+    pub(crate) unfinished: BTreeSet<String>,
+    /// Something else was not achieved, which has been told.
+    pub(crate) has_failed: bool,
+}
+
+pub(crate) fn on_hosts(count: usize) -> String {
+    if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
+}
+
+impl Target {
+    pub(crate) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
+        remote.apply(&self.host, &self.machine, operation).await
+    }
+
+    /// Replaces a file of the host, unless it has these contents.
+    pub(crate) async fn write(
+        &mut self,
+        remote: &impl Remote,
+        path: &str,
+        mode: u32,
+        contents: &str,
+    ) -> Result<()> {
+        if self.machine.file(path) != Some(contents) {
+            self.apply(remote, Operation::Write { path, mode, contents }).await?;
+            self.machine.facts.weft.files.insert(path.to_owned(), contents.to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl<'a, R: Remote> Cluster<'a, R> {
+    pub(crate) fn new(remote: &'a R, screen: &'a Screen, layout: &Layout) -> Self {
+        Self {
+            remote,
+            screen,
+            roster: layout.roster.clone(),
+            revision: layout.store.revision,
+            targets: layout.targets.clone(),
+            departures: layout.departures.clone(),
+            only_endpoint: None,
+            unfinished: BTreeSet::new(),
+            has_failed: false,
+        }
+    }
+
+    /// Does something on all hosts that have such work, at once. One that fails is told, and left out from then on. Returns how many did it.
+    ///
+    /// # Errors
+    /// No host is left.
+    pub(crate) async fn each(
+        &mut self,
+        has_work: impl Fn(&Target) -> bool,
+        step: impl AsyncFn(&mut Target) -> Result<()>,
+    ) -> Result<usize> {
+        let attempts = self
+            .targets
+            .iter_mut()
+            .map(async |target| if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) });
+        let mut done = join_all(attempts).await.into_iter();
+        let mut count = 0;
+        let (screen, unfinished) = (self.screen, &mut self.unfinished);
+        self.targets.retain(|target| match done.next() {
+            Some(Err(error)) => {
+                screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                unfinished.insert(target.host.name.clone());
+                false
+            }
+            worked => {
+                count += usize::from(matches!(worked, Some(Ok(true))));
+                true
+            }
+        });
+        ensure!(
+            !self.targets.is_empty(),
+            "every host has failed. Run the same command again when this is fixed"
+        );
+        Ok(count)
+    }
+
+    /// Tells what was not achieved. The command goes on, and ends with exit code 1.
+    pub(crate) fn fail(&mut self, text: &str) {
+        self.screen.step(text);
+        self.has_failed = true;
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        if let Some(url) = &self.only_endpoint {
+            return vec![url.clone()];
+        }
+        let mut urls = files::client_urls(&self.roster.list());
+        // While the store is stopped, the roster may be out of date.
+        for target in self.targets.iter().filter(|target| target.machine.has_data()) {
+            let url = files::client_url(target.host.reached_at());
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
+
+    /// Asks the store through the first host that gets an answer.
+    pub(crate) async fn ask<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+        let mut admins: Vec<&Target> =
+            self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
+        admins.sort_by_key(|target| !target.machine.has_data());
+        let (endpoints, mut failure) =
+            (self.endpoints(), anyhow!("no host with a member of the store is left to ask"));
+        for target in admins {
+            match question(target, &endpoints).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => failure = error.context(target.host.name.clone()),
+            }
+        }
+        Err(failure)
+    }
+
+    /// The same, again and again for a while.
+    async fn insist<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+        let end = self.remote.elapsed_s() + RETRY_S;
+        loop {
+            match self.ask(&question).await {
+                Err(_) if self.remote.elapsed_s() < end => self.remote.pause().await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// The store as a majority confirms it.
+    pub(crate) async fn read_store(&self) -> Result<StoreState> {
+        self.insist(async |through, endpoints| {
+            let store = self.remote.read_store(&through.machine, endpoints).await?;
+            ensure!(store.has_majority, "no majority of the store's members answers");
+            Ok(store)
+        })
+        .await
+    }
+
+    pub(crate) async fn change_store(&self, change: StoreChange) -> Result<bool> {
+        self.insist(async |through, endpoints| {
+            self.remote.change_store(&through.machine, endpoints, &change).await
+        })
+        .await
+    }
+
+    /// Writes the roster of the plan, unless somebody has changed the one from which that was made.
+    pub(crate) async fn record_roster(&self) -> Result<()> {
+        self.roster.check().map_err(|why| anyhow!("the list of hosts is left as it is: {why}"))?;
+        let json = self.roster.to_json();
+        let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
+        // Only the answer to an earlier attempt may have been lost.
+        if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
+            bail!(
+                "somebody else has changed the list of hosts meanwhile. Run the same command again, which plans anew"
+            );
+        }
+        Ok(())
+    }
+
+    /// Records what has been achieved, in whichever roster the store has by now.
+    pub(crate) async fn update_roster(&mut self, update: impl Fn(&mut Roster)) -> Result<()> {
+        const ATTEMPTS: usize = 10;
+        let before = self.roster.clone();
+        update(&mut self.roster);
+        if self.roster == before {
+            return Ok(());
+        }
+        for _ in 0..ATTEMPTS {
+            let StoreState { roster, revision, .. } = self.read_store().await?;
+            let json = roster.context("somebody has deleted the store's list of hosts")?;
+            let mut roster =
+                Roster::parse(&json).map_err(|why| anyhow!("the store's list of hosts: {why}"))?;
+            update(&mut roster);
+            if self.change_store(StoreChange::Roster { json: roster.to_json(), revision }).await? {
+                return Ok(());
+            }
+        }
+        bail!("somebody else keeps changing the list of hosts. Run the same command again")
+    }
+
+    /// Opens ports in the hosts' firewalls, and tests them again. Returns what that finds, and updates the longest packet between hosts.
+    pub(crate) async fn open_ports(
+        &mut self,
+        networks: &[Subnet],
+        path_mtu: &mut Option<u16>,
+    ) -> Result<Vec<Finding>> {
+        let remote = self.remote;
+        let open = async |target: &mut Target| match target.work.open {
+            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, networks)).await,
+            None => Ok(()),
+        };
+        let count = self.each(|target| target.work.open.is_some(), open).await?;
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
+        let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
+        let sent = remote.test_ports(&machines).await?;
+        let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
+        let mut found = ports::findings(&machines, &sent);
+        // The same length was told before.
+        found.retain(|finding| finding.is_problem || known != *path_mtu);
+        Ok(found)
+    }
+
+    /// Installs the programs where they are missing.
+    pub(crate) async fn install(&mut self) -> Result<()> {
+        let remote = self.remote;
+        if self.targets.iter().any(|target| target.work.install) {
+            self.screen.wait("copying the programs");
+        }
+        let count = self
+            .each(|target| target.work.install, async |target| target.apply(remote, Operation::Install).await)
+            .await?;
+        if count > 0 {
+            self.screen.step(&format!("the programs are on {}", on_hosts(count)));
+        }
+        Ok(())
+    }
+
+    /// Writes where the store is, and which hosts there are.
+    pub(crate) async fn write_settings(&mut self) -> Result<()> {
+        let (remote, all) = (self.remote, self.roster.list());
+        let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
+        let write = async |target: &mut Target| {
+            if let Some(crl) = &crl {
+                target.write(remote, files::CRL, 0o644, crl).await?;
+            }
+            for (path, mode, contents) in settings(target, &all) {
+                target.write(remote, path, mode, &contents).await?;
+            }
+            Ok(())
+        };
+        self.each(|target| target.work.settings || target.work.list, write).await.map(drop)
+    }
+
+    /// Starts overlayd where it does not run, or where its settings or its key have changed.
+    pub(crate) async fn start_overlay(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let is_due = |Target { work, .. }: &Target| {
+            work.start_overlayd || work.settings || work.limit || work.revoke_old_keys
+        };
+        if self.targets.iter().any(is_due) {
+            self.screen.wait("waiting until every host has a subnet");
+        }
+        let start = async |target: &mut Target| {
+            target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+            target.apply(remote, Operation::VerifyTunnel).await
+        };
+        let count = self.each(is_due, start).await?;
+        if count > 0 {
+            self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
+        }
+        Ok(())
+    }
+
+    /// Gives Docker the host's subnet, on one host after the other. A host on which that fails can still reach the store.
+    pub(crate) async fn configure_docker(&mut self) {
+        for target in &self.targets {
+            if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
+                self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                self.unfinished.insert(target.host.name.clone());
+            }
+        }
+    }
+
+    async fn diagnose(&self, what: Diagnosis<'_>) -> Result<Output> {
+        self.ask(async |through, endpoints| self.remote.diagnose(&through.machine, endpoints, what).await)
+            .await
+    }
+
+    /// Tests all paths between the hosts.
+    pub(crate) async fn test_paths(&mut self) -> Result<()> {
+        if self.roster.hosts.len() < 2 {
+            return Ok(());
+        }
+        self.screen.wait("testing whether the hosts reach each other");
+        let format = self.screen.format();
+        let output = self.diagnose(Diagnosis::Mesh(format)).await?;
+        self.has_failed |= output.code != Some(0);
+        match output.stdout.lines().last() {
+            _ if format == "json" => self.screen.answer("mesh", &output.stdout),
+            Some(line) if output.code == Some(0) => self.screen.step(line),
+            _ => {
+                self.fail("not all hosts reach each other:");
+                self.screen.print((output.stdout + &output.stderr).trim_end());
+            }
+        }
+        Ok(())
+    }
+
+    /// Shows what `cli health` says.
+    pub(crate) async fn show_health(&mut self) -> Result<()> {
+        let health = self.diagnose(Diagnosis::Health(self.screen.format())).await?;
+        self.has_failed |= health.code != Some(0);
+        self.screen.answer("health", &(health.stdout + &health.stderr));
+        Ok(())
+    }
+
+    /// Ends a command that has nothing more to do on the hosts that were reached, and names the others.
+    pub(crate) fn end(&self) -> Exit {
+        let is_away = |entry: &&hosts::Entry| {
+            !self.targets.iter().any(|target| target.id == entry.id)
+                && !self.unfinished.contains(&entry.host.name)
+        };
+        let away: Vec<&str> =
+            self.roster.hosts.iter().filter(is_away).map(|entry| entry.host.name.as_str()).collect();
+        if !away.is_empty() {
+            self.screen.print(&format!(
+                "not reached: {}. Run the same command again when they are back",
+                away.join(", ")
+            ));
+        }
+        if away.is_empty() && self.unfinished.is_empty() && !self.has_failed {
+            Exit::Success
+        } else {
+            Exit::Failure
+        }
+    }
+}
+
+/// The files that say where the store is, and which hosts there are, with their modes. What operators have set there stays.
+pub(crate) fn settings(
+    Target { host, machine, .. }: &Target,
+    all: &[Host],
+) -> Vec<(&'static str, u32, String)> {
+    let overlayd =
+        machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../packaging/overlayd.env"));
+    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
+    variables.extend(tunnel::settings(host, &machine.facts));
+    let [name, file] = files::CNI_CONF;
+    if machine.facts.docker.is_none()
+        && machine.facts.has_other_runtime
+        && files::variable(overlayd, name).is_none()
+    {
+        variables.push((name, file.to_owned()));
+    }
+    let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
+    if host.is_store {
+        let cli = machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../../packaging/weft-cli.sh"));
+        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all)));
+        all_files.push((files::CLI_ENV, 0o644, cli));
+    }
+    all_files.push((files::HOSTS, 0o644, hosts::print(all)));
+    all_files
+}

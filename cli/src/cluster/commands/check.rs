@@ -1,0 +1,47 @@
+//! `cli cluster check`: says what is wrong, and changes nothing.
+
+use anyhow::Result;
+
+use super::{session::Session, survey};
+use crate::{
+    cluster::{
+        apply::steps::Cluster,
+        planning::{
+            checks,
+            layout::{Status, Wishes},
+            obstacles,
+            plan::{self, VERSION},
+        },
+        remote::Remote,
+    },
+    exit::Exit,
+};
+
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
+    let wishes = Wishes { may_add: true, ..Wishes::default() };
+    let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+    let mut found = layout.findings.clone();
+    found.extend(checks::versions(&layout.machines(), VERSION, false));
+    found.extend(obstacles::lost_data(&layout));
+    match layout.status {
+        Status::Stopped if !layout.survey.machines.is_empty() => found.push(obstacles::stopped(&layout)),
+        Status::Stopped | Status::Missing => {}
+        Status::Working => {
+            found.extend(obstacles::members(&layout, |_| false));
+            found.extend(obstacles::pending(&layout, |target| {
+                !session.args.ignores("rights") && plan::is_unlimited(&layout, target)
+            }));
+            found.extend(obstacles::leftovers(&layout));
+        }
+    }
+    let mut cluster = Cluster::new(session.remote, session.screen, &layout);
+    cluster.has_failed = session.has_problems(&mut found);
+    session.screen.findings(layout.survey.machines.len(), &found);
+    if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
+        // Not the hosts that `up` would add.
+        cluster.roster = layout.survey.present_roster();
+        cluster.show_health().await?;
+        cluster.test_paths().await?;
+    }
+    Ok(if cluster.has_failed { Exit::Failure } else { Exit::Success })
+}

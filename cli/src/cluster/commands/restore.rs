@@ -1,0 +1,266 @@
+//! `cli cluster restore`: gives the store the keys of a backup. The cluster keeps the hosts and the revocations that it has now.
+//!
+//! 1. One host makes a member's data from the file, beside its own, and gets the [`Journal`].
+//! 2. All members are stopped, and their data is put aside.
+//! 3. That host starts a store of one member, which only it can reach, until the store has all that the journal says.
+//! 4. [`up`] gives the other hosts new members, and finishes the removals.
+
+use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::join_all;
+use pki::identity::{HostId, Revocation};
+
+use super::{session::Session, survey, up};
+use crate::{
+    cluster::{
+        apply::{members, steps::Cluster},
+        args::{ChangeArgs, NetworkArgs},
+        planning::{
+            checks::Finding,
+            journal::{self, Journal},
+            layout::{Layout, Wishes},
+            obstacles,
+            target::Target,
+        },
+        protocol::{files, store_wire::StoreChange},
+        remote::{BackupSummary, Operation, Remote, Service},
+    },
+    exit::Exit,
+    hosts::Roster,
+    output::with_causes,
+};
+
+/// By so much the revision is raised, so that clients never see it go back, and read all keys again.
+const BUMP: i64 = 1_000_000_000;
+
+const INCOMPLETE: &str = "no majority of the members could be asked, so revocations from after the backup may be missing. If hosts \
+                          were removed or got new keys since then, run `cli cluster renew --new-ca` afterwards";
+
+/// What is going to be done.
+struct Plan<'a> {
+    layout: &'a Layout,
+    file: &'a Path,
+    backup: BackupSummary,
+    /// The host that gets the first member.
+    first: &'a Target,
+    journal: Journal,
+}
+
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, file: &Path) -> Result<Exit> {
+    let backup = match session.remote.check_backup(file) {
+        Ok(backup) => backup,
+        Err(error) => return Ok(session.give_up(&format!(": {}.", with_causes(&error)))),
+    };
+    let wishes = Wishes { stops_store: true, ..Wishes::default() };
+    let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+    let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
+    session.args.drop_ignored(&mut found);
+    found.extend(impossible(&layout));
+    session.screen.findings(layout.survey.machines.len(), &found);
+    let Some(first) = first_host(&layout).filter(|_| !found.iter().any(|finding| finding.is_problem)) else {
+        return Ok(session.refuse());
+    };
+    let plan = Plan { layout: &layout, file, backup, first, journal: Journal::new(&layout) };
+    if let Some(exit) = session.confirm(&args.consent, &plan.in_words(), false)? {
+        return Ok(exit);
+    }
+    let is_verified = Box::pin(plan.apply(session)).await?;
+    let rest = Box::pin(up::run(session, args, &NetworkArgs::default(), None)).await;
+    if !plan.journal.is_complete {
+        session.screen.print(&format!("Note: {INCOMPLETE}."));
+    }
+    if is_verified && matches!(rest, Ok(Exit::Success)) {
+        return Ok(Exit::Success);
+    }
+    session.screen.print("The keys are restored, and need not be again. `cli cluster up` does what is left.");
+    rest.map(|_| Exit::Failure)
+}
+
+/// The host for the first member: one that the operator has named, or that of an earlier attempt.
+fn first_host(layout: &Layout) -> Option<&Target> {
+    let is_able = |Target { host, machine, credentials, .. }: &&Target| {
+        host.is_store && credentials.has("server") && credentials.has("admin") && !machine.lacks_programs()
+    };
+    layout.targets.iter().filter(is_able).min_by_key(|Target { machine, .. }| {
+        (!layout.survey.named.contains(&machine.ssh), machine.file(files::JOURNAL).is_none())
+    })
+}
+
+/// The hosts that have a member, or may have one.
+fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
+    let all = layout.targets.iter().chain(&layout.departures);
+    all.filter(|target| target.host.is_store || target.machine.has_data())
+}
+
+/// The problems that no `--ignore` passes over.
+fn impossible(layout: &Layout) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if first_host(layout).is_none() && !layout.survey.machines.is_empty() {
+        let text = "no host is reached that has the programs and certificates of a member. If all of those are lost, make a new cluster \
+                    first, as docs/recovery.md says";
+        found.push(Finding::problem("store", "all hosts", text));
+    }
+    for Target { host, machine, .. } in old_members(layout) {
+        let setting =
+            |name| files::variable(machine.file(files::STORE_ENV)?, name).filter(|it| !it.is_empty());
+        if setting("ETCD_DATA_DIR").is_some_and(|it| it != files::DATA) || setting("ETCD_WAL_DIR").is_some() {
+            let text = "its member has ETCD_DATA_DIR or ETCD_WAL_DIR of its own: restore by hand, as docs/recovery.md says";
+            found.push(Finding::problem("store", &host.name, text));
+        }
+    }
+    found
+}
+
+/// Asks the others about the members that seem to be lost. One that runs cannot be stopped without a login.
+async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
+    let mut found = Vec::new();
+    for entry in journal::lost(layout) {
+        let asked =
+            layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+        for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+            if reaches.with_context(|| target.host.name.clone())? {
+                found.push(obstacles::still_there(&entry.host, &target.host.name));
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+impl Plan<'_> {
+    fn in_words(&self) -> String {
+        let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
+        let mut text = format!(
+            "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
+             {}: a new member with the keys of the backup\n",
+            self.file.display(),
+            self.backup,
+            names.join(", "),
+            self.first.host.name
+        );
+        for entry in journal::lost(self.layout) {
+            let name = &entry.host.name;
+            let _ = writeln!(
+                text,
+                "  {name}: the cluster forgets it. It never comes back as a member, also if it is found again"
+            );
+        }
+        text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
+        if !self.journal.is_complete {
+            let _ = writeln!(text, "  {INCOMPLETE}");
+        }
+        text + "  restart overlayd on every host. Then look again what else is to do\n"
+    }
+
+    /// Ends with a store of one member. Returns whether that was seen to refuse all that is revoked.
+    async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
+        let (remote, name) = (session.remote, &self.first.host.name);
+        let bump = self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(BUMP);
+        // With another token, no old member is taken for one of the new store.
+        let token = HostId::from_bytes(session.seed).to_string();
+        session.screen.wait(&format!("{name}: copying the backup"));
+        let staged =
+            self.first.apply(remote, Operation::StageBackup { file: self.file, token: &token, bump }).await;
+        staged.with_context(|| format!("{name} cannot restore the backup, so the store is left as it is"))?;
+        session.write_list(&self.layout.local_list())?;
+
+        let mut cluster = Cluster::new(remote, session.screen, self.layout);
+        (cluster.targets, cluster.departures) = (vec![self.first.clone()], Vec::new());
+        let has_network = Box::pin(self.replace_store(&mut cluster, bump))
+            .await
+            .context("the restore is not finished. Run the same command again when this is fixed")?;
+        let is_verified = !cluster.has_failed;
+
+        // The backup may lack a host's lease, which overlayd then takes again.
+        cluster.targets.clone_from(&self.layout.targets);
+        let restart =
+            async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
+        // Each failure is told, and `up` tries again with new settings.
+        let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
+        Ok(is_verified)
+    }
+
+    /// All that is done while there is a journal. Returns whether the backup has a network for containers.
+    async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
+        let (remote, name, mut first) = (cluster.remote, &self.first.host.name, self.first.clone());
+        first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
+        for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
+            stop_member(remote, target).await.with_context(|| target.host.name.clone())?;
+        }
+        let public =
+            members::settings(&first, name, &files::initial_cluster([&first.host].into_iter()), false);
+        let local = files::client_url(Ipv4Addr::LOCALHOST);
+        let urls = [
+            ("ETCD_LISTEN_PEER_URLS", files::peer_url(Ipv4Addr::LOCALHOST)),
+            ("ETCD_LISTEN_CLIENT_URLS", local.clone()),
+            ("ETCD_ADVERTISE_CLIENT_URLS", local.clone()),
+        ];
+        first.write(remote, files::STORE_ENV, 0o640, &files::with_variables(&public, "", &urls)).await?;
+        for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
+            first.apply(remote, operation).await.with_context(|| name.clone())?;
+        }
+        cluster.screen.step(&format!("the old members are stopped. Their data is in {}.DATE", files::DATA));
+
+        cluster.only_endpoint = Some(local);
+        // Hosts of a new cluster have the ids that the first hosts at their addresses had.
+        cluster.wait_for_store().await.with_context(|| {
+            format!("if the backup has revoked {name}, name another host with a member: cli cluster restore FILE HOST")
+        })?;
+        let revocations = self.carry_over(cluster).await?;
+        first.write(remote, files::STORE_ENV, 0o640, &public).await?;
+        first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
+        cluster.only_endpoint = None;
+        cluster.wait_for_store().await?;
+
+        let store = cluster.read_store().await?;
+        let is_restored =
+            store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
+        ensure!(is_restored, "the store that answers is not the restored one");
+        cluster.screen.step(&format!("{name} serves the keys of {}", self.file.display()));
+        let doubts = cluster.doubts(&revocations).await?;
+        if !doubts.is_empty() {
+            cluster.fail(&format!("revoked certificates may be accepted:\n  {}", doubts.join("\n  ")));
+        } else if !revocations.is_empty() {
+            cluster.screen.step(&format!("{name} refuses all certificates that are known to be revoked"));
+        }
+        let others = self.layout.targets.iter().filter(|target| target.id != first.id);
+        for target in others.filter(|target| target.machine.file(files::JOURNAL).is_some()).chain([&first]) {
+            target.apply(remote, Operation::Delete { path: files::JOURNAL }).await?;
+        }
+        Ok(store.network.is_some())
+    }
+
+    /// Gives the restored store the present hosts and revocations. Returns the latter.
+    async fn carry_over<R: Remote>(&self, cluster: &mut Cluster<'_, R>) -> Result<Vec<Revocation>> {
+        let store = cluster.read_store().await?;
+        let saved = store.roster.and_then(|json| Roster::parse(&json).ok()).unwrap_or_default();
+        let roster = self.journal.merge(saved, store.revision);
+        let mut revocations = self.journal.revocations.clone();
+        revocations.extend(roster.leaving.iter().flat_map(|leaver| roster.revocations_of(&leaver.entry)));
+        let revocations: Vec<Revocation> = revocations.into_iter().collect();
+        cluster.revoke(revocations.clone()).await?;
+        let json = roster.to_json();
+        cluster.change_store(StoreChange::Roster { json: json.clone(), revision: store.revision }).await?;
+        ensure!(
+            cluster.read_store().await?.roster == Some(json),
+            "the store has not taken the list of hosts"
+        );
+        cluster.roster = roster;
+        // Hosts that have joined since may use the subnets of those that have left.
+        cluster.dismiss().await?;
+        Ok(revocations)
+    }
+}
+
+/// Stops a member for good. Without its data it must not found a store with others, as it would at the next boot.
+async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
+    if let Some(settings) = target.machine.file(files::STORE_ENV) {
+        let state = [("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned())];
+        let contents = files::with_variables(settings, "", &state);
+        target
+            .apply(remote, Operation::Write { path: files::STORE_ENV, mode: 0o640, contents: &contents })
+            .await?;
+    }
+    target.apply(remote, Operation::PutDataAside).await
+}

@@ -1,0 +1,97 @@
+//! What every phase of one command needs: the way to the hosts, the operator, and the operator's own files.
+
+use std::{cell::Cell, fs, io};
+
+use anyhow::{Context as _, Result, anyhow};
+
+use crate::{
+    cluster::{
+        args::{ConsentArgs, HostsArgs},
+        authority::Folders,
+        planning::checks::Finding,
+        screen::Screen,
+    },
+    exit::Exit,
+    hosts::{self, Host},
+};
+
+/// One run of a command.
+pub(crate) struct Session<'a, R> {
+    pub(crate) remote: &'a R,
+    pub(crate) screen: &'a Screen,
+    pub(crate) args: &'a HostsArgs,
+    pub(crate) authorities: Folders,
+    /// Makes the ids of new hosts differ from all earlier ones.
+    pub(crate) seed: [u8; 16],
+    /// Whether the operator has agreed to a plan.
+    has_begun: Cell<bool>,
+}
+
+impl<'a, R> Session<'a, R> {
+    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, authorities: Folders) -> Self {
+        Self { remote, screen, args, authorities, seed: rand::random(), has_begun: Cell::new(false) }
+    }
+
+    /// The hosts in `weft.hosts`.
+    pub(crate) fn read_list(&self) -> Result<Vec<Host>> {
+        let path = self.args.list.display();
+        match fs::read_to_string(&self.args.list) {
+            Ok(text) => hosts::parse(&text).map_err(|why| anyhow!("{path}: {why}")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error).context(path.to_string()),
+        }
+    }
+
+    /// Writes `weft.hosts`, or removes it if there are no hosts.
+    pub(crate) fn write_list(&self, list: &[Host]) -> Result<()> {
+        if self.read_list().is_ok_and(|present| present == list) {
+            return Ok(());
+        }
+        let (path, text) = (&self.args.list, hosts::print(list));
+        hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
+        let written =
+            if list.is_empty() { fs::remove_file(path) } else { crate::replace::replace(path, &text) };
+        written.with_context(|| path.display().to_string())
+    }
+
+    /// Drops the problems that are to be ignored. Returns whether there are others.
+    pub(crate) fn has_problems(&self, found: &mut Vec<Finding>) -> bool {
+        self.args.drop_ignored(found);
+        found.iter().any(|finding| finding.is_problem)
+    }
+
+    /// Ends the command before its plan is carried out. `rest` ends the sentence that says so.
+    pub(crate) fn give_up(&self, rest: &str) -> Exit {
+        let (nothing, exit) =
+            if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
+        self.screen.print(&format!("{nothing} was changed{rest}"));
+        exit
+    }
+
+    /// Ends the command because of problems that have been told.
+    pub(crate) fn refuse(&self) -> Exit {
+        self.give_up(" on any host. Run the same command again when this is fixed.")
+    }
+
+    /// Shows a plan, and asks whether to go on. Returns how the command ends if not.
+    pub(crate) fn confirm(
+        &self,
+        consent: &ConsentArgs,
+        plan: &str,
+        stops_containers: bool,
+    ) -> Result<Option<Exit>> {
+        self.screen.to_do(plan);
+        if consent.yes && stops_containers && !consent.restart_docker {
+            let why = ": with --yes, containers are stopped only if --restart-docker is given, too.";
+            return Ok(Some(self.give_up(why)));
+        }
+        Ok(match if consent.yes { Some(true) } else { self.screen.ask()? } {
+            Some(true) => {
+                self.has_begun.set(true);
+                None
+            }
+            Some(false) => Some(self.give_up(".")),
+            None => Some(self.give_up(": nobody can be asked. Add --yes to go on.")),
+        })
+    }
+}

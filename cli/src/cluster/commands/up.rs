@@ -1,0 +1,305 @@
+//! `cli cluster up`, and `replace` and `remove`, which also take a host out: inspect, plan, confirm, apply, verify.
+
+use anyhow::{Context as _, Result};
+use futures_util::future::join_all;
+use overlay::{netconf::NetworkConfig, types::Subnet};
+
+use super::{session::Session, survey};
+use crate::{
+    cluster::{
+        apply::steps::Cluster,
+        args::{ChangeArgs, ConsentArgs, NetworkArgs},
+        authority::Authority,
+        planning::{
+            checks::{self, Finding},
+            layout::{Departure, Layout, Status, Wishes},
+            obstacles,
+            plan::{self, VERSION},
+            recognize::is_at,
+            target::Target,
+        },
+        protocol::{files, store_wire::StoreChange},
+        remote::{Operation, Remote},
+    },
+    exit::Exit,
+    hosts::Leaver,
+    output::with_causes,
+};
+
+/// What is going to be done.
+struct Plan {
+    layout: Layout,
+    /// The addresses of the containers.
+    network: Subnet,
+    /// The cluster's CA, if it has one and something is to be signed.
+    authority: Option<Authority>,
+}
+
+/// Does what is missing, and takes a host out of the cluster.
+pub(crate) async fn run<R: Remote>(
+    session: &Session<'_, R>,
+    args: &ChangeArgs,
+    asked: &NetworkArgs,
+    departure: Option<Departure<'_>>,
+) -> Result<Exit> {
+    let wishes = Wishes {
+        may_add: true,
+        departure,
+        stores: &args.store,
+        may_open: args.open_ports,
+        stops_store: false,
+    };
+    let mut may_restart = true;
+    loop {
+        let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+        let mut plan = match plan(session, layout, asked, departure, may_restart).await? {
+            Ok(plan) => plan,
+            Err(exit) => return Ok(exit),
+        };
+        if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
+            return Ok(exit);
+        }
+        let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
+        if plan.layout.roster.hosts.is_empty() {
+            return end_cluster(session, &cluster).await;
+        }
+        if plan.layout.status == Status::Stopped {
+            // Only the store can say who belongs to the cluster.
+            restart_store(&mut cluster, plan.authority.as_ref()).await?;
+            may_restart = false;
+            continue;
+        }
+        let Some(dismissed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
+            return Ok(session.refuse());
+        };
+        return verify(session, &mut cluster, &plan, &dismissed).await;
+    }
+}
+
+/// Decides what is to be done, and tells what was found. The inner error is how the command ends if something is in the way.
+async fn plan<R: Remote>(
+    session: &Session<'_, R>,
+    mut layout: Layout,
+    asked: &NetworkArgs,
+    departure: Option<Departure<'_>>,
+    may_restart: bool,
+) -> Result<Result<Plan, Exit>> {
+    plan::assign_work(&mut layout, !session.args.ignores("rights"));
+    let mut found = std::mem::take(&mut layout.findings);
+    let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    if !session.has_problems(&mut found) {
+        found.extend(unable(&layout, asked));
+        found.extend(obstacles::lost_data(&layout));
+        found.extend(obstacles::leftovers(&layout));
+        found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
+            None => still_there(session.remote, &layout).await?,
+            finding => finding,
+        });
+    }
+    let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
+    let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
+    // No `--ignore` helps here: without the store nothing can be changed safely.
+    let is_stuck = !is_ending
+        && match layout.status {
+            Status::Stopped => !can_restart,
+            Status::Missing => layout.departing.is_some() || layout.targets.is_empty(),
+            Status::Working => layout.targets.is_empty(),
+        };
+    let has_problems = session.has_problems(&mut found);
+    if is_stuck && !has_problems {
+        found.push(obstacles::stopped(&layout));
+    }
+    session.screen.findings(layout.survey.machines.len(), &found);
+    Ok(match network {
+        Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
+        None | Some(_) => Err(session.refuse()),
+    })
+}
+
+/// A cluster keeps its network.
+fn network(layout: &Layout, asked: &NetworkArgs) -> Result<Subnet, Finding> {
+    let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
+    let used = layout.targets.iter().find_map(|target| {
+        files::variable(target.machine.file(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
+    });
+    let present = stored.map(|config| config.network).or(used);
+    present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
+}
+
+/// Names the hosts that cannot do what is asked for, and a network that is not as it is asked for.
+fn unable(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
+    let machines = layout.machines();
+    let mut found = Vec::new();
+    if machines.iter().any(|(_, machine)| machine.lacks_programs()) {
+        found.extend(checks::versions(&machines, VERSION, false));
+    }
+    if asked.encrypt {
+        found.extend(checks::encryption(&machines));
+    } else if asked.ipv6_network.is_some() {
+        found.extend(checks::ipv6(&machines));
+    }
+    let present = layout.store.network.as_deref().unwrap_or_default();
+    found.extend(checks::other_network(present, asked.network, asked.ipv6_network, asked.encrypt));
+    found
+}
+
+/// Asks the others about a host that is to leave and does not answer: perhaps only this machine does not get in.
+async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
+    let Some(entry) = &layout.departing else { return Ok(None) };
+    let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
+        || layout.survey.machines.iter().any(|machine| is_at(&machine.inspected, &entry.host));
+    if is_reached {
+        return Ok(None);
+    }
+    let asked = layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+    let mut by = Vec::new();
+    for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+        if reaches.with_context(|| target.host.name.clone())? {
+            by.push(target.host.name.as_str());
+        }
+    }
+    Ok((!by.is_empty()).then(|| obstacles::still_there(&entry.host, &by.join(", "))))
+}
+
+/// Finds the CA's key, shows the plan, and asks. Returns how the command ends if it does not go on.
+fn confirm<R: Remote>(
+    session: &Session<'_, R>,
+    plan: &mut Plan,
+    consent: &ConsentArgs,
+) -> Result<Option<Exit>> {
+    let layout = &plan.layout;
+    if plan::is_empty(layout) && layout.departing.is_none() {
+        session.screen.print("nothing to do");
+        session.write_list(&layout.local_list())?;
+        return Ok(Some(Cluster::new(session.remote, session.screen, layout).end()));
+    }
+    let trusted = &layout.trusted().pem;
+    if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
+        match session.authorities.find(trusted, consent.ca.as_deref()) {
+            Ok(authority) => plan.authority = Some(authority),
+            Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+        }
+    }
+    session.confirm(
+        consent,
+        &plan::in_words(layout, &plan.network.to_string()),
+        plan::stops_containers(layout),
+    )
+}
+
+async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Option<&Authority>) -> Result<()> {
+    // The others cannot be given a member before the store works.
+    cluster.targets.retain(|target| target.machine.has_data() || target.work.start_store);
+    cluster.install().await?;
+    if let Some(authority) = authority {
+        cluster.certify(authority, |_| true).await?;
+    }
+    let healthy = cluster.start_members().await?;
+    cluster.screen.step(&healthy);
+    Ok(())
+}
+
+/// Does all steps in their order. Returns the hosts that have left, or `None` if ports are still shut.
+async fn apply<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    Plan { layout, network, authority }: &mut Plan,
+    consent: &ConsentArgs,
+    asked: &NetworkArgs,
+) -> Result<Option<Vec<Leaver>>> {
+    let networks: Vec<Subnet> = [*network].into_iter().chain(asked.ipv6_network).collect();
+    let mut found = cluster.open_ports(&networks, &mut layout.path_mtu).await?;
+    let is_shut = session.has_problems(&mut found);
+    session.screen.found(&found);
+    if is_shut {
+        return Ok(None);
+    }
+    let mut dismissed = Vec::new();
+    if layout.status == Status::Missing {
+        if authority.is_none() && layout.trusted().pem.is_empty() {
+            *authority = Some(
+                session.authorities.for_new_cluster(&layout.roster.hosts[0].host, consent.ca.as_deref())?,
+            );
+        }
+        session.write_list(&layout.local_list())?;
+        cluster.put_former_aside(false).await?;
+        cluster.install().await?;
+        // The other hosts get no certificate before the roster has them.
+        if let Some(authority) = authority {
+            cluster.certify(authority, |target| target.host.is_store).await?;
+        }
+        cluster.found_store().await?;
+        cluster.record_roster().await?;
+    } else {
+        // From here on any admin's next command knows what this one is about to do.
+        cluster.record_roster().await?;
+        session.write_list(&layout.local_list())?;
+        // A member is removed only if the others are a majority without it.
+        let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
+        if !layout.roster.leaving.is_empty()
+            && stopped().count() > 0
+            && stopped().all(|work| !work.install && work.certificates.is_empty())
+        {
+            let healthy = cluster.start_members().await?;
+            session.screen.step(&healthy);
+        }
+        dismissed = cluster.dismiss().await?;
+        cluster.put_former_aside(true).await?;
+        cluster.install().await?;
+    }
+    if let Some(authority) = authority {
+        cluster.certify(authority, |_| true).await?;
+    }
+    cluster.record_keys().await?;
+    cluster.write_settings().await?;
+    cluster.complete_store().await?;
+    if layout.store.network.is_none() {
+        let config = files::network_config(*network, asked.ipv6_network, layout.path_mtu, asked.encrypt);
+        cluster.change_store(StoreChange::Network { config }).await?;
+    }
+    cluster.start_overlay().await?;
+    cluster.configure_docker().await;
+    Ok(Some(dismissed))
+}
+
+/// Looks at the effect, and tells what is left.
+async fn verify<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    plan: &Plan,
+    dismissed: &[Leaver],
+) -> Result<Exit> {
+    cluster.verify_removals(dismissed).await?;
+    cluster.revoke_old_keys().await?;
+    cluster.test_paths().await?;
+    let screen = session.screen;
+    for name in &cluster.unfinished {
+        screen.print(&format!(
+            "{name} is not finished. When that is fixed, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
+        ));
+    }
+    let members = cluster.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
+    if members == 2 {
+        screen.print("The store has two members, and takes no writes if one fails: add a host soon.");
+    } else if members > 0 && members % 2 == 0 {
+        let fewer = members - 1;
+        screen.print(&format!(
+            "The store has {members} members, and no more of them may fail than of {fewer}: add one, or remove a host that has one."
+        ));
+    }
+    screen.print(&format!("The hosts are in {}, without secrets.", session.args.list.display()));
+    if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
+        screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+    }
+    Ok(cluster.end())
+}
+
+/// Takes the last host out of the cluster.
+async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
+    for target @ Target { host, .. } in &cluster.departures {
+        target.apply(session.remote, Operation::PutAllAside).await.with_context(|| host.name.clone())?;
+    }
+    session.write_list(&[])?;
+    session.screen.step("there is no cluster any more");
+    Ok(Exit::Success)
+}

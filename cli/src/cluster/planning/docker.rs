@@ -1,0 +1,120 @@
+//! Docker's part of the plan: whether it is to get the host's subnet, and what that stops. [`host`](crate::cluster::host) carries it out in one
+//! request, so that a step which fails is taken back also if the connection is lost meanwhile. Pure.
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use super::{
+    checks::InspectedHost,
+    dockerd::{self, DROP_IN, Setup},
+};
+use crate::cluster::protocol::{files, wire::Docker};
+
+/// What is left to do for Docker on one host. The default is nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Work {
+    /// Its unit is to get the host's subnet.
+    pub(crate) configure: bool,
+    /// It has to be restarted for that.
+    pub(crate) restart: bool,
+    /// The containers that this stops, and whether they come back.
+    containers: Vec<(String, bool)>,
+}
+
+impl Work {
+    pub(crate) fn new(seen: &InspectedHost) -> Self {
+        let weft = &seen.facts.weft;
+        let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
+        // One that is installed later finds its subnet.
+        let Some(docker) = &seen.facts.docker else {
+            return Self { configure: !is_linked, ..Self::default() };
+        };
+        let configure = match Setup::of(docker, subnet_env) {
+            Setup::DropIns(second) => !is_linked || second != docker.command_drop_in,
+            Setup::ByOperator => false,
+            Setup::Impossible(_) => return Self::default(),
+        };
+        // Only a restart shows that Docker starts with other settings.
+        let is_outdated = configure || !dockerd::has_subnet(docker, subnet_env);
+        // One that waited for the subnet of an earlier time is started when that is put aside.
+        let restart = docker.is_running && is_outdated || docker.has_failed || seen.is_former;
+        Self { configure, restart, containers: if restart { docker.containers.clone() } else { Vec::new() } }
+    }
+
+    pub(crate) fn stops_containers(&self) -> bool {
+        !self.containers.is_empty()
+    }
+
+    /// Its line in the plan, if it has one.
+    pub(crate) fn in_words(&self, host: &str) -> String {
+        if self.restart {
+            format!("  {host}: restart Docker{}\n", stopped(&self.containers))
+        } else {
+            String::new()
+        }
+    }
+}
+
+/// The line of the plan for a Docker that gets its own network back.
+pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
+    if docker.other_unit.is_some() {
+        return String::new();
+    }
+    format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers))
+}
+
+/// What a restart of Docker does to these containers.
+fn stopped(containers: &[(String, bool)]) -> String {
+    if containers.is_empty() {
+        return String::new();
+    }
+    let mut by_fate: BTreeMap<bool, Vec<&str>> = BTreeMap::new();
+    for (name, comes_back) in containers {
+        by_fate.entry(*comes_back).or_default().push(name);
+    }
+    let mut text = match containers.len() {
+        1 => ", which stops a container".to_owned(),
+        count => format!(", which stops {count} containers"),
+    };
+    if let Some(names) = by_fate.get(&true) {
+        let _ = write!(text, ". These come back with new addresses: {}", names.join(", "));
+    }
+    if let Some(names) = by_fate.get(&false) {
+        let _ = write!(text, ". Without a restart policy, these stay down: {}", names.join(", "));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::protocol::wire::DockerOption;
+
+    #[test]
+    fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {
+        let work = |change: &dyn Fn(&mut Docker)| {
+            let mut docker = Docker {
+                is_running: true,
+                command: "/usr/bin/dockerd -H fd://".to_owned(),
+                bridge: Some([172, 17, 9, 1].into()),
+                ..Docker::default()
+            };
+            change(&mut docker);
+            let mut seen = InspectedHost::default();
+            seen.facts.docker = Some(docker);
+            let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
+            seen.facts.weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+            let work = Work::new(&seen);
+            (work.configure, work.restart)
+        };
+        let option = |name: &str| DockerOption { name: name.to_owned(), value: "1".to_owned(), file: None };
+        assert_eq!(work(&|_| ()), (false, false));
+        assert_eq!(work(&|docker| docker.bridge = None), (false, true));
+        assert_eq!(work(&|docker| (docker.is_running, docker.has_failed) = (false, true)), (false, true));
+        assert_eq!(work(&|docker| docker.is_running = false), (false, false), "somebody has stopped it");
+        assert_eq!(work(&|docker| docker.options.push(option("mtu"))), (true, true));
+        assert_eq!(
+            work(&|docker| (docker.bridge, docker.options) = (None, vec![option("bip")])),
+            (false, false)
+        );
+    }
+}

@@ -1,0 +1,155 @@
+//! What a restore must not undo: who belongs to the cluster, and what is revoked. It is written to a host before the first member is
+//! stopped, and stays there until the restored store has all of it. Pure.
+
+use std::collections::BTreeSet;
+
+use pki::identity::Revocation;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    layout::Layout,
+    recognize::{Machine, Survey},
+};
+use crate::{
+    cluster::protocol::{files, store_wire::Enforces},
+    hosts::{Entry, Leaver, Roster},
+};
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Journal {
+    pub(crate) roster: Roster,
+    pub(crate) revocations: BTreeSet<Revocation>,
+    /// When the store had written that roster, or 0 if it follows from the hosts' files.
+    roster_revision: i64,
+    /// The highest revision that the store is known to have had.
+    pub(crate) revision: i64,
+    /// Whether a majority of the members has told all this.
+    pub(crate) is_complete: bool,
+}
+
+/// The hosts with a member that were not reached. They leave the cluster: together they could go on with the old keys.
+pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
+    layout
+        .roster
+        .hosts
+        .iter()
+        .filter(|entry| entry.host.is_store && !layout.is_reached(&entry.host))
+        .collect()
+}
+
+fn entries(roster: &mut Roster) -> impl Iterator<Item = &mut Entry> {
+    roster.hosts.iter_mut().chain(roster.leaving.iter_mut().map(|leaver| &mut leaver.entry))
+}
+
+/// The restored store has none of the old members.
+fn forget_members(roster: &mut Roster) {
+    for leaver in &mut roster.leaving {
+        leaver.member = None;
+    }
+}
+
+impl Journal {
+    /// That of a restore which was cut off.
+    pub(crate) fn find(survey: &Survey) -> Option<Self> {
+        let is_in_cluster = |Machine { credentials, .. }: &&Machine| {
+            let is_revoked =
+                |one: Revocation| survey.store.as_ref().is_some_and(|store| store.has_revoked(&one));
+            credentials.is_trusted() && !credentials.revocations().any(is_revoked)
+        };
+        let texts =
+            survey.machines.iter().filter(is_in_cluster).filter_map(|one| one.inspected.file(files::JOURNAL));
+        texts
+            .filter_map(|text| serde_json::from_str::<Self>(text).ok())
+            .find(|journal| journal.roster.check().is_ok())
+    }
+
+    /// Collects what the members, the hosts and an earlier attempt know.
+    pub(crate) fn new(layout: &Layout) -> Self {
+        let members = &layout.store.members;
+        let is_complete = layout.store.has_majority
+            && members
+                .iter()
+                .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::TooOld));
+        let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
+        let mut journal = Self::find(&layout.survey).unwrap_or(new);
+        journal.revision = journal.revision.max(layout.store.revision);
+        for member in members {
+            if let Enforces::Revocations(all) = &member.enforces {
+                journal.revocations.extend(all);
+            }
+        }
+        let mut roster = layout.roster.clone();
+        if layout.survey.roster.is_none() {
+            // The hosts' lists have neither ids nor keys.
+            for entry in roster.hosts.iter_mut().filter(|entry| layout.target(entry.id).is_none()) {
+                entry.has_unknown_keys = true;
+            }
+        }
+        let lost = lost(layout);
+        let gone = roster.hosts.extract_if(.., |entry| lost.iter().any(|other| other.id == entry.id));
+        roster.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+        forget_members(&mut roster);
+        Self { roster, ..journal }
+    }
+
+    /// The roster for the restored store, which has `saved` from `revision`. A host that only the backup knows has been removed since.
+    pub(crate) fn merge(&self, mut saved: Roster, revision: i64) -> Roster {
+        if !self.is_complete && (1..revision).contains(&self.roster_revision) {
+            // The member that was asked has been cut off from the others since before the backup.
+            let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
+            let gone = saved.hosts.extract_if(.., is_gone);
+            saved.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+            forget_members(&mut saved);
+            return saved;
+        }
+        let mut roster = self.roster.clone();
+        if !self.is_complete {
+            roster.unrevoked.extend(saved.unrevoked);
+        }
+        let staying = saved.hosts.into_iter().map(|entry| (entry, true));
+        for (old, was_staying) in staying.chain(saved.leaving.into_iter().map(|leaver| (leaver.entry, false)))
+        {
+            let is_known = entries(&mut roster).any(|entry| entry.id == old.id);
+            let unidentified = entries(&mut roster).find(|entry| {
+                was_staying
+                    && entry.has_unknown_keys
+                    && entry.keys.is_empty()
+                    && entry.host.reached_at() == old.host.reached_at()
+                    && (!is_known || entry.id == old.id)
+            });
+            if let Some(entry) = unidentified {
+                (entry.id, entry.keys) = (old.id, old.keys);
+            } else if !is_known {
+                roster.leaving.push(Leaver { entry: old, member: None });
+            }
+        }
+        roster
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::hosts::parse;
+
+    fn roster(list: &str) -> Roster {
+        Roster { hosts: parse(list).unwrap().into_iter().map(Entry::founding).collect(), ..Roster::default() }
+    }
+
+    #[test]
+    fn the_later_roster_says_who_stays() {
+        let merged = |is_complete, roster_revision| {
+            let roster_now = roster("a 10.0.0.1\nb 10.0.0.2");
+            let journal = Journal { roster: roster_now, roster_revision, is_complete, ..Journal::default() };
+            let Roster { hosts, leaving, .. } = journal.merge(roster("a 10.0.0.1\nc 10.0.0.3"), 5);
+            let staying: String = hosts.into_iter().map(|entry| entry.host.name).collect();
+            let leaving: String = leaving.into_iter().map(|leaver| leaver.entry.host.name).collect();
+            format!("{staying} without {leaving}")
+        };
+        assert_eq!(merged(false, 6), "ab without c");
+        assert_eq!(merged(false, 0), "ab without c", "from the hosts' files");
+        assert_eq!(merged(true, 4), "ab without c", "a new cluster has low revisions");
+        assert_eq!(merged(false, 4), "ac without ");
+    }
+}

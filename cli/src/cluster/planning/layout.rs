@@ -1,0 +1,476 @@
+//! What the cluster is to become: the next roster, from the present one, the machines that were reached, and what the operator wants. Pure.
+
+use std::collections::BTreeMap;
+
+use pki::identity::HostId;
+
+use super::{
+    address,
+    checks::{Finding, InspectedHost},
+    credentials::{Credentials, Trusted},
+    recognize::{Machine, Match, Past, Survey, is_at, member_on},
+    target::Target,
+};
+use crate::{
+    cluster::protocol::{files, store_wire::StoreState},
+    hosts::{self, Entry, Host, Leaver, Roster},
+};
+
+/// The host that is to leave.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Departure<'a> {
+    pub(crate) name: &'a str,
+    /// Whether it is said to be dead.
+    pub(crate) is_replaced: bool,
+}
+
+/// What is to become different about the hosts.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Wishes<'a> {
+    /// Whether hosts may join, and get members.
+    pub(crate) may_add: bool,
+    pub(crate) departure: Option<Departure<'a>>,
+    /// Those that are to have a member of the store, if the operator has chosen them.
+    pub(crate) stores: &'a [String],
+    /// Whether ports may be opened in their firewalls.
+    pub(crate) may_open: bool,
+    /// Whether the store is about to be stopped. Then the hosts are taken as they are while it is.
+    pub(crate) stops_store: bool,
+}
+
+/// How far the store is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// Every host that is to have a member was reached, and none has data.
+    Missing,
+    /// There is data, or there may be, and no majority. Who belongs to the cluster is not certain, so no host joins or leaves.
+    Stopped,
+    Working,
+}
+
+/// The cluster as it is to be.
+#[derive(Debug, Clone)]
+pub(crate) struct Layout {
+    pub(crate) survey: Survey,
+    pub(crate) status: Status,
+    /// Empty if no member has answered.
+    pub(crate) store: StoreState,
+    pub(crate) roster: Roster,
+    /// Its hosts that were reached, in its order.
+    pub(crate) targets: Vec<Target>,
+    /// The hosts that leave and were reached.
+    pub(crate) departures: Vec<Target>,
+    /// While the store is stopped: machines with a member's data that are not known to stay. A majority may need them.
+    pub(crate) other_members: Vec<Target>,
+    /// The host that leaves by this command.
+    pub(crate) departing: Option<Entry>,
+    pub(crate) findings: Vec<Finding>,
+    /// The longest packet that gets from every host to every other, if their interfaces take longer ones.
+    pub(crate) path_mtu: Option<u16>,
+}
+
+impl Layout {
+    /// `seed` makes the ids of new hosts.
+    ///
+    /// # Errors
+    /// A name on the command line that means no host, or several.
+    pub(crate) fn new(survey: Survey, wishes: Wishes<'_>, seed: &[u8]) -> Result<Self, String> {
+        let roster = survey.present_roster();
+        let mut matches = survey.recognize(&roster);
+        let mut layout = Self {
+            status: if wishes.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
+            store: survey.store.clone().unwrap_or_default(),
+            survey,
+            roster,
+            targets: Vec::new(),
+            departures: Vec::new(),
+            other_members: Vec::new(),
+            departing: None,
+            findings: Vec::new(),
+            path_mtu: None,
+        };
+        layout.note_keys(&matches);
+        if let Some(departure) = wishes.departure {
+            layout.depart(departure, &mut matches)?;
+        }
+        layout.note_failures(&matches);
+        let present: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
+        let may_add = wishes.may_add && layout.status != Status::Stopped;
+        let mut newcomers = Vec::new();
+        for one in matches {
+            layout.note_other_member(&one);
+            match one.host {
+                Some(id) => layout.keep(id, one, may_add, seed),
+                None if one.machine.is_named && may_add => newcomers.push(one),
+                None => layout.leave_out(one, wishes.may_add),
+            }
+        }
+        layout.add(newcomers, seed);
+        if may_add {
+            layout.choose_stores(wishes.stores, &present)?;
+        }
+        layout.finish();
+        Ok(layout)
+    }
+
+    pub(crate) fn trusted(&self) -> &Trusted {
+        &self.survey.trusted
+    }
+
+    pub(crate) fn machines(&self) -> Vec<(&Host, &InspectedHost)> {
+        self.targets.iter().map(|target| (&target.host, &target.machine)).collect()
+    }
+
+    pub(crate) fn target(&self, id: HostId) -> Option<&Target> {
+        self.targets.iter().find(|target| target.id == id)
+    }
+
+    /// Whether this host was reached, or another machine that has its address.
+    pub(crate) fn is_reached(&self, host: &Host) -> bool {
+        self.targets.iter().any(|target| target.host.reached_at() == host.reached_at())
+            || self.survey.machines.iter().any(|machine| is_at(&machine.inspected, host))
+    }
+
+    /// Whether the store has this roster already.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.survey.roster.as_ref() == Some(&self.roster)
+    }
+
+    /// Whether the store has worked at some time.
+    pub(crate) fn has_worked(&self) -> bool {
+        self.survey.roster.is_some() || !self.survey.lists().is_empty()
+    }
+
+    /// The hosts for `weft.hosts`, with the ways by which this machine reaches them.
+    pub(crate) fn local_list(&self) -> Vec<Host> {
+        let local = |entry: &Entry| {
+            let reached = self.target(entry.id).map(|target| &target.machine.ssh);
+            let line = self.survey.listed.iter().find(|line| line.reached_at() == entry.host.reached_at());
+            let ssh = reached.or(line.map(|line| &line.ssh)).filter(|ssh| hosts::is_destination(ssh));
+            Host { ssh: ssh.unwrap_or(&entry.host.ssh).clone(), ..entry.host.clone() }
+        };
+        self.roster.hosts.iter().map(local).collect()
+    }
+
+    fn note_keys(&mut self, matches: &[Match]) {
+        for Match { machine, host, .. } in matches.iter().filter(|one| one.past == Past::Known) {
+            if let Some(entry) = host.and_then(|id| self.roster.entry_mut(id)) {
+                entry.keys.extend(machine.credentials.keys());
+                entry.has_unknown_keys = false;
+            }
+        }
+    }
+
+    /// Moves a host to those that are leaving.
+    fn depart(
+        &mut self,
+        Departure { name, is_replaced }: Departure<'_>,
+        matches: &mut Vec<Match>,
+    ) -> Result<(), String> {
+        let machine_of = |id| matches.iter().position(|one: &Match| one.host == Some(id));
+        let calls_itself = |entry: &Entry| {
+            machine_of(entry.id).is_some_and(|at| matches[at].machine.inspected.facts.name == name)
+        };
+        let is_called = |entry: &&Entry| {
+            // The new host may have the name already.
+            let is_new = machine_of(entry.id).is_some_and(|at| is_replaced && matches[at].machine.is_named);
+            entry.host.is_called(name) || calls_itself(entry) && !is_new
+        };
+        let mut entry = match self.roster.hosts.iter().filter(is_called).collect::<Vec<_>>()[..] {
+            [entry] => entry.clone(),
+            [] => {
+                // An earlier run may have been cut off when the host had left. Then the rest is still to be done.
+                let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
+                let named = || matches.iter().filter(|one| one.machine.is_named);
+                let is_in_place = is_replaced && named().all(|one| one.host.is_some());
+                // Then the failed logins are what the operator has to know.
+                let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
+                return if is_leaving || is_in_place || is_unknown {
+                    Ok(())
+                } else {
+                    Err(hosts::unknown(name, &self.roster.list()))
+                };
+            }
+            [first, second, ..] => {
+                let [first, second] = [first, second].map(|entry| entry.host.reached_at());
+                return Err(format!("two hosts are or were called {name}: name {first} or {second} instead"));
+            }
+        };
+        let at = machine_of(entry.id);
+        let is_in_place = |one: &Match| one.machine.is_named && is_at(&one.machine.inspected, &entry.host);
+        if is_replaced && at.is_some_and(|at| is_in_place(&matches[at])) {
+            return Ok(());
+        }
+        if calls_itself(&entry) && hosts::is_name(name) {
+            name.clone_into(&mut entry.host.name);
+        }
+        if let Some(at) = at {
+            let Match { machine, past, .. } = &matches[at];
+            let is_unfinished = *past == Past::Blank && machine.inspected.file(files::HOSTS).is_some();
+            if *past == Past::Known || is_unfinished {
+                self.departures.push(target(&entry, matches.remove(at).machine));
+            } else {
+                matches[at].host = None;
+            }
+        }
+        self.roster.hosts.retain(|other| other.id != entry.id);
+        self.retire(entry.clone());
+        self.departing = Some(entry);
+        Ok(())
+    }
+
+    /// Has the member and the certificates of this host removed.
+    fn retire(&mut self, entry: Entry) {
+        let member = self.store.member_at(&files::peer_url(entry.host.reached_at())).map(|member| member.id);
+        self.roster.leaving.push(Leaver { entry, member });
+    }
+
+    /// Names the hosts that were not reached, and the lines of `weft.hosts` that are out of date.
+    fn note_failures(&mut self, matches: &[Match]) {
+        let Survey { listed, named, failures, machines, .. } = &self.survey;
+        let mut left: BTreeMap<&String, &String> = failures.iter().collect();
+        for Entry { id, host, .. } in &self.roster.hosts {
+            let line = listed.iter().find(|line| line.reached_at() == host.reached_at());
+            let ways: Vec<&String> = line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
+            let why = ways.iter().filter_map(|way| left.remove(way)).collect::<Vec<_>>();
+            if matches.iter().any(|one| one.host == Some(*id)) {
+                continue;
+            }
+            let why = why.first().map_or("another host answers in its place", |why| why.as_str());
+            // What is known of a cluster that is away altogether is only that.
+            self.findings.push(if machines.is_empty() || ways.iter().any(|way| named.contains(way)) {
+                Finding::problem("login", &host.name, why)
+            } else {
+                Finding::note("login", &host.name, format!("{why}. This host is skipped"))
+            });
+        }
+        for (destination, why) in left.into_iter().filter(|(destination, _)| named.contains(destination)) {
+            self.findings.push(Finding::problem("login", destination, why.clone()));
+        }
+        let all = || self.roster.hosts.iter().chain(self.roster.leaving.iter().map(|leaver| &leaver.entry));
+        for line in listed.iter().filter(|line| self.status != Status::Stopped && !named.contains(&line.ssh))
+        {
+            if !all().any(|entry| entry.host.reached_at() == line.reached_at()) {
+                let text = format!(
+                    "it is in your list of hosts, and not in the cluster, so it is left alone. `cli cluster up {}` adds it",
+                    line.ssh
+                );
+                self.findings.push(Finding::note("login", &line.name, text));
+            }
+        }
+    }
+
+    fn note_other_member(&mut self, Match { machine, past, .. }: &Match) {
+        let InspectedHost { ssh, facts, .. } = &machine.inspected;
+        let may_be_member = matches!(past, Past::Removed | Past::Unlisted) && machine.is_of_cluster;
+        if self.status == Status::Stopped
+            && may_be_member
+            && let Some(address) = machine.member_address()
+        {
+            let host =
+                Host { name: facts.name.clone(), address, public: None, is_store: true, ssh: ssh.clone() };
+            self.other_members.push(target(&Entry::new(host, b"other"), machine.clone()));
+        }
+    }
+
+    /// A machine that is in the place of a host of the roster.
+    fn keep(&mut self, id: HostId, Match { mut machine, past, .. }: Match, may_add: bool, seed: &[u8]) {
+        let Some(at) = self.roster.hosts.iter().position(|entry| entry.id == id) else { return };
+        let entry = self.roster.hosts[at].clone();
+        // A member that has lost its certificates is still the member.
+        let is_same = past == Past::Known || past == Past::Blank && machine.inspected.has_data();
+        if !is_same && !may_add {
+            let name = &entry.host.name;
+            self.findings.push(if self.status == Status::Stopped {
+                Finding::note("login", name, "it has no keys that count, and can join when the store works")
+            } else {
+                Finding::problem(
+                    "login",
+                    name,
+                    "it is not in the cluster, or not finished: run `cli cluster up` first",
+                )
+            });
+            return;
+        }
+        let member = self.store.member_at(&files::peer_url(entry.host.reached_at()));
+        let member =
+            member.filter(|member| !self.roster.leaving.iter().any(|one| one.member == Some(member.id)));
+        let (is_member, has_started) =
+            (member.is_some(), member.is_some_and(|member| !member.name.is_empty()));
+        let is_reinstalled = !is_same
+            && self.status == Status::Working
+            && (!entry.keys.is_empty()
+                || entry.has_unknown_keys
+                || has_started
+                || machine.credentials.are_of(&entry));
+        if is_reinstalled {
+            self.roster.hosts[at] = Entry::new(entry.host.clone(), seed);
+            self.retire(entry);
+        }
+        if !is_same {
+            self.forget(&mut machine, past);
+        }
+        let name = &machine.inspected.facts.name;
+        let is_free = hosts::is_name(name) && self.roster.hosts.iter().all(|other| other.host.name != *name);
+        let entry = &mut self.roster.hosts[at];
+        let renamed_from = is_free.then(|| std::mem::replace(&mut entry.host.name, name.clone()));
+        entry.host.is_store |= is_member;
+        if machine.is_named {
+            entry.host.ssh.clone_from(&machine.inspected.ssh);
+        }
+        self.targets.push(Target { renamed_from, is_reinstalled, ..target(entry, machine) });
+    }
+
+    /// Plans for a machine as for one without a cluster, whatever it has from another time.
+    fn forget(&mut self, machine: &mut Machine, past: Past) {
+        if past == Past::Foreign {
+            let text = "it is in another cluster: take it out there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
+            self.findings.push(Finding::problem("taken", &machine.inspected.facts.name, text));
+        }
+        if past != Past::Blank {
+            machine.inspected.forget_cluster();
+            machine.credentials = Credentials::default();
+        }
+    }
+
+    /// A machine that is in no host's place, and does not join.
+    fn leave_out(&mut self, Match { machine, past, .. }: Match, is_up: bool) {
+        let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.are_of(&leaver.entry));
+        if let Some(leaver) = leaver.filter(|_| past == Past::Removed) {
+            self.departures.push(target(&leaver.entry, machine));
+        } else if machine.is_named && !is_up {
+            let text = "it is not in the cluster, or not finished: run `cli cluster up` first";
+            self.findings.push(Finding::problem("login", &machine.inspected.facts.name, text));
+        }
+    }
+
+    /// Chooses the addresses, and gives each new machine an entry.
+    fn add(&mut self, newcomers: Vec<Match>, seed: &[u8]) {
+        let mut listed = self.roster.list();
+        let mut machines: Vec<InspectedHost> =
+            self.targets.iter().map(|target| target.machine.clone()).collect();
+        for (machine, target) in machines.iter_mut().zip(&self.targets) {
+            machine.facts.name.clone_from(&target.host.name);
+        }
+        for Match { machine: Machine { inspected, .. }, .. } in &newcomers {
+            let name = &inspected.facts.name;
+            if let Some(other) = self.roster.hosts.iter().find(|entry| entry.host.name == *name) {
+                let text = format!(
+                    "the cluster has a host called {name}, at {}. If that one is lost: cli cluster replace {name} {}. Otherwise give this one \
+                     another name: hostnamectl set-hostname NAME",
+                    other.host.reached_at(),
+                    inspected.ssh
+                );
+                // If both were reached, the check for clones says it.
+                let is_told = self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
+                return self
+                    .findings
+                    .extend((!is_told).then(|| Finding::problem("clones", &inspected.ssh, text)));
+            }
+            // Operators choose an address by such a line.
+            let line =
+                self.survey.listed.iter().find(|line| line.ssh == inspected.ssh && is_at(inspected, line));
+            listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
+            machines.push(inspected.clone());
+        }
+        let addresses = match address::choose(&listed, &machines) {
+            Ok(addresses) => addresses,
+            Err(finding) => return self.findings.push(finding),
+        };
+        let addresses = addresses.into_iter().skip(self.targets.len());
+        for (newcomer, (address, public)) in newcomers.into_iter().zip(addresses) {
+            let InspectedHost { ssh, facts, .. } = &newcomer.machine.inspected;
+            let host = Host { name: facts.name.clone(), address, public, is_store: false, ssh: ssh.clone() };
+            self.admit(host, newcomer, seed);
+        }
+    }
+
+    fn admit(&mut self, host: Host, Match { mut machine, mut past, .. }: Match, seed: &[u8]) {
+        let (id, keys) = (machine.credentials.id(), machine.credentials.keys());
+        let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
+        let mut entry =
+            if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
+        if past == Past::Unlisted {
+            // From `pack`, or added after the backup that the store was restored from.
+            let settings = machine
+                .inspected
+                .file(files::OVERLAYD_ENV)
+                .and_then(|text| files::variable(text, files::ENDPOINTS));
+            let ours = files::client_urls(&self.roster.list());
+            let uses_store =
+                settings.is_none_or(|urls| urls.split(',').any(|url| ours.iter().any(|our| our == url)));
+            let is_node = id.is_some() && uses_store && !machine.inspected.has_data();
+            if self.status == Status::Missing || member.is_some() || is_node {
+                (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
+                entry.host.is_store = member.is_some();
+                self.targets.push(target(&entry, machine));
+                return self.roster.hosts.push(entry);
+            }
+            // Clusters may share a CA. Without an id, an earlier release may have removed it.
+            past = if id.is_some() { Past::Foreign } else { Past::Removed };
+        }
+        let is_leaving = self.roster.leaving.iter().any(|leaver| machine.credentials.are_of(&leaver.entry));
+        let is_revoked = machine.credentials.revocations().any(|one| self.store.has_revoked(&one));
+        if past == Past::Removed && !is_leaving && (!is_revoked || member.is_some()) {
+            let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
+            self.retire(Entry { id: id.unwrap_or(earlier.id), keys, ..earlier });
+        }
+        self.forget(&mut machine, past);
+        self.targets.push(target(&entry, machine));
+        self.roster.hosts.push(entry);
+    }
+
+    fn choose_stores(&mut self, chosen: &[String], present: &[HostId]) -> Result<(), String> {
+        let mut hosts = self.roster.list();
+        let target =
+            |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
+        if chosen.is_empty() {
+            // A new host takes over what the one had that leaves.
+            let is_heir = |target: &Target| self.departing.is_some() && !present.contains(&target.id);
+            hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_heir));
+            hosts::choose_stores(&mut hosts, |host| target(host).is_some());
+        }
+        for name in chosen {
+            let host = hosts.iter_mut().find(|host| host.is_called(name));
+            host.ok_or_else(|| format!("--store {name}: no host is called like that"))?.is_store = true;
+        }
+        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
+            entry.host = host;
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) {
+        let roster = &self.roster;
+        self.targets.sort_by_key(|target| roster.hosts.iter().position(|entry| entry.id == target.id));
+        for target in &mut self.targets {
+            if let Some(entry) = roster.entry(target.id) {
+                target.host = entry.host.clone();
+            }
+        }
+    }
+}
+
+fn target(entry: &Entry, Machine { inspected, credentials, .. }: Machine) -> Target {
+    Target::new(entry, inspected, credentials)
+}
+
+fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
+    if survey.has_majority() {
+        return Status::Working;
+    }
+    let ours = matches
+        .iter()
+        .filter(|one| one.machine.is_of_cluster || one.host.is_some() && one.past == Past::Blank);
+    let has_data = ours
+        .map(|one| &one.machine.inspected)
+        .any(|inspected| inspected.has_data() || inspected.runs("store"));
+    // A member that was not seen may have the only copy.
+    let mut members = roster.list().into_iter().chain(survey.lists().into_iter().flatten());
+    let is_unseen =
+        |host: Host| host.is_store && !survey.machines.iter().any(|machine| is_at(&machine.inspected, &host));
+    // So may any host know of a cluster of which the others have nothing left.
+    let is_unknown = survey.trusted.pem.is_empty()
+        && survey.listed.iter().any(|host| survey.failures.contains_key(&host.ssh));
+    if has_data || is_unknown || members.any(is_unseen) { Status::Stopped } else { Status::Missing }
+}

@@ -1,0 +1,276 @@
+//! What is left to do on each host, from what the hosts have already, and the words for it. Pure.
+
+use std::fmt::Write as _;
+
+use super::{
+    checks::InspectedHost,
+    docker,
+    layout::{Layout, Status},
+    ports,
+    recognize::{Machine, member_on},
+    target::{Target, Work},
+    tunnel,
+};
+use crate::{
+    cluster::protocol::{files, wire::Docker},
+    hosts::{self, Entry, Host, Leaver},
+};
+
+/// The release of this program, and of those beside it.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Compares each host with what it should be. `limits` says whether hosts without a member get a node's limited rights.
+pub(crate) fn assign_work(layout: &mut Layout, limits: bool) {
+    layout.targets.append(&mut layout.other_members);
+    let of = |target| match layout.status {
+        Status::Stopped => to_restart(layout, target),
+        Status::Missing | Status::Working => to_complete(layout, target, limits),
+    };
+    let all: Vec<Work> = layout.targets.iter().map(of).collect();
+    for (target, work) in layout.targets.iter_mut().zip(all) {
+        target.work = work;
+    }
+}
+
+fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) -> Vec<&'static str> {
+    let lacks =
+        |name: &&str| !credentials.fits(name, *id, host.is_store) || machine.file(files::CA).is_none();
+    files::certificates_of(host).iter().copied().filter(lacks).collect()
+}
+
+/// Without a majority, only members are started that are there already. New ones could make a second, empty store.
+fn to_restart(layout: &Layout, target: &Target) -> Work {
+    let Target { id, machine, .. } = target;
+    let founders_of = |inspected: &InspectedHost| {
+        let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
+        machine.map(Machine::founders).unwrap_or_default()
+    };
+    // The founders get their settings before the first one starts.
+    let founders = founders_of(machine);
+    let agreeing = layout.targets.iter().filter(|other| founders_of(&other.machine) == founders).count();
+    let may_found = !layout.has_worked() && !founders.is_empty() && 2 * agreeing > founders.len();
+    if !machine.has_data() && !may_found {
+        return Work::default();
+    }
+    if layout.roster.entry(*id).is_none() {
+        // If it has been removed, it stops again by itself.
+        return Work { start_store: !machine.runs("store"), ..Work::default() };
+    }
+    Work {
+        install: machine.lacks_programs(),
+        certificates: missing_certificates(target),
+        start_store: !machine.runs("store"),
+        ..Work::default()
+    }
+}
+
+/// Whether a host has no member, and a certificate with more rights than it needs.
+pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
+    let setting =
+        |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
+    // The store limits nodes to the v3 keys of this one network.
+    let is_usual = !layout.store.is_network_v2
+        && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
+    !host.is_store && !credentials.is_limited() && is_usual
+}
+
+fn to_complete(layout: &Layout, target: &Target, limits: bool) -> Work {
+    let Target { id, host, machine, credentials, .. } = target;
+    let all = layout.roster.list();
+    let can_revoke = !layout.store.has_old_member();
+    let limit = limits && is_unlimited(layout, target) && (can_revoke || !credentials.has("overlay"));
+    let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
+    let has_old_keys = if limit {
+        !keys.is_empty()
+    } else {
+        credentials.is_limited() && !keys.is_subset(&credentials.keys())
+    };
+    let revoke_old_keys = has_old_keys && can_revoke && !host.is_store;
+
+    let is_leaving = |id| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(id));
+    let member = member_on(machine, Some(host), &layout.store).filter(|member| !is_leaving(member.id));
+    let runs = machine.runs("store");
+    // Data of a member that has never said its name may be that of an earlier one.
+    let is_member = match member {
+        Some(member) => member.is_serving || machine.has_data() && (runs || !member.name.is_empty()),
+        None => false,
+    };
+    let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
+    Work {
+        open: machine.opens,
+        put_aside: machine.is_former,
+        install: machine.lacks_programs(),
+        certificates: if limit { vec!["overlay"] } else { missing_certificates(target) },
+        limit,
+        revoke_old_keys,
+        new_member: host.is_store && !is_member,
+        start_store: host.is_store && is_member && !runs,
+        settings: lacks_endpoints(target, &all)
+            || lacks_cni(machine)
+            || tunnel::is_to_change(host, &machine.facts),
+        list: machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl,
+        start_overlayd: !machine.runs("overlayd"),
+        docker: docker::Work::new(machine),
+    }
+}
+
+fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool {
+    let endpoints = files::endpoints(all);
+    let has =
+        |path, name| machine.file(path).and_then(|text| files::variable(text, name)) == Some(&endpoints);
+    !has(files::OVERLAYD_ENV, files::ENDPOINTS)
+        || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
+        // The settings may have been written without the restart that belongs to them.
+        || machine.facts.weft.endpoints.as_ref().is_some_and(|used| *used != endpoints)
+}
+
+/// Whether containers of containerd or podman get no subnet yet, on a host without Docker. Operators may have chosen another file, or none.
+fn lacks_cni(machine: &InspectedHost) -> bool {
+    let [name, path] = files::CNI_CONF;
+    let chosen = machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
+    machine.facts.docker.is_none()
+        && machine.facts.has_other_runtime
+        && chosen.is_none_or(|chosen| chosen == path && machine.file(path).is_none())
+}
+
+/// The newest list of the certificates that an earlier release has revoked. Such a list only grows.
+pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) -> Option<&'a str> {
+    machines.filter_map(|machine| machine.file(files::CRL)).max_by_key(|list| list.len())
+}
+
+/// Whether the cluster is as it should be, as far as it was reached.
+pub(crate) fn is_empty(layout: &Layout) -> bool {
+    let is_complete =
+        layout.is_recorded() && layout.roster.leaving.is_empty() && layout.store.network.is_some();
+    layout.targets.iter().all(|target| target.work.is_done())
+        && (is_complete || layout.status == Status::Stopped)
+}
+
+/// The order in which hosts get new programs: first those whose member does not work, which cannot get worse, then the other members with
+/// the leader last, and then the hosts without a store.
+pub(crate) fn upgrade_order(layout: &Layout, targets: &mut [&Target]) {
+    targets.sort_by_key(|Target { host, .. }| {
+        let member = layout.store.member_at(&files::peer_url(host.reached_at()));
+        (!host.is_store, member.map(|member| (member.is_serving, member.is_leader)))
+    });
+}
+
+/// The work on a host in the operator's words, without what is told by itself.
+fn summary(
+    layout: &Layout,
+    Target { host, machine, credentials, work, .. }: &Target,
+    network: &str,
+) -> String {
+    let has_member =
+        member_on(machine, Some(host), &layout.store).is_some_and(|member| !member.name.is_empty());
+    let steps = [
+        (work.put_aside, "put aside what it has from its earlier time in the cluster".to_owned()),
+        (work.install, format!("install Weft {VERSION}")),
+        (work.new_member && machine.has_data(), "put aside the data of its earlier member".to_owned()),
+        (work.new_member && has_member, "a new member of the store, in place of its earlier one".to_owned()),
+        (work.new_member && !has_member, "a member of the store".to_owned()),
+        (work.start_store, "start the store".to_owned()),
+        (
+            work.limit && credentials.has("overlay"),
+            "a new key that may only do what overlayd needs (not with --ignore rights)".to_owned(),
+        ),
+        (work.revoke_old_keys, "revoke its old key".to_owned()),
+        (work.start_overlayd, format!("containers in {network}")),
+    ];
+    let mut parts: Vec<String> =
+        steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
+    if parts.is_empty() && !work.certificates.is_empty() {
+        parts.push("new certificates".to_owned());
+    }
+    if parts.is_empty() && (work.settings || work.docker.configure) {
+        parts.push("new settings".to_owned());
+    }
+    parts.join("; ")
+}
+
+/// Docker on a host that leaves, if it has to be restarted.
+pub(crate) fn running_docker(target: &Target) -> Option<&Docker> {
+    target.machine.facts.docker.as_ref().filter(|docker| docker.is_running)
+}
+
+pub(crate) fn stops_containers(layout: &Layout) -> bool {
+    layout.targets.iter().any(|target| target.work.docker.stops_containers())
+        || layout.departures.iter().filter_map(running_docker).any(|docker| !docker.containers.is_empty())
+}
+
+/// The whole plan, with one line for the hosts that get the same.
+pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
+    let mut text = String::new();
+    if layout.roster.hosts.is_empty() {
+        text += "  the cluster ends with its last host, and nobody can read its keys then\n";
+    } else if layout.status == Status::Missing {
+        // Somebody who wanted to add a host sees that the list is missing.
+        text += "  make a new cluster\n";
+    } else if layout.status == Status::Working && layout.survey.roster.is_none() {
+        text += "  keep the list of hosts in the store from now on\n";
+    }
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for target @ Target { host: Host { name, .. }, .. } in &layout.targets {
+        if let Some(before) = target.renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
+            let _ = writeln!(text, "  {before} is called {name} from now on");
+        }
+        let summary = summary(layout, target, network);
+        match groups.iter_mut().find(|(other, _)| *other == summary) {
+            _ if summary.is_empty() => {}
+            Some((_, names)) => names.push(name),
+            None => groups.push((summary, vec![name])),
+        }
+    }
+    for (summary, names) in groups {
+        let _ = writeln!(text, "  {}: {summary}", names.join(", "));
+    }
+    if layout.status == Status::Stopped {
+        return text + "  when the store works, look again what else is to do\n";
+    }
+    for Target { host, machine, .. } in &layout.targets {
+        text += &tunnel::in_words(host, &machine.facts);
+    }
+    for Target { host, work, .. } in &layout.targets {
+        if let Some(firewall) = work.open {
+            let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, ports::of(host)));
+        }
+    }
+    for Target { host, work, .. } in &layout.targets {
+        text += &work.docker.in_words(&host.name);
+    }
+    for Leaver { entry, .. } in &layout.roster.leaving {
+        text += &leaving(layout, entry);
+    }
+    if text.is_empty() { "  every host: the new list of hosts".to_owned() } else { text }
+}
+
+/// What happens to a host that leaves.
+fn leaving(layout: &Layout, entry: &Entry) -> String {
+    let name = &entry.host.name;
+    let reached = layout.departures.iter().find(|target| target.id == entry.id);
+    let has_heir = layout.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+    let revokes = if layout.roster.hosts.is_empty() {
+        ""
+    } else if !layout.roster.can_revoke(entry) {
+        ", but does not know all its certificates"
+    } else if layout.store.has_old_member() {
+        ". Its certificates are refused only after `cli cluster upgrade`"
+    } else {
+        ", and revokes its certificates"
+    };
+    let mut text = match reached {
+        Some(_) => format!(
+            "  {name}: the cluster forgets it{revokes}. Its services stop, and its files get other names\n"
+        ),
+        None if has_heir => {
+            format!("  {name}: the cluster forgets what was installed there before{revokes}\n")
+        }
+        None => format!(
+            "  {name}: the cluster forgets it{revokes}. It never comes back as a member, also if it is found again\n"
+        ),
+    };
+    if let Some(docker) = reached.and_then(running_docker) {
+        text += &docker::release_in_words(name, docker);
+    }
+    text
+}

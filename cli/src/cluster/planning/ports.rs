@@ -1,0 +1,230 @@
+//! The ports that hosts need of each other: what it means if packets do not arrive there, and how a firewall opens them. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
+
+use overlay::types::Subnet;
+
+use super::checks::{Finding, InspectedHost};
+use crate::{
+    cluster::protocol::wire::{Firewall, Port, Reached},
+    hosts::Host,
+};
+
+/// What nearly every network carries.
+const SAFE_MTU: u16 = 1280;
+
+/// Those of a member of the store, and the overlay's.
+pub(crate) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
+pub(crate) const OVERLAY: Port = Port::Udp(8472);
+
+/// The ports at which others must reach a host.
+pub(crate) fn of(host: &Host) -> &'static [Port] {
+    if host.is_store { &ALL } else { &[OVERLAY] }
+}
+
+/// What a host has found out about a port of another.
+#[derive(Debug)]
+pub(crate) struct Sent {
+    pub(crate) from: String,
+    pub(crate) reached: Reached,
+}
+
+impl Sent {
+    pub(crate) fn is_lost_at(&self, host: &Host) -> bool {
+        !self.reached.arrives && self.reached.target.address == host.reached_at()
+    }
+}
+
+/// Names the ports that are shut between hosts, and says if longer packets get lost.
+pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
+    let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
+    for Sent { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
+        shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
+    }
+    // Ports of a host that are shut for the same others are named together.
+    let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
+    for ((address, port), from) in shut {
+        together.entry((address, from)).or_default().push(port);
+    }
+    let found = together.into_iter().filter_map(|((address, from), ports)| {
+        let (host, seen) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
+        let name = &host.name;
+        if from == [name.as_str()] {
+            let text = format!(
+                "it does not reach itself at its public address, as its member of the store needs. Turn on hairpin NAT in the router, or on {name}, \
+                 and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
+                host.address
+            );
+            return Some(Finding::problem("ports", name, text));
+        }
+        let them = if ports.len() == 1 { "it" } else { "them" };
+        let open = match seen.facts.firewall.filter(|_| seen.opens.is_none()) {
+            Some(firewall) => {
+                let command = opening(firewall, &ports, &[]);
+                format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
+            }
+            None => {
+                format!("Open {them} in the packet filter of {name}, and in whatever is between the hosts")
+            }
+        };
+        let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
+        Some(Finding::problem("ports", name, text))
+    });
+    let short = path_mtu(sent).map(|mtu| {
+        let text = format!(
+            "packets between them get lost that are longer than {mtu} bytes, so containers send shorter ones"
+        );
+        Finding::note("length", "all hosts", text)
+    });
+    found.chain(hanging(hosts, sent)).chain(short).collect()
+}
+
+/// Names the hosts at which long packets vanish. A shorter MTU of the overlay does not help the store's own connections.
+fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
+    let mut pairs: Vec<[&str; 2]> = Vec::new();
+    for Sent { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
+        let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
+        pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
+    }
+    let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
+    let mut found = Vec::new();
+    // Both ends of a connection keep to the MTU of either, so it is enough to change the hosts that are in the most pairs.
+    while let Some((Host { name, address, .. }, seen)) = hosts
+        .iter()
+        .max_by_key(|(host, _)| pairs.iter().filter(|pair| pair.contains(&host.name.as_str())).count())
+        .filter(|_| !pairs.is_empty())
+    {
+        let its = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
+        let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
+        let device = seen.facts.addresses.iter().find(|known| known.ip == *address);
+        let text = format!(
+            "long packets between it and {} get lost without a word, so connections to the store would hang. On {name}, and in its \
+             network settings: ip link set {} mtu {mtu}",
+            Vec::from_iter(others).join(", "),
+            device.map_or("INTERFACE", |known| &known.interface),
+        );
+        found.push(Finding::problem("length", name, text));
+    }
+    found
+}
+
+/// The longest packet that gets from every host to every other, if that is not as long as their interfaces take. A new network is given
+/// this MTU.
+pub(crate) fn path_mtu(sent: &[Sent]) -> Option<u16> {
+    sent.iter().filter_map(|sent| sent.reached.longest).min()
+}
+
+/// The commands that open these ports for good. firewalld would refuse what the containers of these `networks` send, too.
+pub(crate) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
+    let commands: Vec<String> = match firewall {
+        Firewall::Ufw => ports.iter().map(|port| format!("ufw allow {port}")).collect(),
+        Firewall::Firewalld => {
+            // A reload would lose what others have changed only until the next boot. The ports come last: if they are open, all is done.
+            let trusted = networks.iter().map(|network| format!("--zone=trusted --add-source={network}"));
+            let open = ports.iter().map(|port| format!("--add-port={port}")).collect::<Vec<_>>().join(" ");
+            let twice = |change| format!("firewall-cmd --permanent {change} && firewall-cmd {change}");
+            trusted.chain([open]).map(twice).collect()
+        }
+    };
+    commands.join(" && ")
+}
+
+/// The same in the operator's words.
+pub(crate) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
+    let ports = list(ports);
+    match firewall {
+        Firewall::Ufw => format!("open {ports} in ufw, for everybody"),
+        Firewall::Firewalld => {
+            format!(
+                "open {ports} in firewalld, for everybody, and put the containers' addresses into the zone trusted"
+            )
+        }
+    }
+}
+
+fn list(ports: &[Port]) -> String {
+    ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::protocol::wire::Target;
+
+    #[test]
+    fn shut_ports_are_named_once_with_all_who_need_them() {
+        let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
+        let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
+        let mut seen = InspectedHost::default();
+        seen.facts.firewall = Some(Firewall::Ufw);
+        let sent = [
+            ("web2", Port::Udp(8472), false, None),
+            ("web3", Port::Udp(8472), false, None),
+            ("web2", Port::Tcp(2379), true, None),
+            ("web2", Port::Tcp(2380), false, None),
+            ("web3", Port::Tcp(2380), false, None),
+            ("web4", Port::Udp(8472), true, Some(1400)),
+        ]
+        .map(|(from, port, arrives, longest)| Sent {
+            from: from.to_owned(),
+            reached: Reached { target: Target { address, port }, arrives, longest, hangs: false },
+        });
+        let found = findings(&[(&host, &seen)], &sent);
+        assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
+        assert_eq!(found[0].host, "web1");
+        assert_eq!(
+            found[0].text,
+            "2380/tcp, 8472/udp of 10.0.0.1 cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
+             ufw allow 2380/tcp && ufw allow 8472/udp"
+        );
+        assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
+        // That was done already.
+        seen.opens = seen.facts.firewall;
+        assert!(findings(&[(&host, &seen)], &sent)[0].text.ends_with("whatever is between the hosts"));
+    }
+
+    #[test]
+    fn of_hosts_that_lose_long_packets_the_one_is_named_that_mends_most() {
+        let hosts = [1, 2, 3].map(|last| {
+            let name = format!("web{last}");
+            Host {
+                ssh: name.clone(),
+                name,
+                address: Ipv4Addr::new(10, 0, 0, last),
+                public: None,
+                is_store: true,
+            }
+        });
+        let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
+            let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };
+            Sent {
+                from: hosts[from].name.clone(),
+                reached: Reached { target, arrives: true, longest: None, hangs: true },
+            }
+        });
+        let seen = InspectedHost::default();
+        let found = findings(&hosts.each_ref().map(|host| (host, &seen)), &sent);
+        assert_eq!(
+            found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),
+            [("web2", true)]
+        );
+        assert!(
+            found[0].text.starts_with("long packets between it and web1, web3 get lost"),
+            "{}",
+            found[0].text
+        );
+    }
+
+    #[test]
+    fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
+        let network = Subnet::new([172, 17, 0, 0].into(), 16);
+        assert_eq!(
+            opening(Firewall::Firewalld, &[Port::Tcp(2379), Port::Udp(8472)], network.as_slice()),
+            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
+             firewall-cmd --permanent --add-port=2379/tcp --add-port=8472/udp && firewall-cmd --add-port=2379/tcp --add-port=8472/udp"
+        );
+    }
+}

@@ -1,0 +1,101 @@
+//! Checks the values in a host's answers while they are read, so that nothing else has to. A host may be broken, or in other hands: what it
+//! says must not become a path, an option, a further line on the screen, or a part of a command that the operator is advised to run. Pure.
+
+use serde::{Deserialize, Deserializer, de::Error as _};
+use store_client::printable;
+
+use crate::output::{quoted, short};
+
+/// The longest name that Linux gives a host.
+const MAX_NAME: usize = 64;
+/// The longest name of anything else.
+const MAX_WORD: usize = 255;
+/// The end of the year 9999.
+const MAX_UNIX_MS: i64 = 253_402_300_799_000;
+/// The least that IPv4 must carry.
+const MIN_MTU: u16 = 576;
+
+fn is_plain(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-._".contains(c)
+}
+
+/// One line of bounded length, without control characters.
+pub(crate) fn to_line(text: &str) -> String {
+    short(&printable(text)).into_owned()
+}
+
+/// The last line that is not empty.
+pub(crate) fn last_line(text: &str) -> String {
+    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
+}
+
+/// A word that a shell takes as it is, and no program for an option or a path.
+fn to_word(text: &str) -> String {
+    let fits = |at: usize, c: char| if at == 0 { c.is_ascii_alphanumeric() } else { is_plain(c) || c == '@' };
+    text.chars().take(MAX_WORD).enumerate().map(|(at, c)| if fits(at, c) { c } else { '_' }).collect()
+}
+
+/// The name of a host. It is refused, not changed: it goes into certificates and settings.
+pub(crate) fn host_name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    let name = String::deserialize(from)?;
+    if name.len() <= MAX_NAME
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(is_plain)
+    {
+        return Ok(name);
+    }
+    Err(D::Error::custom(format!(
+        "its name is {}, and a name has only letters, digits, - . and _: hostnamectl set-hostname NAME",
+        quoted(&to_line(&name))
+    )))
+}
+
+pub(crate) fn word<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(to_word(&String::deserialize(from)?))
+}
+
+pub(crate) fn optional_word<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::<String>::deserialize(from)?.as_deref().map(to_word))
+}
+
+pub(crate) fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_word(text)).collect())
+}
+
+/// Names, each with a flag.
+pub(crate) fn flagged_words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<(String, bool)>, D::Error> {
+    let all = Vec::<(String, bool)>::deserialize(from)?;
+    Ok(all.into_iter().map(|(name, flag)| (to_word(&name), flag)).collect())
+}
+
+/// Paths of programs in /usr/bin.
+pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    let path = |path: &String| format!("/usr/bin/{}", to_word(path.trim_start_matches("/usr/bin/")));
+    Ok(Vec::<String>::deserialize(from)?.iter().map(path).collect())
+}
+
+pub(crate) fn line<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(to_line(&String::deserialize(from)?))
+}
+
+pub(crate) fn optional_line<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::<String>::deserialize(from)?.as_deref().map(to_line))
+}
+
+/// Values, each with a line about it.
+pub(crate) fn described<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<(T, String)>, D::Error> {
+    let all = Vec::<(T, String)>::deserialize(from)?;
+    Ok(all.into_iter().map(|(value, text)| (value, to_line(&text))).collect())
+}
+
+/// A time with which one can calculate.
+pub(crate) fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
+    Ok(i64::deserialize(from)?.clamp(0, MAX_UNIX_MS))
+}
+
+/// The length of a packet, which may become the network's MTU.
+pub(crate) fn mtu<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u16>, D::Error> {
+    Ok(Option::<u16>::deserialize(from)?.map(|mtu| mtu.max(MIN_MTU)))
+}

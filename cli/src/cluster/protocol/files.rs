@@ -1,0 +1,322 @@
+//! The files that a host of the cluster has, and their contents.
+//!
+//! The units and the like are those of the package, so hosts with and without the package are the same.
+
+use std::{io, net::Ipv4Addr, path::Path};
+
+use aws_lc_rs::digest;
+use overlay::{
+    netconf::NetworkConfig,
+    types::{Subnet, TypeError},
+};
+
+use crate::hosts::Host;
+
+/// `cli` on a host.
+pub(crate) const CLI: &str = "/usr/bin/weft-cli";
+/// The programs, in the order in which they are installed: the one that tells their version comes last.
+pub(crate) const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
+/// The store's data.
+pub(crate) const DATA: &str = "/var/lib/weft/store";
+
+/// The list of hosts, which only a cluster of `cli cluster` has.
+pub(crate) const HOSTS: &str = crate::hosts::FILE;
+/// What a restore that is not finished must keep.
+pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
+pub(crate) const STORE_ENV: &str = "/etc/weft/store.env";
+pub(crate) const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
+pub(crate) const CLI_ENV: &str = "/etc/profile.d/weft-cli.sh";
+pub(crate) const CA: &str = "/etc/weft/ssl/ca.pem";
+/// The certificates that an earlier release has revoked.
+pub(crate) const CRL: &str = "/etc/weft/ssl/crl.pem";
+pub(crate) const SUBNET_ENV: &str = "/run/flannel/subnet.env";
+/// By which file containerd and podman learn the host's subnet, as a setting of overlayd's.
+pub(crate) const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
+pub(crate) const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
+
+/// The setting by which overlayd finds the store.
+pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
+/// The certificates of a host with a member.
+pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
+
+/// What `cli cluster` reads on a host.
+pub(crate) const SEEN: [&str; 13] = [
+    HOSTS,
+    JOURNAL,
+    STORE_ENV,
+    OVERLAYD_ENV,
+    CLI_ENV,
+    CA,
+    CRL,
+    "/etc/weft/ssl/server.pem",
+    "/etc/weft/ssl/admin.pem",
+    "/etc/weft/ssl/overlay.pem",
+    SUBNET_ENV,
+    "/etc/systemd/system/docker.service.d/weft.conf",
+    CNI_CONF[1],
+];
+
+/// The first systemd that knows what the units use. Below that, overlayd runs as root.
+pub(crate) const SYSTEMD_OF_UNITS: u32 = 245;
+
+/// The checksum of a file, in hexadecimal.
+pub(crate) fn sha256(path: &Path) -> io::Result<String> {
+    let sum = digest::digest(&digest::SHA256, &std::fs::read(path)?);
+    Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
+}
+
+/// Where the certificate of this name is, and its key.
+pub(crate) fn certificate(name: &str) -> [String; 2] {
+    pki::cluster::file_names(name).map(|file| format!("/etc/weft/ssl/{file}"))
+}
+
+/// What the package has beside the programs, for a host with this systemd.
+pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
+    let [store, overlayd, filter] = if systemd < SYSTEMD_OF_UNITS {
+        [
+            include_str!("../../../../packaging/older-systemd/store.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd-filter.service"),
+        ]
+    } else {
+        [
+            include_str!("../../../../packaging/store.service"),
+            include_str!("../../../../packaging/overlayd.service"),
+            include_str!("../../../../packaging/overlayd-filter.service"),
+        ]
+    };
+    vec![
+        ("/usr/lib/systemd/system/store.service", store),
+        ("/usr/lib/systemd/system/overlayd.service", overlayd),
+        ("/usr/lib/systemd/system/overlayd-filter.service", filter),
+        ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
+        ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
+        (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),
+        ("/etc/needrestart/conf.d/weft.conf", include_str!("../../../../packaging/needrestart/weft.conf")),
+    ]
+}
+
+/// The certificates of a host.
+pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
+    if host.is_store { &CERTIFICATES } else { &["overlay"] }
+}
+
+/// What belongs to an installation beside its files: users, directories and names.
+pub(crate) fn complete_installation(systemd: u32) -> &'static str {
+    if systemd < SYSTEMD_OF_UNITS {
+        "set -e
+        id weft-store >/dev/null 2>&1 ||
+            useradd --system --user-group --no-create-home --shell /sbin/nologin weft-store
+        install -d -m 0750 -g weft-store /etc/weft/ssl
+        [ -e /usr/bin/cli ] || ln -sf weft-cli /usr/bin/cli
+        ! command -v restorecon >/dev/null || restorecon -R /usr/bin/store /usr/bin/overlayd /etc/weft
+        systemctl daemon-reload"
+    } else {
+        "set -e
+        systemd-sysusers weft.conf
+        systemd-tmpfiles --create weft.conf
+        [ -e /usr/bin/cli ] || ln -sf weft-cli /usr/bin/cli
+        ! command -v restorecon >/dev/null || restorecon -R /usr/bin/store /usr/bin/overlayd /etc/weft
+        systemctl daemon-reload"
+    }
+}
+
+/// The key with the network's configuration.
+pub(crate) const CONFIG_KEY: &str = "/coreos.com/network/config";
+
+/// Reads addresses for containers.
+pub(crate) fn ipv4_network(text: &str) -> Result<Subnet, String> {
+    let network = text.parse().map_err(|error: TypeError| error.to_string())?;
+    valid(&network_config(network, None, None, false)).map(|()| network)
+}
+
+/// The same for IPv6.
+pub(crate) fn ipv6_network(text: &str) -> Result<Subnet, String> {
+    let network = text.parse().map_err(|error: TypeError| error.to_string())?;
+    valid(&network_config(Subnet::ANY, Some(network), None, false).replacen(
+        '{',
+        "{\"EnableIPv4\": false, ",
+        1,
+    ))
+    .map(|()| network)
+}
+
+fn valid(config: &str) -> Result<(), String> {
+    NetworkConfig::parse(config).map(drop).map_err(|error| error.to_string())
+}
+
+/// The configuration of a new network, whose hosts lose packets that are longer than `mtu`. Encrypted packets take VXLAN's port, so that hosts
+/// need no other open ports. One tunnel carries both families, so that they need no IPv6 addresses either. Packets take the shortcut.
+pub(crate) fn network_config(
+    network: Subnet,
+    ipv6: Option<Subnet>,
+    mtu: Option<u16>,
+    encrypt: bool,
+) -> String {
+    let backend = match (encrypt, ipv6) {
+        (false, _) => r#""vxlan""#,
+        (true, None) => r#""wireguard", "ListenPort": 8472"#,
+        (true, Some(_)) => r#""wireguard", "ListenPort": 8472, "Mode": "ipv4""#,
+    };
+    let ipv6 =
+        ipv6.map_or(String::new(), |ipv6| format!(", \"EnableIPv6\": true, \"IPv6Network\": \"{ipv6}\""));
+    let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
+    format!(
+        "{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}, \"Datapath\": \"rust\"{mtu}}}}}"
+    )
+}
+
+/// Prints the last line of a service's own. What systemd says about it names no reason.
+pub(crate) fn last_words(service: &str) -> String {
+    format!("journalctl _SYSTEMD_UNIT={service}.service --lines=1 --quiet --output=cat --no-pager")
+}
+
+/// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
+pub(crate) fn store_settings(
+    host: &Host,
+    name: &str,
+    cluster: &str,
+    is_new: bool,
+) -> Vec<(&'static str, String)> {
+    vec![
+        ("ETCD_NAME", name.to_owned()),
+        ("ETCD_LISTEN_PEER_URLS", peer_url(host.address)),
+        ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_url(host.reached_at())),
+        ("ETCD_LISTEN_CLIENT_URLS", client_url(host.address)),
+        ("ETCD_ADVERTISE_CLIENT_URLS", client_url(host.reached_at())),
+        ("ETCD_INITIAL_CLUSTER", cluster.to_owned()),
+        ("ETCD_INITIAL_CLUSTER_STATE", if is_new { "new" } else { "existing" }.to_owned()),
+    ]
+}
+
+/// Where members reach each other.
+pub(crate) fn peer_url(address: Ipv4Addr) -> String {
+    format!("https://{address}:2380")
+}
+
+pub(crate) fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
+    url.strip_prefix("https://")?.strip_suffix(":2380")?.parse().ok()
+}
+
+pub(crate) fn client_url(address: Ipv4Addr) -> String {
+    format!("https://{address}:2379")
+}
+
+/// All members, as a new cluster's settings name them.
+pub(crate) fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> String {
+    members.map(|host| format!("{}={}", host.name, peer_url(host.reached_at()))).collect::<Vec<_>>().join(",")
+}
+
+/// Where clients reach the store.
+pub(crate) fn client_urls(hosts: &[Host]) -> Vec<String> {
+    hosts.iter().filter(|host| host.is_store).map(|host| client_url(host.reached_at())).collect()
+}
+
+/// The same as a setting.
+pub(crate) fn endpoints(hosts: &[Host]) -> String {
+    client_urls(hosts).join(",")
+}
+
+/// Where `cli` finds the store, for every login shell.
+pub(crate) fn cli_settings(endpoints: String) -> [(&'static str, String); 4] {
+    let [certificate, key] = certificate("admin");
+    [
+        ("WEFT_ENDPOINTS", endpoints),
+        ("WEFT_CA_FILE", CA.to_owned()),
+        ("WEFT_CERT_FILE", certificate),
+        ("WEFT_KEY_FILE", key),
+    ]
+}
+
+/// A file of `NAME=value` lines with these variables, each behind `prefix`. All other lines stay.
+pub(crate) fn with_variables(text: &str, prefix: &str, variables: &[(&str, String)]) -> String {
+    let name_of = |line: &str| {
+        let line = line.trim_start().trim_start_matches('#').trim_start();
+        let name = line.strip_prefix("export ").unwrap_or(line).split_once('=')?.0.trim();
+        variables.iter().position(|(known, _)| *known == name)
+    };
+    let mut missing: Vec<bool> = vec![true; variables.len()];
+    let mut lines = Vec::new();
+    for line in text.lines() {
+        match name_of(line) {
+            // A second line of the same name would win.
+            Some(at) if !missing[at] => {}
+            Some(at) => {
+                missing[at] = false;
+                lines.push(format!("{prefix}{}={}", variables[at].0, variables[at].1));
+            }
+            None => lines.push(line.to_owned()),
+        }
+    }
+    let others = variables.iter().zip(missing).filter(|(_, missing)| *missing);
+    lines.extend(others.map(|((name, value), _)| format!("{prefix}{name}={value}")));
+    lines.join("\n") + "\n"
+}
+
+/// The value of a variable in such a file.
+pub(crate) fn variable<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let mut values = text.lines().filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
+    values.next_back().map(|value| value.trim().trim_matches(['"', '\'']))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_network_encrypts_if_it_is_to_and_needs_no_other_port() {
+        let network = "172.17.0.0/16".parse().unwrap();
+        for (encrypt, mtu) in [(true, None), (false, None), (true, Some(1400)), (false, Some(1400))] {
+            let text = network_config(network, None, mtu, encrypt);
+            assert_eq!(
+                serde_json::from_str::<serde_json::Value>(&text).unwrap()["Backend"]["Datapath"],
+                "rust"
+            );
+            let config = NetworkConfig::parse(&text).unwrap();
+            assert_eq!(
+                (
+                    config.network,
+                    config.backend.is_encrypted(),
+                    config.backend.wrapping(network.family()).port()
+                ),
+                (network, encrypt, 8472)
+            );
+        }
+    }
+
+    #[test]
+    fn a_new_network_may_have_both_families() {
+        let [network, ipv6] = ["172.17.0.0/16", "fd00:17::/48"].map(|text| text.parse().unwrap());
+        let config = NetworkConfig::parse(&network_config(network, Some(ipv6), None, true)).unwrap();
+        assert_eq!((config.network, config.ipv6.unwrap().0), (network, ipv6));
+        assert_eq!(config.backend.wrapping(ipv6.family()).port(), 8472);
+        assert_eq!(config.backend.underlays_of_ipv6(), [network.family()]);
+        assert_eq!((ipv4_network("172.17.0.0/16"), ipv6_network("fd00:17::/48")), (Ok(network), Ok(ipv6)));
+        for wrong in ["fd00:17::/48", "10.0.0.0/30", "10.0.0.0"] {
+            ipv4_network(wrong).unwrap_err();
+        }
+        for wrong in ["172.17.0.0/16", "fe80::/64", "::1"] {
+            ipv6_network(wrong).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn settings_keep_what_the_operator_wrote() {
+        let example =
+            "# This member.\nETCD_NAME=\"etcd01\"\nETCD_SNAPSHOT_COUNT=5000\n#ETCD_DEBUG=true\nETCD_NAME=x\n";
+        let set =
+            [("ETCD_NAME", "web1".to_owned()), ("ETCD_DEBUG", "false".to_owned()), ("NEW", "1".to_owned())];
+        let changed = with_variables(example, "", &set);
+        assert_eq!(
+            changed,
+            "# This member.\nETCD_NAME=web1\nETCD_SNAPSHOT_COUNT=5000\nETCD_DEBUG=false\nNEW=1\n"
+        );
+        assert_eq!(with_variables(&changed, "", &set), changed);
+        assert_eq!(variable(&changed, "ETCD_NAME"), Some("web1"));
+        assert_eq!(variable("A=\"b c\"\n#A=d", "A"), Some("b c"));
+        let shell =
+            with_variables("#export WEFT_CA_FILE=x\n", "export ", &[("WEFT_CA_FILE", "ca".to_owned())]);
+        assert_eq!(shell, "export WEFT_CA_FILE=ca\n");
+    }
+}

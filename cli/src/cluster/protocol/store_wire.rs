@@ -1,0 +1,101 @@
+//! What `cli cluster` asks the store through a host that has `admin.pem`, and what it learns. Pure.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use pki::identity::Revocation;
+use serde::{Deserialize, Serialize};
+
+/// The store as it is now.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoreState {
+    /// Whether a majority has confirmed all this. Otherwise it is what one member knows.
+    pub(crate) has_majority: bool,
+    /// The roster as JSON.
+    pub(crate) roster: Option<String>,
+    /// When that was written, or 0.
+    pub(crate) revision: i64,
+    pub(crate) members: Vec<Member>,
+    /// The network's configuration.
+    pub(crate) network: Option<String>,
+    /// Whether that is a v2 key. Nodes with limited rights can use only the v3 API.
+    pub(crate) is_network_v2: bool,
+}
+
+/// A member of the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: u64,
+    /// Empty until it has started.
+    pub(crate) name: String,
+    pub(crate) peer_urls: Vec<String>,
+    /// Whether it answers reads that need a majority, and so has caught up.
+    pub(crate) is_serving: bool,
+    pub(crate) is_leader: bool,
+    pub(crate) enforces: Enforces,
+}
+
+/// Which certificates a member says that it refuses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Enforces {
+    /// It does not answer.
+    #[default]
+    Unknown,
+    /// Its release knows neither revocations nor the limits of nodes.
+    TooOld,
+    /// It serves clients without a certificate.
+    Nothing,
+    Revocations(BTreeSet<Revocation>),
+}
+
+/// A change of the store. Each can be made again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StoreChange {
+    /// Writes the roster, if it still has this revision.
+    Roster {
+        json: String,
+        revision: i64,
+    },
+    /// Writes the network's configuration, unless there is one.
+    Network {
+        config: String,
+    },
+    /// Adds a member, unless one has this URL.
+    AddMember {
+        peer_url: String,
+    },
+    RemoveMember {
+        id: u64,
+    },
+    Revoke {
+        revocations: Vec<Revocation>,
+    },
+    /// Deletes the leases and reports of the overlayd that has this address, or had one of these certificates.
+    DeleteLeases {
+        address: IpAddr,
+        certificates: Vec<Revocation>,
+    },
+}
+
+impl StoreState {
+    /// The member that has this peer URL.
+    pub(crate) fn member_at(&self, peer_url: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.peer_urls.iter().any(|url| url == peer_url))
+    }
+
+    /// Whether any member refuses this.
+    pub(crate) fn has_revoked(&self, revocation: &Revocation) -> bool {
+        self.members.iter().any(|member| member.refuses(revocation))
+    }
+
+    pub(crate) fn has_old_member(&self) -> bool {
+        self.members.iter().any(|member| member.enforces == Enforces::TooOld)
+    }
+}
+
+impl Member {
+    pub(crate) fn refuses(&self, revocation: &Revocation) -> bool {
+        matches!(&self.enforces, Enforces::Revocations(all) if all.contains(revocation))
+    }
+}

@@ -1,0 +1,329 @@
+//! What `cli cluster` asks a host, and what the host answers. Each is a line of JSON; the contents of a file follow its line.
+//! Every text that may reach the operator is [`checked`] as it is read.
+
+use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
+
+use overlay::types::Subnet;
+use serde::{Deserialize, Serialize};
+
+use super::{checked, store_wire::StoreChange};
+
+/// With this and a line end a host begins, after whatever its login shell prints.
+pub(crate) const READY: &str = "weft-host 1";
+
+/// What a host is asked. The type of the answer is in brackets.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// What the checks and the plan need to know (`Facts`).
+    Inspect,
+    /// Replaces a file by the `size` bytes that follow (nothing).
+    Write { path: PathBuf, mode: u32, size: u64 },
+    /// Installs the program that answers (nothing).
+    InstallCli { path: PathBuf },
+    /// Makes a private key unless there is one, and a signing request for it (PEM).
+    Key { path: PathBuf },
+    /// Removes what overlayd has left in the kernel (nothing).
+    ClearNetwork,
+    /// Prints a line for whoever started this on the host (nothing).
+    Tell { text: String },
+    /// Runs a program (`Output`).
+    Run { command: Vec<String>, limit_s: u64 },
+    /// Answers other hosts at these ports, as far as they are free, until the next such request (the ports).
+    Answer { ports: Vec<Port> },
+    /// Sends something to each of these ports, to see whether it arrives (`Vec<Reached>`).
+    Reach { targets: Vec<Target> },
+    /// Which addresses overlayd uses (`Tunnel`).
+    Tunnel,
+    /// Gives Docker's unit the host's subnet. After a restart it sees that docker0 has it, or takes the change back (nothing).
+    ConfigureDocker { restart: bool },
+    /// Gives Docker its own network back (nothing).
+    ReleaseDocker,
+    /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
+    ReadStore { endpoints: Vec<String> },
+    /// Changes it (whether the change's condition has held).
+    ChangeStore { endpoints: Vec<String>, change: StoreChange },
+    /// Saves its keys in a file without a name, which ends with the connection (whether a majority has confirmed them).
+    SaveBackup { endpoints: Vec<String> },
+    /// The next part of that file (base64, which is empty at the end).
+    ReadBackup,
+}
+
+impl Request {
+    /// How long its answer is waited for.
+    pub(crate) fn limit(&self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Run { limit_s, .. } => limit_s + 30,
+            // Containers stop, and Docker starts twice.
+            Self::ConfigureDocker { .. } | Self::ReleaseDocker => 900,
+            Self::SaveBackup { .. } => 1800,
+            _ => 120,
+        })
+    }
+}
+
+/// The answer to a request.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Answer<T> {
+    Done(T),
+    Failed(#[serde(deserialize_with = "checked::line")] String),
+}
+
+/// A port of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Port {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl std::fmt::Display for Port {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Tcp(port) => write!(f, "{port}/tcp"),
+            Self::Udp(port) => write!(f, "{port}/udp"),
+        }
+    }
+}
+
+/// A port of another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Target {
+    pub(crate) address: Ipv4Addr,
+    pub(crate) port: Port,
+}
+
+/// Whether something arrived there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reached {
+    pub(crate) target: Target,
+    pub(crate) arrives: bool,
+    /// For UDP, the longest IP packet that arrived without being cut, if the longest that the interface takes did not.
+    #[serde(default, deserialize_with = "checked::mtu")]
+    pub(crate) longest: Option<u16>,
+    /// For TCP, whether a connection is made, but its longest packets get lost.
+    pub(crate) hangs: bool,
+}
+
+/// How a program ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Output {
+    /// `None` if a signal or the time limit has ended it.
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+/// A host as it is now.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+pub(crate) struct Facts {
+    #[serde(deserialize_with = "checked::host_name")]
+    pub(crate) name: String,
+    #[serde(deserialize_with = "checked::word")]
+    pub(crate) machine_id: String,
+    /// The kind of its processor, as `uname -m` says it.
+    #[serde(deserialize_with = "checked::word")]
+    pub(crate) machine: String,
+    /// The clock, in milliseconds since 1970.
+    #[serde(deserialize_with = "checked::unix_ms")]
+    pub(crate) unix_ms: i64,
+    /// The name that the system gives itself.
+    #[serde(deserialize_with = "checked::line")]
+    pub(crate) system: String,
+    pub(crate) systemd: Option<u32>,
+    pub(crate) has_vxlan: bool,
+    /// Whether the kernel, or a program, can encrypt containers' packets.
+    #[serde(default)]
+    pub(crate) has_wireguard: bool,
+    /// Whether other hosts can reach it by IPv6.
+    #[serde(default)]
+    pub(crate) has_ipv6: bool,
+    /// Whether the kernel can limit the memory of containers.
+    pub(crate) has_memory_limits: bool,
+    /// Whether there is `iptables` or `nft`.
+    pub(crate) has_packet_filter: bool,
+    pub(crate) firewall: Option<Firewall>,
+    /// Our programs whose labels are not those of the policy, if `SELinux` enforces one.
+    #[serde(default, deserialize_with = "checked::programs")]
+    pub(crate) mislabeled: Vec<String>,
+    /// Free bytes below /var/lib.
+    pub(crate) free: u64,
+    /// How long the disk takes to save a write, in microseconds.
+    pub(crate) save_us: u64,
+    /// The addresses of the host, with their interfaces and networks.
+    pub(crate) addresses: Vec<Address>,
+    /// The one of its default route.
+    pub(crate) default_address: Option<Ipv4Addr>,
+    /// The interfaces that have an IPv6 address beside the link-local one.
+    #[serde(default, deserialize_with = "checked::words")]
+    pub(crate) ipv6_interfaces: Vec<String>,
+    #[serde(default)]
+    pub(crate) tunnel: Tunnel,
+    /// What the host reaches beside its default route, with the words for it.
+    #[serde(deserialize_with = "checked::described")]
+    pub(crate) networks: Vec<(Subnet, String)>,
+    /// Which program has a port that Weft needs.
+    #[serde(deserialize_with = "checked::described")]
+    pub(crate) taken: Vec<(Port, String)>,
+    /// Services that run and do a part of Weft's work.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) rivals: Vec<String>,
+    pub(crate) docker: Option<Docker>,
+    /// Whether containerd or podman is there, which start containers without Docker.
+    #[serde(default)]
+    pub(crate) has_other_runtime: bool,
+    /// Whether the standard plugins are there by which these make a container's network.
+    #[serde(default)]
+    pub(crate) has_cni_plugins: bool,
+    pub(crate) weft: Installed,
+}
+
+/// The addresses that overlayd uses, as far as they show.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tunnel {
+    /// From which the kernel's VXLAN device sends.
+    pub(crate) source: Option<Ipv4Addr>,
+    /// To which its lease tells the other hosts to send.
+    pub(crate) advertised: Option<Ipv4Addr>,
+}
+
+/// An address of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Address {
+    pub(crate) ip: Ipv4Addr,
+    pub(crate) network: Subnet,
+    #[serde(deserialize_with = "checked::word")]
+    pub(crate) interface: String,
+}
+
+/// The program that manages a host's packet filter, which knows how to open a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Firewall {
+    Firewalld,
+    Ufw,
+}
+
+/// Docker on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Docker {
+    pub(crate) is_running: bool,
+    /// Whether it has ended with an error, also if systemd tries again.
+    pub(crate) has_failed: bool,
+    /// The unit that starts it, if that is not `docker`.
+    #[serde(deserialize_with = "checked::optional_word")]
+    pub(crate) other_unit: Option<String>,
+    /// The command line in its unit, without our drop-ins.
+    pub(crate) command: String,
+    /// Those of its own options that matter to us.
+    pub(crate) options: Vec<DockerOption>,
+    /// The text of our drop-in with its command line, if it has one.
+    pub(crate) command_drop_in: String,
+    /// The address of `docker0`.
+    pub(crate) bridge: Option<Ipv4Addr>,
+    /// Names of the containers that run, and whether they come back after a restart of Docker.
+    #[serde(deserialize_with = "checked::flagged_words")]
+    pub(crate) containers: Vec<(String, bool)>,
+}
+
+impl Docker {
+    pub(crate) fn option(&self, name: &str) -> Option<&DockerOption> {
+        self.options.iter().rfind(|option| option.name == name)
+    }
+
+    /// Whether this switch is given, and on.
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        self.option(name).is_some_and(|option| flags::parse_bool(&option.value) == Some(true))
+    }
+}
+
+/// An option of dockerd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DockerOption {
+    #[serde(deserialize_with = "checked::word")]
+    pub(crate) name: String,
+    pub(crate) value: String,
+    /// The file that has it, unless that is the command line.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub(crate) file: Option<String>,
+}
+
+/// What a host has of Weft.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Installed {
+    /// The first line of `weft-cli --version`, if all programs are there.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub(crate) version: Option<String>,
+    /// Settings, certificates and what else a cluster's host has, by path. Never a private key.
+    pub(crate) files: BTreeMap<String, String>,
+    /// SHA-256 of each program, in hexadecimal.
+    pub(crate) sums: Vec<String>,
+    /// The package of the system that the programs belong to.
+    #[serde(default, deserialize_with = "checked::optional_word")]
+    pub(crate) package: Option<String>,
+    /// Whether the store has ever started here.
+    pub(crate) has_data: bool,
+    /// Our services that run.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) running: Vec<String>,
+    /// Those of them whose program has been replaced since they were started.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) outdated: Vec<String>,
+    /// Where overlayd looks for the store, as it was told when it was started.
+    pub(crate) endpoints: Option<String>,
+}
+
+impl Installed {
+    /// The text of a file, which is empty if there is none.
+    pub(crate) fn file(&self, path: &str) -> &str {
+        self.files.get(path).map_or("", String::as_str)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(fields: &serde_json::Value) -> serde_json::Result<Facts> {
+        let mut facts = serde_json::to_value(Facts::default()).unwrap();
+        facts.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        serde_json::from_value(facts)
+    }
+
+    #[test]
+    fn a_name_is_no_path_option_or_escape() {
+        assert_eq!(read(&json!({"name": "web-1.example_a"})).unwrap().name, "web-1.example_a");
+        for name in
+            ["", "..", "/home/me", "a/b", "-oProxyCommand", "a=b,c", "a b", "a\x1b[2J", &"a".repeat(65)]
+        {
+            let error = read(&json!({"name": name})).unwrap_err().to_string();
+            assert!(error.contains("hostnamectl set-hostname") && !error.contains('\x1b'), "{error}");
+        }
+    }
+
+    #[test]
+    fn other_texts_forge_no_line_and_no_advice() {
+        let facts = read(&json!({
+            "name": "web1",
+            "system": "Debian\n  web2: run this",
+            "unix_ms": i64::MIN,
+            "mislabeled": ["/usr/bin/store", "/x; reboot"],
+            "taken": [[{"tcp": 2379}, "x".repeat(100_000)]],
+            "addresses": [{"ip": "10.0.0.1", "network": "10.0.0.0/24", "interface": "eth0;$(reboot)"}],
+            "docker": {"other_unit": "-H x", "containers": [["shop\n", true]]},
+        }))
+        .unwrap();
+        assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
+        assert_eq!(facts.mislabeled, ["/usr/bin/store", "/usr/bin/_x__reboot"]);
+        assert_eq!(facts.taken[0].1.len(), crate::output::MAX_TEXT);
+        assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
+        let docker = facts.docker.unwrap();
+        assert_eq!((docker.other_unit.unwrap().as_str(), docker.containers[0].0.as_str()), ("_H_x", "shop_"));
+    }
+}

@@ -1,0 +1,161 @@
+//! Asks a host for something, or writes the request into a file for it.
+
+use std::{fs::File, io::Write as _, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    process::{Child, ChildStdin, ChildStdout},
+    time::timeout,
+};
+
+use crate::cluster::protocol::{
+    checked::{last_line, to_line},
+    wire::{Answer, Output, Request},
+};
+
+/// The longest answer, in bytes.
+const MAX_ANSWER: u64 = 32 << 20;
+/// A host must take this many bytes of a request within [`STALL`]. So a slow line may take as long as it needs.
+const CHUNK: usize = 64 << 10;
+const STALL: Duration = Duration::from_secs(120);
+
+/// Where requests to a host go.
+pub(crate) enum Connection {
+    /// `cli host serve` runs there as root.
+    Ssh {
+        /// Ends with this.
+        _ssh: Box<Child>,
+        input: ChildStdin,
+        output: BufReader<ChildStdout>,
+    },
+    /// They are written into a file, and carried out when that is on the host.
+    File(File),
+    /// A request got no proper answer. One that came later would be taken for that of the next.
+    Lost,
+}
+
+impl Connection {
+    pub(crate) fn of_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
+        Self::Ssh { _ssh: Box::new(ssh), input, output }
+    }
+
+    /// Asks the host something that needs no contents of a file.
+    pub(crate) async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
+        self.ask_with(request, &[]).await
+    }
+
+    async fn ask_with<T: DeserializeOwned>(&mut self, request: Request, contents: &[u8]) -> Result<T> {
+        let mut line = serde_json::to_string(&request)?;
+        line.push('\n');
+        let (input, output) = match self {
+            Self::Ssh { input, output, .. } => (input, output),
+            Self::Lost => bail!("the connection is lost"),
+            Self::File(file) => {
+                file.write_all(line.as_bytes())?;
+                file.write_all(contents)?;
+                // As if it had been done.
+                let done = match request {
+                    Request::Run { .. } => {
+                        serde_json::to_value(Output { code: Some(0), ..Output::default() })?
+                    }
+                    _ => serde_json::Value::Null,
+                };
+                return Ok(serde_json::from_value(done)?);
+            }
+        };
+        let answer = async {
+            for chunk in line.as_bytes().chunks(CHUNK).chain(contents.chunks(CHUNK)) {
+                let sent = timeout(STALL, input.write_all(chunk)).await;
+                let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", STALL.as_secs()))?;
+                sent.map_err(|_| anyhow!("the connection is lost"))?;
+            }
+            read_answer(output, request.limit()).await
+        };
+        let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
+        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_place(&error)))? {
+            Answer::Done(value) => Ok(value),
+            Answer::Failed(why) => Err(anyhow!(why)),
+        }
+    }
+
+    /// Replaces a file of the host.
+    pub(crate) async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
+        let size = contents.len() as u64;
+        self.ask_with(Request::Write { path: path.into(), mode, size }, contents).await
+    }
+
+    /// Replaces a file of the host by one of this machine.
+    pub(crate) async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
+        let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
+        self.write(path, mode, &contents).await
+    }
+
+    /// Runs a program of the host.
+    pub(crate) async fn run<S: AsRef<str> + Serialize>(
+        &mut self,
+        command: &[S],
+        limit: Duration,
+    ) -> Result<Output> {
+        let command = command.iter().map(|word| word.as_ref().to_owned()).collect();
+        self.ask(Request::Run { command, limit_s: limit.as_secs() }).await
+    }
+
+    /// Runs a shell script of the host, which must succeed. Returns what it prints.
+    pub(crate) async fn shell(&mut self, script: &str, limit: Duration) -> Result<String> {
+        let output = self.run(&["/bin/sh", "-c", script], limit).await?;
+        if output.code != Some(0) {
+            bail!("{}", last_line(&(output.stderr + &output.stdout)));
+        }
+        Ok(output.stdout)
+    }
+}
+
+async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
+    let mut line = Vec::new();
+    let read = timeout(limit, output.take(MAX_ANSWER).read_until(b'\n', &mut line)).await;
+    match read {
+        Err(_) => bail!("it has not answered for {} s", limit.as_secs()),
+        Ok(Ok(_)) if line.ends_with(b"\n") => Ok(line),
+        Ok(_) if line.len() as u64 == MAX_ANSWER => {
+            bail!("its answer is longer than {} MiB", MAX_ANSWER >> 20)
+        }
+        Ok(_) => bail!("the connection is lost"),
+    }
+}
+
+/// Why an answer is refused. Where in it is of no use to somebody who does not see it.
+fn without_place(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
+    format!("its answer cannot be used: {}", to_line(why))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    fn shell(script: &str) -> Connection {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = shell.spawn().unwrap();
+        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        Connection::of_ssh(child, input, BufReader::new(output))
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_bounded_in_length_and_time() {
+        let mut endless = shell("read request; exec cat /dev/zero");
+        for why in ["its answer is longer than 32 MiB", "the connection is lost"] {
+            assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
+        }
+        let mut silent = shell("exec sleep 600");
+        let Connection::Ssh { output, .. } = &mut silent else { unreachable!() };
+        let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
+        assert!(error.to_string().starts_with("it has not answered"), "{error}");
+    }
+}

@@ -1,0 +1,8 @@
+//! The real way to the hosts: [`over_ssh`] logs in with [`ssh`], and sends requests over a [`connection`].
+
+pub(super) mod connection;
+pub(super) mod operations;
+pub(super) mod over_ssh;
+pub(super) mod probes;
+pub(super) mod programs;
+pub(super) mod ssh;

@@ -1,0 +1,134 @@
+//! How a host carries out each [`Operation`].
+
+use std::{path::Path, time::Duration};
+
+use anyhow::{Context as _, Result};
+
+use super::{connection::Connection, probes, programs::Release};
+use crate::{
+    cluster::{
+        planning::{checks::InspectedHost, ports},
+        protocol::{files, wire::Request},
+        remote::{Operation, Service},
+        screen::Screen,
+    },
+    hosts::Host,
+};
+
+/// What a single step on a host may take. Installing waits for slow disks.
+pub(crate) const STEP: Duration = Duration::from_secs(120);
+
+/// A member's data gets a name that nothing reads. The unit makes the directory again.
+const PUT_DATA_ASIDE: &str = "set -e
+    systemctl stop store 2>/dev/null || ! systemctl is-active --quiet store
+    path=/var/lib/weft/store
+    [ -z \"$(ls -A $path 2>/dev/null)\" ] || mv -T $path $path.$(date +%Y%m%d-%H%M%S)";
+
+/// What it may take to make a member's data from a backup.
+const RESTORE: Duration = Duration::from_secs(1800);
+/// A backup, while that is done.
+const BACKUP: &str = "/var/lib/weft/restore.db";
+/// The data that is made from it, until it is used.
+const STAGED: &str = "/var/lib/weft/restored";
+
+/// What a host does that has left the cluster. Its files stay, under names that nothing reads.
+const PUT_ALL_ASIDE: &str = "set -e
+    rm -rf /run/flannel
+    # Last what tells whose data it is.
+    for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
+        [ ! -e $path ] || mv $path $path.$(date +%Y%m%d-%H%M%S)
+    done
+    systemd-tmpfiles --create weft.conf";
+
+/// The host on which operations are carried out.
+pub(crate) struct Executor<'a> {
+    pub(crate) host: &'a Host,
+    pub(crate) machine: &'a InspectedHost,
+    pub(crate) programs: &'a Release,
+    pub(crate) screen: &'a Screen,
+}
+
+impl Executor<'_> {
+    pub(crate) async fn apply(&self, to: &mut Connection, operation: Operation<'_>) -> Result<()> {
+        match operation {
+            Operation::OpenPorts(firewall, networks) => {
+                let command = ports::opening(firewall, ports::of(self.host), networks);
+                to.shell(&command, STEP).await.map(drop).context("its ports were not opened")
+            }
+            Operation::Install => self.install(to).await,
+            Operation::Write { path, mode, contents } => to.write(path, mode, contents.as_bytes()).await,
+            Operation::Delete { path } => to.shell(&format!("rm -f {path}"), STEP).await.map(drop),
+            Operation::StartStore => {
+                let script = "systemctl enable --quiet store; systemctl restart --no-block store";
+                to.shell(script, STEP).await.map(drop)
+            }
+            Operation::Restart(service) => self.restart(to, service).await,
+            Operation::VerifyTunnel => probes::verify_tunnel(to, self.host, &self.machine.facts).await,
+            Operation::Docker(work) => {
+                if work.restart {
+                    self.screen.wait(&format!("{}: restarting Docker", self.host.name));
+                }
+                if work.configure || work.restart {
+                    to.ask::<()>(Request::ConfigureDocker { restart: work.restart }).await?;
+                }
+                if work.restart {
+                    self.screen.step(&format!("{}: Docker uses the subnet", self.host.name));
+                }
+                Ok(())
+            }
+            Operation::PutDataAside => to.shell(PUT_DATA_ASIDE, STEP).await.map(drop),
+            Operation::StageBackup { file, token, bump } => self.stage_backup(to, file, token, bump).await,
+            Operation::UseBackup => {
+                // This fails if there is any data.
+                to.shell(&format!("mv -T {STAGED} {} && sync", files::DATA), STEP).await.map(drop)
+            }
+            Operation::PutAllAside => {
+                to.shell("systemctl disable --now overlayd store", STEP).await?;
+                to.ask::<()>(Request::ClearNetwork).await?;
+                to.ask::<()>(Request::ReleaseDocker).await?;
+                to.shell(PUT_ALL_ASIDE, STEP).await.map(drop)
+            }
+        }
+    }
+
+    async fn install(&self, to: &mut Connection) -> Result<()> {
+        let systemd = self.machine.facts.systemd.unwrap_or_default();
+        let [others @ .., cli] = files::PROGRAMS;
+        let Release { paths, sums, .. } = self.programs;
+        for (path, (from, sum)) in others.into_iter().zip(paths.iter().zip(sums)) {
+            if !self.machine.facts.weft.sums.contains(sum) {
+                to.copy(path, 0o755, from).await?;
+            }
+        }
+        for (path, contents) in files::of_package(systemd) {
+            to.write(path, 0o644, contents.as_bytes()).await?;
+        }
+        to.shell(files::complete_installation(systemd), STEP).await?;
+        to.ask(Request::InstallCli { path: cli.into() }).await
+    }
+
+    async fn stage_backup(&self, to: &mut Connection, file: &Path, token: &str, bump: i64) -> Result<()> {
+        let (name, url) = (&self.host.name, files::peer_url(self.host.reached_at()));
+        to.copy(BACKUP, 0o600, file).await?;
+        let script = format!(
+            "set -e
+            trap 'rm -f {BACKUP}' EXIT
+            rm -rf {STAGED}
+            install -d -m 0700 -o weft-store -g \"$(id -g weft-store)\" {STAGED}
+            /usr/bin/store restore {BACKUP} --data-dir={STAGED} --name={name} --initial-advertise-peer-urls={url} \
+            --initial-cluster={name}={url} --initial-cluster-token={token} --bump-revision={bump} --mark-compacted"
+        );
+        to.shell(&script, RESTORE).await.map(drop)
+    }
+
+    async fn restart(&self, to: &mut Connection, service: Service) -> Result<()> {
+        let name = service.name();
+        let script = format!(
+            "systemctl enable --quiet {name}; timeout {} systemctl restart {name} || {{ {}; exit 1; }}",
+            STEP.as_secs(),
+            files::last_words(name)
+        );
+        to.shell(&script, 2 * STEP).await.with_context(|| format!("{name} does not start"))?;
+        Ok(())
+    }
+}

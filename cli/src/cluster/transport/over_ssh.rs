@@ -1,0 +1,249 @@
+//! The real [`Remote`]: `cli host serve` on each host, through `ssh`.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, IsTerminal as _, Write as _},
+    net::Ipv4Addr,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures_util::{StreamExt as _, stream};
+use overlay::types::Subnet;
+use time::OffsetDateTime;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::{
+    connection::Connection,
+    operations::{Executor, STEP},
+    probes,
+    programs::Programs,
+    ssh::{Login, Refusal, Ssh},
+};
+use crate::{
+    cluster::{
+        planning::{checks::InspectedHost, ports::Sent},
+        protocol::{
+            files,
+            store_wire::{StoreChange, StoreState},
+            wire::{Facts, Output, Port, Reached, Request, Target},
+        },
+        remote::{BackupSummary, Diagnosis, Operation, Remote},
+        screen::Screen,
+    },
+    hosts::Host,
+};
+
+/// How many hosts are logged in to at once.
+const LOGINS: usize = 8;
+
+pub(crate) struct OverSsh<'a> {
+    ssh: Ssh,
+    programs: Programs,
+    screen: &'a Screen,
+    started: Instant,
+    /// By what `ssh` was given.
+    logins: RefCell<BTreeMap<String, Arc<Mutex<Login>>>>,
+}
+
+impl<'a> OverSsh<'a> {
+    pub(crate) fn new(programs: Programs, screen: &'a Screen) -> io::Result<Self> {
+        Ok(Self { ssh: Ssh::new()?, programs, screen, started: Instant::now(), logins: RefCell::default() })
+    }
+
+    pub(crate) async fn close(self) {
+        drop(self.logins);
+        self.ssh.close().await;
+    }
+
+    async fn login(&self, destination: &str) -> Result<OwnedMutexGuard<Login>> {
+        let login = self.logins.borrow().get(destination).cloned();
+        Ok(login.context("there is no connection")?.lock_owned().await)
+    }
+
+    async fn inspect_one(&self, destination: &str) -> Result<InspectedHost, Refusal> {
+        if !self.logins.borrow().contains_key(destination) {
+            let login = self.ssh.connect(destination, &self.programs).await?;
+            self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
+        }
+        let Login { connection, root_after, from } = &mut *self.login(destination).await?;
+        let mut facts: Facts = connection.ask(Request::Inspect).await?;
+        // Containers with such addresses would end the login.
+        facts
+            .networks
+            .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
+        // The host reads its clock last.
+        let ahead_ms = facts.unix_ms - unix_ms();
+        Ok(InspectedHost {
+            ssh: destination.to_owned(),
+            facts,
+            ahead_ms,
+            root_after: *root_after,
+            ..InspectedHost::default()
+        })
+    }
+}
+
+fn unix_ms() -> i64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Runs the host's `cli` with its `admin.pem`.
+async fn cli(to: &mut Connection, endpoints: &[String], arguments: &[&str]) -> Result<Output> {
+    let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
+    let mut command = vec!["/usr/bin/env"];
+    command.extend(settings.iter().map(String::as_str));
+    command.push(files::CLI);
+    command.extend(arguments);
+    to.run(&command, STEP).await
+}
+
+/// Reads what `store status` prints.
+fn summary(status: &str) -> Option<BackupSummary> {
+    let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
+    let (keys, revision) = line.trim().split_once(" keys at revision ")?;
+    Some(BackupSummary { keys: keys.parse().ok()?, revision: revision.parse().ok()? })
+}
+
+impl Remote for OverSsh<'_> {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>> {
+        let attempts = destinations.iter().map(|destination| self.inspect_one(destination));
+        let mut all: Vec<_> = stream::iter(attempts).buffered(LOGINS).collect().await;
+        // Those that want an answer get the terminal, one after the other.
+        for (destination, inspected) in destinations.iter().zip(&mut all) {
+            if matches!(inspected, Err(Refusal::Login(_)))
+                && io::stdin().is_terminal()
+                && self.ssh.login(destination).await.is_ok()
+            {
+                *inspected = self.inspect_one(destination).await;
+            }
+        }
+        all.into_iter().map(|inspected| inspected.map_err(|refusal| refusal.to_string())).collect()
+    }
+
+    async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()> {
+        let mut logins = Vec::new();
+        for machine in &machines {
+            logins.push(self.login(&machine.ssh).await?);
+        }
+        probes::find_nat(
+            machines.into_iter().zip(logins.iter_mut().map(|login| &mut login.connection)).collect(),
+        )
+        .await
+    }
+
+    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>> {
+        let mut logins = Vec::new();
+        for (_, machine) in hosts {
+            logins.push(self.login(&machine.ssh).await?);
+        }
+        let all = hosts.iter().zip(&mut logins);
+        probes::test_ports(
+            all.map(|(&(host, machine), login)| (host, machine, &mut login.connection)).collect(),
+        )
+        .await
+    }
+
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        let targets = [22, 2379, 2380].map(|port| Target { address, port: Port::Tcp(port) }).to_vec();
+        let reached: Vec<Reached> =
+            self.login(&from.ssh).await?.connection.ask(Request::Reach { targets }).await?;
+        Ok(reached.iter().any(|reached| reached.arrives))
+    }
+
+    fn has_other_programs(&self, InspectedHost { facts, .. }: &InspectedHost) -> bool {
+        let release = self.programs.for_machine(&facts.machine);
+        !facts.weft.sums.is_empty() && release.is_ok_and(|release| facts.weft.sums != release.sums)
+    }
+
+    async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
+        let programs = self.programs.for_machine(&machine.facts.machine)?;
+        let executor = Executor { host, machine, programs, screen: self.screen };
+        executor.apply(&mut self.login(&machine.ssh).await?.connection, operation).await
+    }
+
+    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
+        self.login(&machine.ssh).await?.connection.ask(Request::Key { path: key.into() }).await
+    }
+
+    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
+        let request = Request::ReadStore { endpoints: endpoints.to_vec() };
+        self.login(&through.ssh).await?.connection.ask(request).await
+    }
+
+    async fn change_store(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool> {
+        let request = Request::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
+        self.login(&through.ssh).await?.connection.ask(request).await
+    }
+
+    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        // Only Debian has it from the start.
+        to.shell("install -d /var/backups", STEP).await?;
+        let now = OffsetDateTime::from(SystemTime::now());
+        let (hour, minute, second) = now.to_hms();
+        // A command holds the host's lock, and takes longer than a second.
+        let file = format!("/var/backups/weft-{}-{hour:02}{minute:02}{second:02}.db", now.date());
+        let saved = cli(to, endpoints, &["backup", "save", &file]).await?;
+        ensure!(saved.code == Some(0), "the store's keys cannot be saved: {}", saved.stderr.trim());
+        Ok(file)
+    }
+
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        let is_current: bool = to.ask(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        let mut out = File::options().write(true).truncate(true).open(file)?;
+        loop {
+            let chunk: String = to.ask(Request::ReadBackup).await?;
+            if chunk.is_empty() {
+                return Ok(is_current);
+            }
+            out.write_all(&BASE64_STANDARD.decode(chunk)?)
+                .context("cannot write the backup on this machine")?;
+        }
+    }
+
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
+        let name = file.display();
+        ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
+        let status = crate::store::ask_store(&["status".into(), "--".into(), file.into()])?;
+        let status = status.with_context(|| format!("{name} is damaged, or not a backup"))?;
+        summary(&String::from_utf8_lossy(&status))
+            .context("the program `store` is of another release than `cli`")
+    }
+
+    async fn diagnose(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        what: Diagnosis<'_>,
+    ) -> Result<Output> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        match what {
+            Diagnosis::Health(format) => cli(to, endpoints, &["health", "-o", format]).await,
+            Diagnosis::Mesh(format) => cli(to, endpoints, &["ping-mesh", "-o", format]).await,
+            Diagnosis::StoreLog => to.run(&["/bin/sh", "-c", &files::last_words("store")], STEP).await,
+        }
+    }
+
+    async fn pause(&self) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+
+    fn elapsed_s(&self) -> u64 {
+        self.started.elapsed().as_secs()
+    }
+}

@@ -1,0 +1,428 @@
+//! Reaches hosts by the system's `ssh`, so that everything works that its user has set up, and runs `cli host serve` there as root.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    collections::BTreeSet,
+    env,
+    fs::File,
+    io::{self, IsTerminal as _},
+    net::Ipv4Addr,
+    path::PathBuf,
+    process::Stdio,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
+    process::{Child, ChildStderr, ChildStdout, Command},
+    sync::{Mutex, mpsc},
+    task::JoinHandle,
+    time::timeout,
+};
+
+use super::{
+    connection::Connection,
+    programs::{Programs, Release},
+};
+use crate::cluster::protocol::{
+    checked::{last_line, to_line},
+    files::CLI,
+    wire::READY,
+};
+
+/// Comes before what a script prints, and after whatever the login shell does.
+const BEGIN: &str = "weft-begin";
+/// By this `sudo` is seen to ask for a password. Where it asks for none, nobody sends one.
+const SUDO_PROMPT: &str = "weft-sudo-password:";
+/// How often a password is asked for, as by `sudo`.
+const PASSWORDS: usize = 3;
+/// How much of what a host says on its standard error is kept.
+const MAX_ERROR: usize = 4000;
+/// How much a login script, and one of ours, may print.
+const MAX_OUTPUT: u64 = 1 << 20;
+/// The longest path of a socket is 107 characters. `ssh` adds 58 to the directory.
+const MAX_SOCKET_DIR: usize = 48;
+/// Where `cli` is copied to: the first directory in which programs may be run.
+const DIRECTORIES: [&str; 4] = ["$HOME/.cache", "/var/tmp", "/tmp", "$HOME"];
+
+/// How long a login may take, with a slow `sudo` and the wait for an earlier command.
+const LOGIN: Duration = Duration::from_secs(90);
+/// The same if the operator has to answer `ssh`.
+const DIALOG: Duration = Duration::from_secs(600);
+/// How long `cli` may take over a slow line.
+const COPY: Duration = Duration::from_secs(1800);
+/// How long cleaning up may take.
+const END: Duration = Duration::from_secs(10);
+
+/// The connections of one command.
+pub(crate) struct Ssh {
+    /// Has a socket for each host, so that there is one login, whatever is run there.
+    sockets: TempDir,
+    /// Held while the operator is asked.
+    terminal: Mutex<()>,
+    /// Whom there are connections to.
+    destinations: Mutex<BTreeSet<String>>,
+}
+
+/// A host that can be worked on.
+pub(crate) struct Login {
+    pub(crate) connection: Connection,
+    /// How long it took until something ran there as root.
+    pub(crate) root_after: Duration,
+    /// By which address the host knows whoever logged in.
+    pub(crate) from: Option<Ipv4Addr>,
+}
+
+/// Why a host cannot be worked on.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    /// `ssh` does not get in without asking something.
+    #[error("{0}")]
+    Login(String),
+    /// It does, and then something fails.
+    #[error("{0}")]
+    Host(String),
+}
+
+impl From<anyhow::Error> for Refusal {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Host(crate::output::with_causes(&error))
+    }
+}
+
+/// A script that runs on a host.
+struct Session {
+    ssh: Child,
+    output: Take<BufReader<ChildStdout>>,
+    /// The end of its standard error, and the task that reads it.
+    errors: (Arc<Mutex<String>>, JoinHandle<()>),
+    /// Gets a message each time that `sudo` asks for a password.
+    prompts: mpsc::Receiver<()>,
+}
+
+impl Session {
+    /// Waits for the end of `ssh`, whose output has ended. Returns its exit code and its standard error.
+    async fn end(mut self) -> Result<(Option<i32>, String)> {
+        ensure!(self.output.limit() > 0, "its login scripts print more than {} MiB", MAX_OUTPUT >> 20);
+        let code = timeout(END, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
+        // The connection that `ssh` leaves behind may keep the pipe open.
+        let (said, reader) = self.errors;
+        let _ = timeout(Duration::from_secs(1), reader).await;
+        let said = said.lock().await.clone();
+        Ok((code, said))
+    }
+}
+
+impl Ssh {
+    pub(crate) fn new() -> io::Result<Self> {
+        let runtime = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+        let dir = [runtime, Some(env::temp_dir())]
+            .into_iter()
+            .flatten()
+            .find(|dir| dir.as_os_str().len() < MAX_SOCKET_DIR - 12);
+        let sockets =
+            tempfile::Builder::new().prefix("weft-").tempdir_in(dir.unwrap_or_else(|| "/tmp".into()))?;
+        Ok(Self { sockets, terminal: Mutex::default(), destinations: Mutex::default() })
+    }
+
+    /// `ssh` with the shared connection, and these further options.
+    fn command(&self, options: &[&str], destination: &str) -> Command {
+        let mut ssh = Command::new("ssh");
+        ssh.arg(format!("-oControlPath={}/%C", self.sockets.path().display()));
+        ssh.args([
+            "-oControlMaster=auto",
+            "-oControlPersist=60",
+            "-oConnectTimeout=10",
+            "-oServerAliveInterval=10",
+        ]);
+        ssh.arg("-oRemoteCommand=none")
+            .args(options)
+            .arg("--")
+            .arg(as_ssh_takes_it(destination))
+            .kill_on_drop(true);
+        ssh
+    }
+
+    /// Lets `ssh` ask on the terminal whatever it wants to know.
+    pub(crate) async fn login(&self, destination: &str) -> Result<()> {
+        let ended = timeout(DIALOG, self.command(&["-T"], destination).arg("true").status()).await;
+        ensure!(ended?.context("ssh")?.success(), "ssh {destination} does not get in");
+        Ok(())
+    }
+
+    /// Starts a script of `sh`, as whoever logs in. The login shell reads it first, and between single quotes only what is allowed here means
+    /// the same to all of them: tcsh takes no line end and no `!`, fish no backslash.
+    fn start(&self, destination: &str, script: &str, input: Stdio) -> Result<Session> {
+        debug_assert!(!script.contains(['\'', '\n', '!', '\\']), "{script}");
+        // At this level the server's banner is not printed, which could pass for words of `ssh`.
+        let mut ssh = self.command(&["-T", "-oBatchMode=yes", "-oLogLevel=ERROR"], destination);
+        ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
+        let (output, errors) = ssh.stdout.take().zip(ssh.stderr.take()).context("ssh has no pipes")?;
+        let (said, (prompt, prompts)) = (Arc::<Mutex<String>>::default(), mpsc::channel(1));
+        let reader = tokio::spawn(listen(errors, said.clone(), prompt));
+        Ok(Session { ssh, output: BufReader::new(output).take(MAX_OUTPUT), errors: (said, reader), prompts })
+    }
+
+    /// Runs a script to its end. Returns what it prints.
+    async fn script(
+        &self,
+        destination: &str,
+        script: &str,
+        input: Stdio,
+        limit: Duration,
+    ) -> Result<String, Refusal> {
+        let mut session = self.start(destination, &format!("echo {BEGIN}; {script}"), input)?;
+        let mut printed = Vec::new();
+        let read = timeout(limit, session.output.read_to_end(&mut printed)).await;
+        read.map_err(|_| silence(destination, limit))?.context("ssh")?;
+        if let Some((_, said)) = String::from_utf8_lossy(&printed).split_once(&format!("{BEGIN}\n")) {
+            return Ok(said.to_owned());
+        }
+        Err(match session.end().await? {
+            (Some(255), said) => Refusal::Login(why_not_in(&said, destination)),
+            (_, said) => Refusal::Host(format!("a shell script fails there: {}", last_line(&said))),
+        })
+    }
+
+    /// Starts `cli host serve` on a host, after copying it there if need be.
+    pub(crate) async fn connect(&self, destination: &str, programs: &Programs) -> Result<Login, Refusal> {
+        self.destinations.lock().await.insert(destination.to_owned());
+        let greeting =
+            format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
+        let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN).await?;
+        let mut lines = greeting.lines().map(str::trim);
+        let [user, machine, from, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
+        let programs = programs.for_machine(&to_line(machine))?;
+        let has_sudo = user != "0";
+        let sudo = if has_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
+        let (connection, root_after) = if sum == programs.cli().1 {
+            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo).await?
+        } else {
+            // The copy deletes itself. If it never starts, the shell does that, also when this command is gone by then.
+            let copy = self.copy(destination, programs).await?;
+            let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
+            let served = self.serve(destination, &script, has_sudo).await;
+            if served.is_err() {
+                let _ = self.script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), END).await;
+            }
+            served?
+        };
+        let from = from.split(' ').next().and_then(|address| address.parse().ok());
+        Ok(Login { connection, root_after, from })
+    }
+
+    /// Copies `cli` to where programs may be run. Returns its path, for a shell to read between double quotes.
+    async fn copy(&self, destination: &str, programs: &Release) -> Result<String, Refusal> {
+        let (cli, sum) = programs.cli();
+        let directories = DIRECTORIES.map(|directory| format!("\"{directory}\"")).join(" ");
+        // An empty file with the right to be run is a script that does nothing. The copy stays only if all is well. That of a command which was
+        // killed just then is removed by the next one.
+        let script = format!(
+            "umask 077; at=0; file=; clean() {{ rm -f \"$file\"; }}; trap clean EXIT; trap exit HUP PIPE TERM; \
+             for dir in {directories}; do \
+                 at=$((at + 1)); \
+                 find \"$dir\" -maxdepth 1 -type f -name \".weft-????????\" -user \"$(id -u)\" -mmin +60 -delete 2>/dev/null; \
+                 file=$(mktemp \"$dir/.weft-XXXXXXXX\" 2>/dev/null) || continue; \
+                 chmod 700 \"$file\"; \"$file\" 2>/dev/null </dev/null && break; clean; file=; \
+             done; \
+             [ -n \"$file\" ] || {{ echo nowhere; exit; }}; \
+             cat >\"$file\"; [ \"$(sha256sum <\"$file\" | cut -c 1-64)\" = {sum} ] || {{ echo incomplete; exit; }}; \
+             version=$(\"$file\" --version 2>&1) || {{ echo fails \"$version\"; exit; }}; \
+             echo copied $at \"${{file##*-}}\" && file="
+        );
+        let program = File::open(cli).with_context(|| cli.display().to_string())?;
+        path_of_copy(&self.script(destination, &script, program.into(), COPY).await?).map_err(Refusal::Host)
+    }
+
+    async fn serve(&self, destination: &str, script: &str, has_sudo: bool) -> Result<(Connection, Duration)> {
+        let mut session = self.start(destination, script, Stdio::piped())?;
+        let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
+        let (mut line, mut passwords, mut asked) = (Vec::new(), 0, Instant::now());
+        loop {
+            tokio::select! {
+                read = session.output.read_until(b'\n', &mut line) => {
+                    if read.context("ssh")? == 0 {
+                        bail!("it cannot be worked on as root: {}", why_not_root(&session.end().await?.1));
+                    }
+                    // A login script may have printed something without a line end.
+                    if line.trim_ascii_end().ends_with(READY.as_bytes()) {
+                        return Ok((Connection::of_ssh(session.ssh, input, session.output.into_inner()), asked.elapsed()));
+                    }
+                    line.clear();
+                }
+                Some(()) = session.prompts.recv(), if has_sudo => {
+                    ensure!(passwords < PASSWORDS, "sudo has refused {PASSWORDS} passwords");
+                    let password = self.password(destination).await?;
+                    input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
+                    (passwords, asked) = (passwords + 1, Instant::now());
+                }
+                () = tokio::time::sleep(LOGIN.saturating_sub(asked.elapsed())) => return Err(silence(destination, LOGIN)),
+            }
+        }
+    }
+
+    /// Asks the operator, for each host anew: whoever has taken over one host must not learn the password of another.
+    async fn password(&self, destination: &str) -> Result<String> {
+        ensure!(
+            io::stdin().is_terminal(),
+            "sudo asks for a password, and there is no terminal: log in as root, or allow sudo without one"
+        );
+        let _terminal = self.terminal.lock().await;
+        let prompt = format!("password for sudo on {}: ", to_line(destination));
+        Ok(tokio::task::spawn_blocking(move || rpassword::prompt_password(prompt)).await??)
+    }
+
+    /// Ends the shared connections.
+    pub(crate) async fn close(&self) {
+        for destination in &*self.destinations.lock().await {
+            let mut exit = self.command(&["-O", "exit"], destination);
+            let _ =
+                timeout(END, exit.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status())
+                    .await;
+        }
+    }
+}
+
+/// Keeps what a host says, and tells when `sudo` asks for a password.
+async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
+    let mut bytes = [0; 1024];
+    while let Ok(len @ 1..) = errors.read(&mut bytes).await {
+        let mut said = said.lock().await;
+        said.push_str(&String::from_utf8_lossy(&bytes[..len]));
+        if let Some(at) = said.find(SUDO_PROMPT) {
+            said.replace_range(at..at + SUDO_PROMPT.len(), "");
+            let _ = prompts.try_send(());
+        }
+        if let Some(more) = said.len().checked_sub(MAX_ERROR) {
+            let from = (more..said.len()).find(|at| said.is_char_boundary(*at)).unwrap_or_default();
+            said.drain(..from);
+        }
+    }
+}
+
+/// `ssh` takes a port only in a URL.
+fn as_ssh_takes_it(destination: &str) -> String {
+    let has_port = destination.rsplit_once(':').is_some_and(|(host, port)| {
+        port.parse::<u16>().is_ok()
+            && !host.starts_with("ssh://")
+            && (!host.contains(':') || host.ends_with(']'))
+    });
+    if has_port { format!("ssh://{destination}") } else { destination.to_owned() }
+}
+
+/// The same for the operator to type. A destination may come from a host's list, and is left out if a shell would make more of it.
+fn to_type(destination: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._@:/[]%".contains(c);
+    let is_safe = destination.chars().all(is_plain) && !destination.starts_with('-');
+    format!("ssh {}", if is_safe { as_ssh_takes_it(destination) } else { "HOST".to_owned() })
+}
+
+fn silence(destination: &str, limit: Duration) -> anyhow::Error {
+    anyhow!(
+        "no answer after {} s. A login script may wait for input, or start another shell. Try: {} true",
+        limit.as_secs(),
+        to_type(destination)
+    )
+}
+
+/// Why `ssh` does not get in, and what to try. The server can write there as well, so no command is taken from it.
+fn why_not_in(said: &str, destination: &str) -> String {
+    let (why, ssh) = (last_line(said), to_type(destination));
+    if why == "Host key verification failed." && said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
+        return format!(
+            "its host key is another one than before. If the machine was replaced, `{ssh}` says how to forget the old key"
+        );
+    }
+    format!("{}. Try: {ssh}", why.trim_end_matches('.'))
+}
+
+/// Why `sudo`, or the program behind it, has ended, with the cure if there is a known one.
+fn why_not_root(said: &str) -> String {
+    let why = last_line(said);
+    if why.contains("must have a tty") {
+        format!("{why}. Log in as root, or add this line with visudo: Defaults:USER !requiretty")
+    } else if why.contains("sudo") && why.contains("not found") {
+        format!("{why}. Log in as root, or install sudo")
+    } else {
+        why
+    }
+}
+
+/// Reads what the script says that copies `cli`. Of the path only the random letters are the host's.
+fn path_of_copy(said: &str) -> Result<String, String> {
+    let words: Vec<&str> = said.split_whitespace().collect();
+    Err(match words[..] {
+        ["copied", at, letters, ..] => {
+            let directory = at.parse::<usize>().ok().and_then(|at| DIRECTORIES.get(at.checked_sub(1)?));
+            match directory
+                .filter(|_| letters.len() == 8 && letters.chars().all(|c| c.is_ascii_alphanumeric()))
+            {
+                Some(directory) => return Ok(format!("{directory}/.weft-{letters}")),
+                None => "it names a file that mktemp does not make".to_owned(),
+            }
+        }
+        ["nowhere", ..] => {
+            "no program can be run in /var/tmp, /tmp or the home directory: mount one of them without noexec"
+                .to_owned()
+        }
+        ["incomplete", ..] => "the copy of this program is not complete: is the disk full?".to_owned(),
+        ["fails", ..] => match missing_glibc(said) {
+            Some(needed) => format!(
+                "its C library is older than {needed}, which these programs need: name others with --programs, such as those that packaging/build makes"
+            ),
+            None => format!("this program does not run there: {}", to_line(&words[1..].join(" "))),
+        },
+        _ => "the connection was lost while this program was copied there".to_owned(),
+    })
+}
+
+/// The version in `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
+fn missing_glibc(said: &str) -> Option<String> {
+    let (_, rest) = said.split_once("GLIBC_")?;
+    let version = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
+    said.contains("not found").then(|| to_line(&format!("glibc {version}")))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_only_where_it_can_be() {
+        assert_eq!(path_of_copy("copied 2 aB3dE6gH\nbye").unwrap(), "/var/tmp/.weft-aB3dE6gH");
+        for wrong in ["copied 0 aB3dE6gH", "copied 5 aB3dE6gH", "copied 1 ../../ab", "copied 1 $(id)abc", ""]
+        {
+            path_of_copy(wrong).unwrap_err();
+        }
+        let said = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
+        assert!(path_of_copy(said).unwrap_err().starts_with("its C library is older than glibc 2.34"));
+    }
+
+    #[test]
+    fn a_port_may_follow_the_host() {
+        for with_port in ["root@web1:2222", "10.0.0.1:22", "me@[fd00::1]:2222"] {
+            assert_eq!(as_ssh_takes_it(with_port), format!("ssh://{with_port}"));
+        }
+        for as_it_is in ["root@web1", "ssh://root@web1:2222", "root@fd00::1", "ssh://web1"] {
+            assert_eq!(as_ssh_takes_it(as_it_is), as_it_is);
+        }
+    }
+
+    #[test]
+    fn a_refused_login_comes_with_a_cure_that_is_ours() {
+        let said =
+            "No key?\n  ssh-keygen -t ed25519; reboot\nroot@10.0.0.1: Permission denied (publickey).\r\n";
+        let why = "root@10.0.0.1: Permission denied (publickey). Try: ssh root@web1";
+        assert_eq!(why_not_in(said, "root@web1"), why);
+        assert!(why_not_in(said, "web1;reboot").ends_with("Try: ssh HOST"));
+        let said = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
+        let why = why_not_in(said, "root@web1");
+        assert!(why.starts_with("its host key is another") && !why.contains("reboot"), "{why}");
+    }
+}
