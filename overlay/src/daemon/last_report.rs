@@ -28,7 +28,7 @@ pub(super) async fn leave(config: &Config, why: String) {
 async fn write(config: &Config, why: String) -> Option<()> {
     let left = file::read(&config.subnet_file, false).ok()?;
     let subnet = Family::ALL.into_iter().find_map(|family| Previous::of(family, &left).subnet)?;
-    let client = super::client(config).ok()?;
+    let client = super::network_config::client(config).ok()?;
     let network = registry::find(&client, &config.prefix, config.etcd_api).await.ok()?;
     let key = report_key(&network.prefix, subnet);
     let text = network.keys.get(&key).await.ok()?.node?.value?;
