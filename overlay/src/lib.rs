@@ -17,6 +17,7 @@
 //! | [`twin`] | looks for another host with this host's addresses before a lease is asked for |
 //! | [`mesh`], [`probe`] | the probes of `cli ping-mesh` |
 //! | `diagnosis` | says why probes were lost, from what the kernel traces and counts |
+//! | [`containers`] | the list of this host's containers, and their names |
 //! | [`node_report`] | what this node tells `cli health` |
 //! | [`runtime`] | what makes each container runtime take a new subnet or MTU |
 //! | [`health`] | the health port, with the metrics |
@@ -35,6 +36,7 @@
 pub mod alloc;
 pub mod backend;
 pub mod config;
+pub mod containers;
 pub mod daemon;
 pub mod datapath;
 mod diagnosis;

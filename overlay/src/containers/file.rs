@@ -1,0 +1,129 @@
+//! The file with this host's [`List`], which counts only while its writer lives.
+//!
+//! The writer replaces the whole file, and holds a write lock on the one that is in place. The kernel ends the lock with the
+//! process, however that ends. Only who may write the file can take such a lock, and readers take none.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+
+use super::{InvalidList, List, MOST_BYTES, UNIT};
+
+/// Where the list is unless a flag says otherwise.
+pub const DEFAULT_PATH: &str = "/run/weft-containers/list.json";
+
+/// Why there is no list to believe.
+#[derive(Debug, thiserror::Error)]
+pub enum NoList {
+    #[error("{UNIT} does not run")]
+    NoWriter,
+    #[error("the list of containers cannot be read: {0}")]
+    Unreadable(#[from] io::Error),
+    #[error("the list of containers is ignored: {0}")]
+    Invalid(#[from] InvalidList),
+}
+
+/// Keeps a list in its file. When it is dropped, the list no longer counts.
+#[derive(Debug)]
+pub struct Writer {
+    path: PathBuf,
+    _locked: Option<File>,
+}
+
+impl Writer {
+    /// Makes the file's directory if there is none.
+    ///
+    /// # Errors
+    /// When another writer lives, or the system refuses.
+    pub fn new(path: &Path) -> io::Result<Self> {
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory)?;
+        }
+        if open_if_written(path)?.is_some() {
+            return Err(io::Error::other("another process keeps this list"));
+        }
+        Ok(Self { path: path.to_owned(), _locked: None })
+    }
+
+    /// Replaces the list. A reader sees the old one or the new one.
+    ///
+    /// # Errors
+    /// When the system refuses. The old list is then still in place.
+    pub fn write(&mut self, list: &List) -> io::Result<()> {
+        let beside = self.path.with_extension("new");
+        let _ = fs::remove_file(&beside); // left by a process that was killed
+        // Nobody else can open it before it is locked, and so keep the lock from us.
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK)))?;
+        file.write_all(list.to_json().as_bytes())?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        fs::rename(&beside, &self.path)?;
+        *self = Self { path: self.path.clone(), _locked: Some(file) };
+        Ok(())
+    }
+}
+
+/// Follows the list in a file.
+#[derive(Debug)]
+pub struct Follower {
+    path: PathBuf,
+    /// The file that was read last. Its writer unlocks it when it has put another in its place.
+    last: Option<File>,
+}
+
+impl Follower {
+    pub fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), last: None }
+    }
+
+    /// The list, or None if it is still the one that the last call returned. That takes one system call.
+    ///
+    /// # Errors
+    /// For as long as there is no list to believe.
+    pub fn poll(&mut self) -> Result<Option<List>, NoList> {
+        if self.last.as_ref().is_some_and(|last| is_locked(last).unwrap_or(false)) {
+            return Ok(None);
+        }
+        self.last = None;
+        let file = open_if_written(&self.path)?.ok_or(NoList::NoWriter)?;
+        let mut json = Vec::new();
+        (&file).take(MOST_BYTES as u64 + 1).read_to_end(&mut json)?;
+        let list = List::parse(&json)?;
+        self.last = Some(file);
+        Ok(Some(list))
+    }
+}
+
+/// The file at the path, if its writer lives.
+fn open_if_written(path: &Path) -> io::Result<Option<File>> {
+    loop {
+        // Opening a pipe would wait for somebody to write to it.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+        let file = match File::options().read(true).custom_flags(flags).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        if is_locked(&file)? {
+            return Ok(Some(file));
+        }
+        // Otherwise it was replaced just now.
+        if file.metadata()?.nlink() > 0 {
+            return Ok(None);
+        }
+    }
+}
+
+fn is_locked(file: &File) -> io::Result<bool> {
+    let mut lock = whole_file(libc::F_RDLCK);
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
+}
+
+fn whole_file(kind: i32) -> libc::flock {
+    let l_type = kind.try_into().expect("the kinds of locks are small numbers");
+    libc::flock { l_type, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
+}

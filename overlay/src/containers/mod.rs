@@ -1,0 +1,256 @@
+//! The containers of one host, and the names that they go by.
+//!
+//! A runtime's socket is as good as root, so overlayd never has it. `cli watch-containers` reads it, and keeps a [`List`] in a
+//! [`mod@file`]. All text in it was chosen by whoever starts containers, so it is checked whenever it is read ([`Text`], [`Name`]).
+//!
+//! Only [`mod@file`] does I/O.
+
+pub mod file;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::text::{InvalidText, Name, Text};
+
+/// The unit that writes the list.
+pub const UNIT: &str = "weft-containers.service";
+
+/// Containers in the list of one host.
+pub const MOST_CONTAINERS: usize = 2000;
+/// Networks of one container.
+pub const MOST_NETWORKS: usize = 16;
+/// Addresses of one container in one network.
+pub const MOST_ADDRESSES: usize = 4;
+/// Aliases of one container in one network.
+pub const MOST_ALIASES: usize = 32;
+/// The size of a list as text.
+pub const MOST_BYTES: usize = 4 << 20;
+
+/// All running containers of a host. Fields that a later version adds are ignored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct List {
+    pub containers: Vec<Container>,
+    /// The runtimes that are there but do not answer. Their containers may be missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<Runtime>,
+    /// How many containers are not in the list because of its limits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub left_out: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Container {
+    /// As the runtime shows it: Docker's and podman's have 12 digits.
+    pub id: Text,
+    pub runtime: Runtime,
+    /// As the runtime shows it, which need not be a [`Name`]. A runtime need not tell a CNI plugin any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Text>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compose: Option<Compose>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub health: Health,
+    /// Also those outside the overlay. None for a container in another one's network namespace.
+    #[serde(default)]
+    pub networks: Vec<Network>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Runtime {
+    Docker,
+    Podman,
+    /// Any that has called our CNI plugin.
+    Cni,
+    /// One that a later version knows.
+    #[serde(other)]
+    Other,
+}
+
+/// What Compose's labels say.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Compose {
+    pub project: Text,
+    pub service: Text,
+    /// From 1 on each host. None for a container of `compose run`, which does not serve the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<u32>,
+}
+
+/// The outcome of the container's own health check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    Starting,
+    Healthy,
+    /// Also while it is paused.
+    Unhealthy,
+    #[default]
+    #[serde(other)]
+    Unchecked,
+}
+
+/// A container's place in one network.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Network {
+    pub name: Text,
+    /// None in the networks `host` and `none`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// Without what runtimes add by themselves: the container's name and ID, and Compose's service.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<Name>,
+}
+
+/// Whether a name is meant for one container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NameKind {
+    /// The container's name, or its replica's. It counts whatever the container's health is, so that the members of a
+    /// database can find each other before they are ready.
+    Own,
+    /// A service or an alias. It leads to those that are ready ([`Health::is_ready`]).
+    Shared,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidList {
+    #[error("it has more than {0} {1}")]
+    TooMany(usize, &'static str),
+    /// Without serde's message, which may quote the input.
+    #[error("it is no list of containers (line {line}, column {column})")]
+    Malformed { line: usize, column: usize },
+}
+
+impl List {
+    /// A list within the limits, in an order that does not depend on the runtime's.
+    pub fn new(mut containers: Vec<Container>, unreachable: Vec<Runtime>) -> Self {
+        let all = containers.len();
+        containers.iter_mut().for_each(Container::cut_to_limits);
+        containers.sort();
+        containers.truncate(MOST_CONTAINERS);
+        // The rest is for the other fields.
+        let mut room = MOST_BYTES - 1024;
+        containers.retain(|container| {
+            let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
+            room.checked_sub(size).inspect(|left| room = *left).is_some()
+        });
+        Self { left_out: all - containers.len(), containers, unreachable }
+    }
+
+    /// Reads what [`List::to_json`] has written.
+    ///
+    /// # Errors
+    /// When it is something else, or beyond a limit.
+    pub fn parse(json: &[u8]) -> Result<Self, InvalidList> {
+        at_most(json.len(), MOST_BYTES, "bytes")?;
+        let list: Self = serde_json::from_slice(json)
+            .map_err(|error| InvalidList::Malformed { line: error.line(), column: error.column() })?;
+        at_most(list.containers.len(), MOST_CONTAINERS, "containers")?;
+        list.containers.iter().try_for_each(Container::check_limits)?;
+        Ok(list)
+    }
+
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("it has no map and no float")
+    }
+}
+
+impl Container {
+    /// The container with only these addresses, and only the networks that have one. None if it has none of them.
+    pub fn within(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
+        let mut inside = self.clone();
+        inside.networks.retain_mut(|network| {
+            network.addresses.retain(|address| is_wanted(*address));
+            !network.addresses.is_empty()
+        });
+        (!inside.networks.is_empty()).then_some(inside)
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.networks.iter().flat_map(|network| network.addresses.iter().copied())
+    }
+
+    /// The name for a reverse lookup: the container's, or else its ID.
+    pub fn own_name(&self) -> Option<Name> {
+        self.name.iter().chain([&self.id]).find_map(|text| text.as_str().parse().ok())
+    }
+
+    /// All its names below the zone: `shop-db-1` and `1.db.shop` for itself, `db.shop` and its aliases with others.
+    pub fn names(&self) -> BTreeMap<Name, NameKind> {
+        let aliases = self.networks.iter().flat_map(|network| network.aliases.iter().cloned());
+        let shared = aliases.chain(self.compose.as_ref().and_then(Compose::service_name));
+        let own = self.own_name().into_iter().chain(self.compose.as_ref().and_then(Compose::replica_name));
+        shared.map(|name| (name, NameKind::Shared)).chain(own.map(|name| (name, NameKind::Own))).collect()
+    }
+
+    /// # Errors
+    /// When it has too many networks, addresses or aliases.
+    pub fn check_limits(&self) -> Result<(), InvalidList> {
+        at_most(self.networks.len(), MOST_NETWORKS, "networks for a container")?;
+        self.networks.iter().try_for_each(|network| {
+            at_most(network.addresses.len(), MOST_ADDRESSES, "addresses for a container in a network")?;
+            at_most(network.aliases.len(), MOST_ALIASES, "aliases for a container in a network")
+        })
+    }
+
+    fn cut_to_limits(&mut self) {
+        self.networks.sort();
+        self.networks.truncate(MOST_NETWORKS);
+        for network in &mut self.networks {
+            network.addresses.truncate(MOST_ADDRESSES);
+            network.aliases.sort();
+            network.aliases.dedup();
+            network.aliases.truncate(MOST_ALIASES);
+        }
+    }
+}
+
+impl Compose {
+    /// `shop`: where the project's containers find `db`.
+    pub fn project_name(&self) -> Option<Name> {
+        self.project.as_str().parse().ok()
+    }
+
+    /// `db.shop`, for all replicas on all hosts.
+    pub fn service_name(&self) -> Option<Name> {
+        self.replica?;
+        format!("{}.{}", self.service, self.project).parse().ok()
+    }
+
+    /// `1.db.shop`.
+    pub fn replica_name(&self) -> Option<Name> {
+        format!("{}.{}.{}", self.replica?, self.service, self.project).parse().ok()
+    }
+}
+
+impl Health {
+    /// Whether shared names lead to the container.
+    pub fn is_ready(self) -> bool {
+        matches!(self, Self::Healthy | Self::Unchecked)
+    }
+}
+
+impl fmt::Display for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Docker => "Docker",
+            Self::Podman => "podman",
+            Self::Cni => "CNI",
+            Self::Other => "another runtime",
+        })
+    }
+}
+
+fn at_most(count: usize, most: usize, what: &'static str) -> Result<(), InvalidList> {
+    if count > most { Err(InvalidList::TooMany(most, what)) } else { Ok(()) }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,123 @@
+//! Text about containers that is safe in a terminal, a shell's word, a key of the store and a DNS message.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// RFC 1035 section 2.3.4.
+const LONGEST_LABEL: usize = 63;
+/// Leaves room for the zone in the 253 characters of a whole name.
+const LONGEST_NAME: usize = 180;
+const LONGEST_TEXT: usize = 200;
+// Text that was cut is no name, so two containers never get one name because their names begin alike.
+const _: () = assert!(LONGEST_TEXT > LONGEST_NAME);
+
+/// The text is not quoted, because it is not known to be printable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidText {
+    #[error("it is empty, or has an empty part between dots")]
+    Empty,
+    #[error("it, or a part between dots, has more than {0} characters")]
+    TooLong(usize),
+    #[error("it has other characters than letters, digits, '-', '_' and '.'")]
+    Character,
+}
+
+/// What a runtime calls a container, a network or a project: 1 to 200 letters, digits, `-`, `_`, `.`, and `?` for any other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Text(String);
+
+/// A DNS name below the zone, in lower case and without a dot at its end.
+///
+/// Docker's names are not all host names. Capitals count as small letters, as everywhere in DNS. Underscores stay, as in Docker's
+/// own DNS. Dots separate labels. Anything else, and what is too long, is no name: nothing is replaced or cut, since two
+/// containers could then get the same one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Name(String);
+
+fn is_in_label(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
+}
+
+fn is_in_text(character: char) -> bool {
+    is_in_label(character) || matches!(character, '.' | '?')
+}
+
+fn check(text: &str, longest: usize, is_allowed: fn(char) -> bool) -> Result<(), InvalidText> {
+    match text.len() {
+        0 => Err(InvalidText::Empty),
+        length if length > longest => Err(InvalidText::TooLong(longest)),
+        _ if !text.chars().all(is_allowed) => Err(InvalidText::Character),
+        _ => Ok(()),
+    }
+}
+
+impl Text {
+    /// Any text, cut to length and with `?` for what is not allowed.
+    pub fn lossy(text: &str) -> Self {
+        let safe = text.chars().take(LONGEST_TEXT).map(|it| if is_in_text(it) { it } else { '?' });
+        Self(if text.is_empty() { "?".to_owned() } else { safe.collect() })
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for Text {
+    type Error = InvalidText;
+
+    fn try_from(text: String) -> Result<Self, InvalidText> {
+        check(&text, LONGEST_TEXT, is_in_text).map(|()| Self(text))
+    }
+}
+
+impl Name {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub fn labels(&self) -> impl DoubleEndedIterator<Item = &str> {
+        self.0.split('.')
+    }
+}
+
+impl FromStr for Name {
+    type Err = InvalidText;
+
+    fn from_str(text: &str) -> Result<Self, InvalidText> {
+        check(text, LONGEST_NAME, is_in_text)?;
+        text.split('.').try_for_each(|label| check(label, LONGEST_LABEL, is_in_label))?;
+        Ok(Self(text.to_ascii_lowercase()))
+    }
+}
+
+impl TryFrom<String> for Name {
+    type Error = InvalidText;
+
+    fn try_from(text: String) -> Result<Self, InvalidText> {
+        text.parse()
+    }
+}
+
+impl Borrow<str> for Name {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
