@@ -5,6 +5,7 @@
 //! | [`daemon`] | starts everything in order, then runs the main loop |
 //! | [`config`] | reads flags and environment variables |
 //! | [`registry`] | reads and writes leases in the store |
+//! | [`kube`] | the same in Kubernetes' Nodes |
 //! | [`endpoint`], [`networks`] | decide which address of this host the overlay uses, and which subnets it must leave to the host |
 //! | [`lease`], [`alloc`] | decide which subnet this host leases, when it renews the lease, and which leases are peers |
 //! | [`plan`], [`masq`], [`iface`] | decide what the kernel should hold: device, routes and neighbours; packet filter rules; the interface to use |
@@ -44,6 +45,7 @@ pub mod endpoint;
 mod file;
 pub mod health;
 pub mod iface;
+pub mod kube;
 pub mod lease;
 pub mod leftovers;
 pub mod log;

@@ -1,0 +1,34 @@
+//! Kubernetes as the source of leases (`-kube-subnet-mgr`). Kubernetes gives each Node a subnet. A daemon writes how it is reached into
+//! annotations of its own Node, and watches all Nodes for those of the others. Nothing expires: a peer lasts as long as its Node.
+//!
+//! | file | job |
+//! |---|---|
+//! | `access` | where the API server is and how to log in, from a kubeconfig or a pod's service account |
+//! | `connection` | one HTTP request, with TLS |
+//! | `client` | get, list, watch and patch |
+//! | `node` | what is read of a Node and of a watch's lines |
+//! | [`annotations`] | a lease as flanneld's annotations |
+//! | `network` | `net-conf.json` |
+//! | [`table`] | which changes of Nodes are changes of leases |
+//! | [`own_node`] | what this host's Node needs |
+//!
+//! Only `connection` and `client` do I/O, and `access` reads files.
+
+mod access;
+pub mod annotations;
+mod client;
+mod connection;
+mod network;
+mod node;
+pub mod own_node;
+pub mod table;
+
+pub use self::access::{Access, AccessError, in_cluster_url};
+pub use self::annotations::{Families, Prefix};
+pub use self::client::{ApiError, Client, NodeWatch};
+pub use self::network::network_config;
+pub use self::node::{Node, NodeEvent, WatchLine};
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

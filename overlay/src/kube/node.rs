@@ -1,0 +1,135 @@
+//! What is read of a Node, of a list of Nodes and of the lines of a watch. A Node is mostly `status`, which is passed over.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::types::{Family, Subnet};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "Object")]
+pub struct Node {
+    pub name: String,
+    /// Another one when a Node of this name is deleted and made again.
+    pub uid: String,
+    /// The `resourceVersion`, which is opaque.
+    pub version: String,
+    /// When it was made, in seconds since 1970.
+    pub created_s: u64,
+    pub annotations: BTreeMap<String, String>,
+    /// `spec.podCIDRs`, or else `spec.podCIDR`.
+    pub pod_cidrs: Vec<String>,
+}
+
+impl Node {
+    /// Its podCIDR of this family. Kubernetes passes over host bits.
+    pub fn subnet(&self, family: Family) -> Option<Subnet> {
+        let read = |text: &String| {
+            let (address, len) = text.split_once('/')?;
+            Subnet::containing(address.parse().ok()?, len.parse().ok()?)
+        };
+        self.pod_cidrs.iter().filter_map(read).find(|subnet| subnet.family() == family)
+    }
+}
+
+/// A Node, a bookmark or a `Status`, as the API server writes them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Object {
+    metadata: Metadata,
+    spec: Spec,
+    code: u16,
+    message: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Metadata {
+    name: String,
+    uid: String,
+    pub(super) resource_version: String,
+    creation_timestamp: Option<String>,
+    annotations: Option<BTreeMap<String, String>>,
+    /// Of a list: where the next page begins.
+    #[serde(rename = "continue")]
+    pub(super) next_page: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    #[serde(rename = "podCIDR")]
+    pod_cidr: Option<String>,
+    #[serde(rename = "podCIDRs")]
+    pod_cidrs: Option<Vec<String>>,
+}
+
+impl From<Object> for Node {
+    fn from(Object { metadata, spec, .. }: Object) -> Self {
+        let created = metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
+        let only = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
+        Self {
+            name: metadata.name,
+            uid: metadata.uid,
+            version: metadata.resource_version,
+            created_s: created.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or_default(),
+            annotations: metadata.annotations.unwrap_or_default(),
+            pod_cidrs: spec.pod_cidrs.filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from_iter(only)),
+        }
+    }
+}
+
+/// One page of a list. Both fields are required, so that another server's JSON does not pass for a cluster without Nodes.
+#[derive(Deserialize)]
+pub(super) struct Page {
+    pub(super) metadata: Metadata,
+    pub(super) items: Vec<Node>,
+}
+
+/// The words of a refusal, if `body` is a `Status`.
+pub(super) fn message(body: &[u8]) -> Option<String> {
+    serde_json::from_slice::<Object>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeEvent {
+    /// A Node is new, or has changed.
+    Put(Node),
+    Deleted(Node),
+    /// Nothing has happened.
+    Bookmark,
+}
+
+/// One line of a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchLine {
+    /// `version` is where a later watch goes on.
+    Event { event: NodeEvent, version: String },
+    /// The watch ends. With the code 410 the server no longer has the changes since its version.
+    Error { code: u16, message: String },
+}
+
+impl WatchLine {
+    /// # Errors
+    /// What is wrong with the line.
+    pub fn parse(line: &[u8]) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Line {
+            r#type: String,
+            object: Object,
+        }
+        let Line { r#type, object } = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+        let version = object.metadata.resource_version.clone();
+        let event = match r#type.as_str() {
+            "ERROR" => return Ok(Self::Error { code: object.code, message: object.message }),
+            _ if version.is_empty() => return Err("an event has no resourceVersion".to_owned()),
+            "ADDED" | "MODIFIED" => NodeEvent::Put(object.into()),
+            "DELETED" => NodeEvent::Deleted(object.into()),
+            "BOOKMARK" => NodeEvent::Bookmark,
+            other => return Err(format!("an event has the unknown type {other:?}")),
+        };
+        Ok(Self::Event { event, version })
+    }
+}
