@@ -23,6 +23,7 @@
 //! | [`cluster`] | three members of our store or of Debian's etcd |
 //! | [`tutorial`], [`systemd`] | the hand-installation guide's files, and what systemd would run for them |
 //! | [`nodes`] | overlay nodes with any flags and one store, for the data path's tests and measurements |
+//! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
 //! | [`scene`] | such nodes with containers that reach each other |
 //! | [`shortcut`] | whether packets take the shortcut through a host |
 //! | [`older_kernel`] | programs that find a kernel without the newest parts |
@@ -54,6 +55,7 @@ pub mod h2;
 pub mod history;
 pub mod http;
 pub mod keepalive;
+pub mod kube;
 pub mod load;
 pub mod machine;
 pub mod memory_group;

@@ -110,9 +110,14 @@ impl Access {
     ///
     /// # Errors
     /// When nothing names a server, or the file cannot be used.
-    pub fn find(kubeconfig: Option<&Path>, url: Option<&str>, in_cluster: Option<&str>) -> Result<Self, AccessError> {
+    pub fn find(
+        kubeconfig: Option<&Path>,
+        url: Option<&str>,
+        in_cluster: Option<&str>,
+    ) -> Result<Self, AccessError> {
         if let Some(file) = kubeconfig {
-            let wrong = |why: &dyn fmt::Display| AccessError(format!("the kubeconfig {}: {why}", file.display()));
+            let wrong =
+                |why: &dyn fmt::Display| AccessError(format!("the kubeconfig {}: {why}", file.display()));
             let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
             let directory = file.parent().unwrap_or(Path::new(""));
             return Self::of_kubeconfig(&text, directory, url).map_err(|why| wrong(&why));
@@ -143,17 +148,22 @@ impl Access {
             !entry[field].is_badvalue() && !entry[field].is_null() && entry[field].as_str() != Some("")
         };
         if let Some(field) = OTHER_LOGINS.into_iter().find(|field| has(user, field)) {
-            return Err(format!("the user's {field} is not supported: give a token, a tokenFile or a client-certificate"));
+            return Err(format!(
+                "the user's {field} is not supported: give a token, a tokenFile or a client-certificate"
+            ));
         }
         if has(cluster, "proxy-url") {
-            return Err("the cluster's proxy-url is not supported: name a server that is reached directly".to_owned());
+            return Err(
+                "the cluster's proxy-url is not supported: name a server that is reached directly".to_owned()
+            );
         }
         let server = Server::parse(url.or(string(cluster, "server")).ok_or("its cluster has no server")?)?;
-        let identity = match (pem(user, "client-certificate", directory)?, pem(user, "client-key", directory)?) {
-            (Some(certificate), Some(key)) => Some((certificate, key)),
-            (None, None) => None,
-            _ => return Err("its user needs both a client-certificate and a client-key".to_owned()),
-        };
+        let identity =
+            match (pem(user, "client-certificate", directory)?, pem(user, "client-key", directory)?) {
+                (Some(certificate), Some(key)) => Some((certificate, key)),
+                (None, None) => None,
+                _ => return Err("its user needs both a client-certificate and a client-key".to_owned()),
+            };
         let inline = string(user, "token").map(|token| Credential::Inline("token".to_owned(), token.into()));
         let token = string(user, "tokenFile").map(|file| Credential::File(directory.join(file))).or(inline);
         Ok(Self {
@@ -171,7 +181,8 @@ impl Access {
 /// The first document. Aliases are refused, because a few lines of them can fill the memory.
 fn document(text: &str) -> Result<Yaml, String> {
     let text = text.trim_start_matches('\u{feff}');
-    let invalid = |error: yaml_rust2::ScanError| format!("it is no valid YAML, see line {}", error.marker().line());
+    let invalid =
+        |error: yaml_rust2::ScanError| format!("it is no valid YAML, see line {}", error.marker().line());
     let (mut parser, mut depth) = (Parser::new_from_str(text), 0_usize);
     loop {
         match parser.next_token().map_err(invalid)?.0 {
@@ -187,7 +198,11 @@ fn document(text: &str) -> Result<Yaml, String> {
             _ => {}
         }
     }
-    YamlLoader::load_from_str(text).map_err(invalid)?.into_iter().next().ok_or_else(|| "it is empty".to_owned())
+    YamlLoader::load_from_str(text)
+        .map_err(invalid)?
+        .into_iter()
+        .next()
+        .ok_or_else(|| "it is empty".to_owned())
 }
 
 fn string<'a>(map: &'a Yaml, field: &'a str) -> Option<&'a str> {

@@ -70,9 +70,12 @@ impl Prefix {
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let (domain, rest) = text.split_once('/').unwrap_or((text, ""));
         let is_word = |word: &str| word.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
-        let is_domain = domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
+        let is_domain =
+            domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
         if !is_domain || !is_word(rest) {
-            return Err("must be a domain in lower case, as example.com, or one with a word, as example.com/blue");
+            return Err(
+                "must be a domain in lower case, as example.com, or one with a word, as example.com/blue",
+            );
         }
         let dash = if rest.is_empty() || rest.ends_with('-') { "" } else { "-" };
         Ok(Self(format!("{domain}/{rest}{dash}")))
@@ -171,7 +174,12 @@ fn data_text(backend_type: &str, data: Option<&Value>, vni: Vni) -> String {
 /// The MAC address that a Node's VXLAN device of this family had last.
 pub fn former_mac(node: &Node, prefix: &Prefix, family: Family) -> Option<VtepMac> {
     let backend_data = prefix.data(node, family).ok()?;
-    let value = LeaseValue { public_ip: family.unspecified(), backend_type: VXLAN.to_owned(), backend_data, ipv6: None };
+    let value = LeaseValue {
+        public_ip: family.unspecified(),
+        backend_type: VXLAN.to_owned(),
+        backend_data,
+        ipv6: None,
+    };
     if let Ok(HostId::Vtep(mac)) = value.host_id() { Some(mac) } else { None }
 }
 

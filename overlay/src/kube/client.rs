@@ -84,7 +84,12 @@ impl Client {
     ///
     /// # Errors
     /// When the answer is no success, or there is none.
-    pub async fn request(&self, method: Method, path: &str, body: Option<(&str, String)>) -> Result<Bytes, ApiError> {
+    pub async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, String)>,
+    ) -> Result<Bytes, ApiError> {
         self.in_time(async { self.read(self.open(method, path, body).await?).await }).await
     }
 
@@ -112,7 +117,8 @@ impl Client {
     /// # Errors
     /// As [`Self::get`], and when it has none.
     pub async fn node_of_pod(&self, namespace: &str, name: &str) -> Result<String, ApiError> {
-        let pod: Value = self.get(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(name))).await?;
+        let pod: Value =
+            self.get(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(name))).await?;
         let node = pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned);
         node.ok_or_else(|| ApiError::Unreadable(format!("the pod {namespace}/{name} has no spec.nodeName")))
     }
@@ -147,7 +153,13 @@ impl Client {
             selector.unwrap_or_default()
         );
         let body = self.in_time(self.open(Method::GET, &path, None)).await?;
-        Ok(NodeWatch { client: self.clone(), body, version: version.to_owned(), unread: Bytes::new(), line: Vec::new() })
+        Ok(NodeWatch {
+            client: self.clone(),
+            body,
+            version: version.to_owned(),
+            unread: Bytes::new(),
+            line: Vec::new(),
+        })
     }
 
     /// Applies a strategic merge patch to a Node's status, which takes annotations too: flannel's role may patch nothing else.
@@ -164,12 +176,21 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn annotate(&self, name: &str, annotations: &BTreeMap<String, Option<String>>) -> Result<Node, ApiError> {
+    pub async fn annotate(
+        &self,
+        name: &str,
+        annotations: &BTreeMap<String, Option<String>>,
+    ) -> Result<Node, ApiError> {
         self.patch_node(name, &json!({ "metadata": { "annotations": annotations } })).await
     }
 
     /// The body of a successful answer, still to be read.
-    async fn open(&self, method: Method, path: &str, body: Option<(&str, String)>) -> Result<Incoming, ApiError> {
+    async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, String)>,
+    ) -> Result<Incoming, ApiError> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.server()))
@@ -265,7 +286,9 @@ impl NodeWatch {
                 self.version = version;
                 Ok(Some(event))
             }
-            WatchLine::Error { code, message } => Err(ApiError::Status { code, message, retry_after_s: None }),
+            WatchLine::Error { code, message } => {
+                Err(ApiError::Status { code, message, retry_after_s: None })
+            }
         }
     }
 
@@ -274,14 +297,18 @@ impl NodeWatch {
             let end = self.unread.iter().position(|byte| *byte == b'\n');
             let part = self.unread.split_to(end.map_or(self.unread.len(), |end| end + 1));
             if self.line.len() + part.len() > LINE_BYTES {
-                return Err(ApiError::Unreadable(format!("an event is larger than {} MiB", LINE_BYTES >> 20)));
+                return Err(ApiError::Unreadable(format!(
+                    "an event is larger than {} MiB",
+                    LINE_BYTES >> 20
+                )));
             }
             self.line.extend_from_slice(&part);
             if end.is_some() {
                 return Ok(Some(std::mem::take(&mut self.line)));
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };
-            self.unread = frame.map_err(|error| self.client.unreachable(&error))?.into_data().unwrap_or_default();
+            self.unread =
+                frame.map_err(|error| self.client.unreachable(&error))?.into_data().unwrap_or_default();
         }
     }
 }

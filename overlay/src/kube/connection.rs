@@ -62,7 +62,9 @@ fn certificates(credential: &Credential) -> Result<Vec<CertificateDer<'static>>,
 fn roots(ca: Option<&Credential>) -> Result<RootCertStore, AccessError> {
     let Some(ca) = ca else {
         return pem::system_roots().map_err(|why| {
-            AccessError(format!("no certificate-authority is given, and the system's CAs cannot be used: {why}"))
+            AccessError(format!(
+                "no certificate-authority is given, and the system's CAs cannot be used: {why}"
+            ))
         });
     };
     let mut roots = RootCertStore::empty();
@@ -94,7 +96,11 @@ pub(super) async fn send(
         return send_http1(stream, request).await;
     }
     let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).keep_alive_interval(PING).keep_alive_timeout(PING).keep_alive_while_idle(true);
+    builder
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING)
+        .keep_alive_timeout(PING)
+        .keep_alive_while_idle(true);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?)

@@ -6,7 +6,8 @@ use crate::netconf::{ConfigError, NetworkConfig};
 use crate::wire::gojson;
 
 /// What says how subnets are chosen. flanneld ignores these keys too.
-const UNUSED: [&str; 6] = ["SubnetLen", "SubnetMin", "SubnetMax", "IPv6SubnetLen", "IPv6SubnetMin", "IPv6SubnetMax"];
+const UNUSED: [&str; 6] =
+    ["SubnetLen", "SubnetMin", "SubnetMax", "IPv6SubnetLen", "IPv6SubnetMin", "IPv6SubnetMax"];
 
 /// Reads the file's text. Also returns a text that means the same to [`NetworkConfig::parse`]. Without `Backend` the backend is `udp`, as it
 /// is for the flanneld on other Nodes.

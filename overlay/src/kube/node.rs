@@ -68,7 +68,8 @@ struct Spec {
 
 impl From<Object> for Node {
     fn from(Object { metadata, spec, .. }: Object) -> Self {
-        let created = metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
+        let created =
+            metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
         let only = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
         Self {
             name: metadata.name,

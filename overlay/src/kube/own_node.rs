@@ -14,7 +14,9 @@ use crate::wire::lease::{LeaseName, LeaseValue};
 /// Why this host has no subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoSubnet {
-    #[error("Kubernetes has no Node {0}: waiting until the kubelet registers it. If this host's Node has another name, set NODE_NAME")]
+    #[error(
+        "Kubernetes has no Node {0}: waiting until the kubelet registers it. If this host's Node has another name, set NODE_NAME"
+    )]
     NoNode(String),
     #[error(
         "the Node {node} has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs=true \
@@ -103,12 +105,18 @@ impl OwnNode {
     pub fn need(&self, node: Option<&Node>, announced: &Announced) -> Need {
         let (name, node) = match (self.subnets(node), node) {
             (Ok(name), Some(node)) => (name, node),
-            (Err(why), _) if why.is_fatal() => return Need::Restart(format!("the Node {} has other podCIDRs now", self.name)),
+            (Err(why), _) if why.is_fatal() => {
+                return Need::Restart(format!("the Node {} has other podCIDRs now", self.name));
+            }
             (Err(why), _) => return Need::Wait(why),
             (Ok(_), None) => return Need::Wait(NoSubnet::NoNode(self.name.clone())),
         };
         if name != announced.name {
-            return Need::Restart(format!("the Node {} has the podCIDR {} now", self.name, node.pod_cidrs.join(",")));
+            return Need::Restart(format!(
+                "the Node {} has the podCIDR {} now",
+                self.name,
+                node.pod_cidrs.join(",")
+            ));
         }
         if self.public_ips(node) != announced.public_ips {
             return Need::Restart(format!("the Node {} has another node-public-ip now", self.name));

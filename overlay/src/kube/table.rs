@@ -57,7 +57,10 @@ impl NodeTable {
             }
             is_same
         });
-        Listing { leases: holders.into_iter().map(|(_, lease)| lease.clone()).collect(), ..Listing::default() }
+        Listing {
+            leases: holders.into_iter().map(|(_, lease)| lease.clone()).collect(),
+            ..Listing::default()
+        }
     }
 
     fn leases(&self) -> impl Iterator<Item = (&str, &Lease)> {
@@ -70,7 +73,8 @@ impl NodeTable {
 
     /// The Node that counts for a lease's name.
     fn holder(&self, wanted: &LeaseName) -> Option<(&str, &Lease)> {
-        let with_it = self.leases().filter(|(_, lease)| lease.subnet == wanted.subnet && lease.rest == wanted.rest);
+        let with_it =
+            self.leases().filter(|(_, lease)| lease.subnet == wanted.subnet && lease.rest == wanted.rest);
         with_it.min_by_key(|&(name, lease)| self.rank(name, lease))
     }
 
@@ -90,7 +94,8 @@ impl NodeTable {
             return Vec::new();
         }
         let taken = now.as_ref().and_then(|now| now.as_ref().ok()).map(Lease::name);
-        let left = self.replace(name, now).map(|before| before.name()).filter(|left| Some(left) != taken.as_ref());
+        let left =
+            self.replace(name, now).map(|before| before.name()).filter(|left| Some(left) != taken.as_ref());
         if let Some((holder, lease)) = taken.as_ref().and_then(|taken| self.holder(taken))
             && holder != name
         {
@@ -106,5 +111,8 @@ impl NodeTable {
 }
 
 fn warn_of_shared(name: &str, holder: &str, lease: &Lease) {
-    warn!("ignoring the Node {name}: the Node {holder} has the podCIDR {} too; delete one of the two", lease.subnet);
+    warn!(
+        "ignoring the Node {name}: the Node {holder} has the podCIDR {} too; delete one of the two",
+        lease.subnet
+    );
 }

@@ -23,7 +23,11 @@ fn annotated(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 fn node(name: &str, cidrs: &[&str]) -> Node {
-    Node { name: name.to_owned(), pod_cidrs: cidrs.iter().map(|&cidr| cidr.to_owned()).collect(), ..Node::default() }
+    Node {
+        name: name.to_owned(),
+        pod_cidrs: cidrs.iter().map(|&cidr| cidr.to_owned()).collect(),
+        ..Node::default()
+    }
 }
 
 fn vxlan() -> LeaseValue {
@@ -40,16 +44,28 @@ fn announce(mut node: Node, value: &LeaseValue) -> Node {
 fn the_annotations_are_flannelds_and_are_read_back() {
     let (v4, v6) = ("10.0.0.1".parse().unwrap(), "fd99::1".parse().unwrap());
     let vtep = (Some(json!({ "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
-    let key = (Some(json!({ "Port": 51820, "PublicKey": KEY })), format!(r#"{{"PublicKey":"{KEY}","Port":51820}}"#));
+    let key = (
+        Some(json!({ "Port": 51820, "PublicKey": KEY })),
+        format!(r#"{{"PublicKey":"{KEY}","Port":51820}}"#),
+    );
     let none = (None, "null".to_owned());
     let backends = [("vxlan", &vtep), ("wireguard", &key), ("host-gw", &none), ("ipip", &none), ("", &none)];
     for (backend, (data, text)) in backends {
-        let value = |public_ip, ipv6| LeaseValue { public_ip, backend_type: backend.to_owned(), backend_data: data.clone(), ipv6 };
+        let value = |public_ip, ipv6| LeaseValue {
+            public_ip,
+            backend_type: backend.to_owned(),
+            backend_data: data.clone(),
+            ipv6,
+        };
         let half = |public_ip| Some(Ipv6Half { public_ip, backend_data: data.clone() });
         let of_v4 = [("public-ip", "10.0.0.1"), ("backend-data", text.as_str())];
         let of_v6 = [("public-ipv6", "fd99::1"), ("backend-v6-data", text.as_str())];
         let in_v4 = [("public-ipv6", "::"), ("backend-v6-data", text.as_str())];
-        let no_v4 = if backend == "vxlan" { vec![] } else { vec![("public-ip", "0.0.0.0"), ("backend-data", "null")] };
+        let no_v4 = if backend == "vxlan" {
+            vec![]
+        } else {
+            vec![("public-ip", "0.0.0.0"), ("backend-data", "null")]
+        };
         for (families, value, pairs, name) in [
             (IPV4, value(v4, None), of_v4.to_vec(), "10.244.0.0-24"),
             (BOTH, value(v4, half(Some(v6))), [of_v4, of_v6].concat(), "10.244.0.0-24&fd00::-64"),
@@ -98,11 +114,18 @@ fn prefixes_are_completed_as_by_flanneld() {
 fn the_lines_of_a_watch_are_read() {
     let added = br#"{"type":"ADDED","object":{"metadata":{"name":"a","uid":"u","resourceVersion":"7",
         "creationTimestamp":"1970-01-01T00:01:00Z"},"spec":{"podCIDR":"10.244.1.5/24"},"status":{"images":[]}}}"#;
-    let expected = Node { uid: "u".into(), version: "7".into(), created_s: 60, ..node("a", &["10.244.1.5/24"]) };
+    let expected =
+        Node { uid: "u".into(), version: "7".into(), created_s: 60, ..node("a", &["10.244.1.5/24"]) };
     assert_eq!(expected.subnet(Family::V4), "10.244.1.0/24".parse().ok());
-    assert_eq!(WatchLine::parse(added), Ok(WatchLine::Event { event: NodeEvent::Put(expected), version: "7".into() }));
+    assert_eq!(
+        WatchLine::parse(added),
+        Ok(WatchLine::Event { event: NodeEvent::Put(expected), version: "7".into() })
+    );
     let bookmark = br#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"9","creationTimestamp":null},"spec":{}}}"#;
-    assert_eq!(WatchLine::parse(bookmark), Ok(WatchLine::Event { event: NodeEvent::Bookmark, version: "9".into() }));
+    assert_eq!(
+        WatchLine::parse(bookmark),
+        Ok(WatchLine::Event { event: NodeEvent::Bookmark, version: "9".into() })
+    );
     let gone = br#"{"type":"ERROR","object":{"kind":"Status","metadata":{},"status":"Failure","message":"too old","code":410}}"#;
     assert_eq!(WatchLine::parse(gone), Ok(WatchLine::Error { code: 410, message: "too old".into() }));
     for wrong in ["", "{}", r#"{"type":"ADDED","object":{}}"#] {
@@ -160,14 +183,18 @@ fn a_pod_logs_in_with_its_service_account() {
     let url = in_cluster_url(&|name| Some(if name.ends_with("HOST") { "fd00::1" } else { "443" }.to_owned()));
     let access = Access::find(None, None, url.as_deref()).unwrap();
     assert_eq!(access.server.url, "https://[fd00::1]:443");
-    assert_eq!(access.token, Some(Credential::File("/var/run/secrets/kubernetes.io/serviceaccount/token".into())));
+    assert_eq!(
+        access.token,
+        Some(Credential::File("/var/run/secrets/kubernetes.io/serviceaccount/token".into()))
+    );
     assert_eq!(Access::find(None, Some("http://10.0.0.2:8001"), url.as_deref()).unwrap().token, None);
     assert!(Access::find(None, None, None).unwrap_err().to_string().contains("KUBERNETES_SERVICE_HOST"));
 }
 
 #[test]
 fn the_network_config_does_not_size_subnets() {
-    let (config, text) = network_config(r#"{"Network":"10.244.0.0/24","subnetlen":24,"SubnetMin":"1.2.3.4"}"#).unwrap();
+    let (config, text) =
+        network_config(r#"{"Network":"10.244.0.0/24","subnetlen":24,"SubnetMin":"1.2.3.4"}"#).unwrap();
     assert_eq!((config.backend.lease_type(), Families::of(&config)), ("", IPV4));
     assert_eq!(text, r#"{"Backend":{"Type":"udp"},"Network":"10.244.0.0/24"}"#);
 }
@@ -180,10 +207,14 @@ fn the_own_node_gets_what_it_needs() {
     let announced = Announced { name, value: vxlan(), vni: Vni::DEFAULT, public_ips: [None; 2] };
     let need = |node: &Node| own.need(Some(node), &announced);
     assert_eq!(own.need(None, &announced), Need::Wait(NoSubnet::NoNode("a".into())));
-    assert!(matches!(need(&node("a", &[])), Need::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16")));
+    assert!(
+        matches!(need(&node("a", &[])), Need::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
+    );
     assert!(matches!(need(&node("a", &["10.244.0.0/24"])), Need::Patch(all) if all.len() == 4));
     assert!(matches!(need(&node("a", &["10.244.1.0/24"])), Need::Restart(_)));
-    for (cidr, why) in [("10.245.0.0/24", "lies outside the network 10.244.0.0/16"), ("fd00::/64", "no IPv4 podCIDR")] {
+    for (cidr, why) in
+        [("10.245.0.0/24", "lies outside the network 10.244.0.0/16"), ("fd00::/64", "no IPv4 podCIDR")]
+    {
         let error = own.subnets(Some(&node("a", &[cidr]))).unwrap_err();
         assert!(error.is_fatal() && error.to_string().contains(why), "{error}");
     }
@@ -200,7 +231,10 @@ fn the_own_node_gets_what_it_needs() {
     assert!(matches!(need(&with("node-public-ip", "10.0.1.1")), Need::Restart(_)));
     let mistaken = with("public-ip-overwrite", "eth0");
     assert_eq!((need(&mistaken), annotations::mistakes(&mistaken, &own.prefix).len()), (Need::Nothing, 1));
-    assert_eq!(network_available(60)["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:01:00Z");
+    assert_eq!(
+        network_available(60)["status"]["conditions"][0]["lastTransitionTime"],
+        "1970-01-01T00:01:00Z"
+    );
 }
 
 #[test]

@@ -1,0 +1,285 @@
+//! A real kube-apiserver on our store, without kubelet and controllers: Nodes are made by hand. overlayd runs as in the pod of flannel's stock
+//! manifest, with its role, capabilities and mounts.
+//!
+//! ```text
+//!   fabric namespace: store at 192.168.31.1:2379, kube-apiserver at 192.168.31.1:6443
+//!   host namespaces:  overlayd --kube-subnet-mgr
+//! ```
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::cluster::{Cluster, Server};
+use crate::fabric::{Fabric, Host, ROUTER};
+use crate::process::Process;
+use crate::stage::SubnetEnv;
+use crate::{command, pki, prepared, programs};
+
+pub const PORT: u16 = 6443;
+/// How long the API server may take to start on a busy machine.
+const START_LIMIT: Duration = Duration::from_secs(300);
+/// The token of a user who may do everything.
+pub const ADMIN_TOKEN: &str = "admin";
+const ACCOUNTS: &str = "/api/v1/namespaces/kube-flannel/serviceaccounts";
+/// What containerd gives every container, and what the manifest adds.
+const CAPABILITIES: &str = "-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_bind_service,+sys_chroot,\
+                            +mknod,+audit_write,+setfcap,+net_raw,+net_admin";
+/// `$0` is the host's directory and `$1` the service account's.
+const MOUNTS: &str = r#"set -e; account=/run/secrets/kubernetes.io/serviceaccount
+    mount -t tmpfs run /run; mkdir -p /run/flannel $account; mount --bind "$0/run" /run/flannel; mount --bind "$1" $account
+    mount --bind -o ro /proc/sys /proc/sys; [ ! -d /dev/net ] || mount -t tmpfs none /dev/net
+    shift; exec "$@""#;
+
+/// The API server, its store and their files.
+#[derive(Debug)]
+pub struct ApiServer<'f> {
+    fabric: &'f Fabric,
+    running: Option<Process>,
+    pub store: Cluster<'f>,
+    dir: TempDir,
+}
+
+impl<'f> ApiServer<'f> {
+    /// Starts both on the fabric's router, with flannel's service account and role.
+    ///
+    /// # Errors
+    /// When one does not start.
+    pub fn new(fabric: &'f Fabric) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        pki::init(dir.path(), &format!("--hosts {ROUTER} --out ssl"))?;
+        fs::write(dir.path().join("tokens.csv"), format!("{ADMIN_TOKEN},admin,1,system:masters\n"))?;
+        fs::create_dir(dir.path().join("account"))?;
+        fs::copy(dir.path().join("ssl/ca.pem"), dir.path().join("account/ca.crt"))?;
+        let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
+        store.start()?;
+        let mut server = Self { fabric, running: None, store, dir };
+        server.start()?;
+        server.add_role()?;
+        server.add_account()?;
+        Ok(server)
+    }
+
+    /// Starts it again after [`Self::kill9`], and waits until it is ready.
+    ///
+    /// # Errors
+    /// When it ends or is not ready in time.
+    pub fn start(&mut self) -> Result<()> {
+        let program = prepared::directory("kubernetes")?.join("bin/kube-apiserver");
+        let flags = format!(
+            "--etcd-servers=http://{ROUTER}:2379 --bind-address={ROUTER} --advertise-address={ROUTER} --secure-port={PORT} \
+             --service-cluster-ip-range=10.96.0.0/24 --authorization-mode=RBAC --token-auth-file=tokens.csv --client-ca-file=ssl/ca.pem \
+             --tls-cert-file=ssl/server.pem --tls-private-key-file=ssl/server-key.pem --kubelet-preferred-address-types=InternalIP \
+             --service-account-issuer=https://kubernetes.default.svc --service-account-key-file=ssl/server-key.pem \
+             --service-account-signing-key-file=ssl/server-key.pem"
+        );
+        let mut command = self.fabric.outside.command(program)?;
+        command.args(flags.split_ascii_whitespace()).current_dir(self.dir.path());
+        let mut process = Process::spawn("kube-apiserver", command, &self.file("kube-apiserver.log"))?;
+        process.wait_until("/readyz", START_LIMIT, |_| {
+            // Each try starts a curl, and the server needs the processor.
+            std::thread::sleep(Duration::from_millis(200));
+            self.send("GET", "/readyz", "")
+        })?;
+        self.running = Some(process);
+        Ok(())
+    }
+
+    /// The running server.
+    ///
+    /// # Errors
+    /// When it was killed.
+    pub fn process(&mut self) -> Result<&mut Process> {
+        self.running.as_mut().context("kube-apiserver is not running")
+    }
+
+    /// `kill -9`.
+    ///
+    /// # Errors
+    /// When it does not run.
+    pub fn kill9(&mut self) -> Result<()> {
+        self.process()?.kill9()?;
+        self.running = None;
+        Ok(())
+    }
+
+    /// A path for a file that goes with the server. Its CA is `ssl/ca.pem`.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Writes a kubeconfig of the user who may do everything, with a client certificate, and returns its path.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn admin_kubeconfig(&self) -> Result<PathBuf> {
+        let config = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "test",
+            "clusters": [{"name": "test", "cluster": {"server": format!("https://{ROUTER}:{PORT}"), "certificate-authority": "ssl/ca.pem"}}],
+            "users": [{"name": "admin", "user": {"client-certificate": "ssl/admin.pem", "client-key": "ssl/admin-key.pem"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+        });
+        fs::write(self.file("kubeconfig"), config.to_string())?;
+        Ok(self.file("kubeconfig"))
+    }
+
+    /// A request of the user who may do everything. `PATCH` is a merge patch; [`Value::Null`] is no body.
+    ///
+    /// # Errors
+    /// When the answer is no success.
+    pub fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        Ok(serde_json::from_str(&self.send(method, path, &body)?)?)
+    }
+
+    fn send(&self, method: &str, path: &str, body: &str) -> Result<String> {
+        let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
+        let mut curl = self.fabric.outside.command(programs::tool("curl")?)?;
+        curl.args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--request", method]);
+        curl.args(["--oauth2-bearer", ADMIN_TOKEN, "--cacert"]).arg(self.file("ssl/ca.pem"));
+        if !body.is_empty() {
+            curl.args(["--header", &format!("Content-Type: application/{kind}"), "--data-binary", body]);
+        }
+        Ok(command::run(curl.arg(format!("https://{ROUTER}:{PORT}{path}")))?.ok()?.to_owned())
+    }
+
+    /// Registers a Node, as a kubelet at this address does, with these podCIDRs.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub fn add_node(&self, name: &str, address: Ipv4Addr, pod_cidrs: &[&str]) -> Result<()> {
+        let node = json!({
+            "metadata": {"name": name},
+            "spec": {"podCIDR": pod_cidrs.first(), "podCIDRs": pod_cidrs},
+            "status": {"addresses": [{"type": "InternalIP", "address": address}], "conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        self.request("POST", "/api/v1/nodes", &node).map(drop)
+    }
+
+    /// Makes the pods' token invalid, and gives them another one.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub fn change_token(&self) -> Result<()> {
+        self.request("DELETE", &format!("{ACCOUNTS}/flannel"), &Value::Null)?;
+        self.add_account()
+    }
+
+    fn add_account(&self) -> Result<()> {
+        self.request("POST", ACCOUNTS, &json!({"metadata": {"name": "flannel"}}))?;
+        let answer = self.request("POST", &format!("{ACCOUNTS}/flannel/token"), &json!({"spec": {}}))?;
+        fs::write(self.file("token"), answer["status"]["token"].as_str().context("no token")?)?;
+        Ok(fs::rename(self.file("token"), self.file("account/token"))?)
+    }
+
+    fn add_role(&self) -> Result<()> {
+        const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+        let rule = |resource: &str, verbs: &[&str]| json!({"apiGroups": [""], "resources": [resource], "verbs": verbs});
+        let rules = [
+            rule("pods", &["get"]),
+            rule("nodes", &["get", "list", "watch"]),
+            rule("nodes/status", &["patch"]),
+        ];
+        let binding = json!({
+            "metadata": {"name": "flannel"},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "flannel"},
+            "subjects": [{"kind": "ServiceAccount", "name": "flannel", "namespace": "kube-flannel"}],
+        });
+        self.request("POST", "/api/v1/namespaces", &json!({"metadata": {"name": "kube-flannel"}}))?;
+        self.request(
+            "POST",
+            &format!("{RBAC}/clusterroles"),
+            &json!({"metadata": {"name": "flannel"}, "rules": rules}),
+        )?;
+        self.request("POST", &format!("{RBAC}/clusterrolebindings"), &binding).map(drop)
+    }
+
+    /// The daemon's pod on a host whose Node is, or will be, called `node`. Nothing runs yet.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub fn pod(&self, host: usize, node: &str, net_conf: &str) -> Result<Pod<'f>> {
+        let spec = json!({"nodeName": node, "serviceAccountName": "flannel", "containers": [{"name": "flannel", "image": "weft"}]});
+        self.request(
+            "POST",
+            "/api/v1/namespaces/kube-flannel/pods",
+            &json!({"metadata": {"name": format!("on-{node}")}, "spec": spec}),
+        )?;
+        let dir = self.file(node);
+        fs::create_dir_all(dir.join("run"))?;
+        fs::write(dir.join("net-conf.json"), net_conf)?;
+        Ok(Pod {
+            host: &self.fabric.hosts[host],
+            name: format!("on-{node}"),
+            dir,
+            account: self.file("account"),
+        })
+    }
+}
+
+/// Where overlayd runs on a host.
+#[derive(Debug)]
+pub struct Pod<'f> {
+    pub host: &'f Host,
+    name: String,
+    /// Has `net-conf.json`, and `run`, which the pod sees as `/run/flannel`.
+    pub dir: PathBuf,
+    account: PathBuf,
+}
+
+impl Pod<'_> {
+    /// Starts overlayd with the manifest's flags and these. Does not wait.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn start(&self, flags: &[&str]) -> Result<Process> {
+        self.start_program(&programs::ours("overlayd")?, flags)
+    }
+
+    /// The same with another program, such as flanneld.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_program(&self, program: &Path, flags: &[&str]) -> Result<Process> {
+        let mut command = self.host.ns.command(programs::tool("unshare")?)?;
+        command
+            .args(["--mount", "--propagation", "private", "sh", "-c", MOUNTS])
+            .args([&self.dir, &self.account]);
+        command.arg(programs::tool("setpriv")?).args(["--bounding-set", CAPABILITIES]).arg(program);
+        command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--net-config-path"]);
+        command.arg(self.dir.join("net-conf.json")).args(flags);
+        command
+            .env("KUBERNETES_SERVICE_HOST", ROUTER.to_string())
+            .env("KUBERNETES_SERVICE_PORT", PORT.to_string());
+        command
+            .env("POD_NAME", &self.name)
+            .env("POD_NAMESPACE", "kube-flannel")
+            .env("EVENT_QUEUE_DEPTH", "5000");
+        command.env_remove("NODE_NAME");
+        Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
+    }
+
+    /// Checks what `/readyz` says.
+    ///
+    /// # Errors
+    /// When that is something else.
+    pub fn is_ready(&self, expected: bool) -> Result<()> {
+        let answer =
+            self.host.ns.run("curl", "--silent --noproxy * --max-time 5 http://127.0.0.1:8081/readyz")?;
+        ensure!((answer.ok()? == "flanneld is ready") == expected, "{answer}");
+        Ok(())
+    }
+
+    /// What `subnet.env` says.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn env(&self) -> Result<SubnetEnv> {
+        SubnetEnv::read(&self.dir.join("run/subnet.env"))
+    }
+}
