@@ -4,7 +4,7 @@ use clap::{Parser, Subcommand};
 
 use crate::{
     backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, datapath, demo, docker_opts,
-    env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3,
+    env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3, watch_containers,
 };
 
 /// Weft's operator tool.
@@ -37,6 +37,8 @@ pub(crate) enum Command {
     Cluster(cluster::ClusterArgs),
     #[command(hide = true)]
     Host(cluster::host::HostArgs),
+    #[command(hide = true)]
+    WatchContainers(watch_containers::WatchContainersArgs),
     #[command(flatten)]
     Key(keys::KeyCommand),
     Member(keys::MemberArgs),

@@ -30,6 +30,7 @@ mod runtime;
 mod store;
 mod unprotected_api;
 mod v3;
+mod watch_containers;
 
 use std::{
     ffi::OsString,
@@ -171,6 +172,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::V3(command) => return Ok(v3::run_cli(command)),
         Command::Cluster(args) => with_runtime(false, cluster::run(&args))??,
         Command::Host(args) => with_runtime(false, cluster::host::run(&args))??,
+        Command::WatchContainers(args) => match with_runtime(false, watch_containers::run(&args))?? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
         Command::EnvFile(args) => env_file::run(&args)?,
         Command::GiveKeys(args) => give_keys::run(&args)?,

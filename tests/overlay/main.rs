@@ -2,6 +2,7 @@
 
 mod cni;
 mod cni_commands;
+mod container_lists;
 mod datapath;
 mod datapath_life;
 mod datapath_mixed;

@@ -11,6 +11,8 @@ use overlay::net::netlink::Netlink;
 use overlay::wire::cni::WAIT_FOR;
 use serde_json::{Value, json};
 
+use super::DATA_DIR;
+use super::containers::{Note, name_dns_server};
 use super::delegate::{NetworkConfig, gateway_bridge, subnets};
 use super::failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE};
 use super::plugin::Plugin;
@@ -18,7 +20,6 @@ use super::state::{Attachment, State, is_name};
 use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, with_gateways};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
-const DATA_DIR: &str = "/var/lib/cni/flannel";
 
 pub(super) struct Network {
     config: NetworkConfig,
@@ -53,11 +54,11 @@ impl Network {
         prepare_bridge(&delegate, true)?;
         let is_new = !self.state.has(attachment);
         if is_new {
-            self.state.keep(attachment, &delegate)?;
+            self.state.keep(attachment, &delegate, None)?;
         }
         drop(lock);
         let was_there = container_has(&attachment.interface);
-        let result = match plugin.call("ADD") {
+        let mut result = match plugin.call("ADD") {
             Ok(result) => result,
             Err(failure) => {
                 // An interface of an earlier call or of another network must stay.
@@ -69,9 +70,10 @@ impl Network {
                 return Err(failure);
             }
         };
-        if !is_new {
-            self.state.keep(attachment, &delegate)?;
-        }
+        self.state.keep(attachment, &delegate, Some(&Note::of_call(attachment, &delegate, &result)))?;
+        let subnet_env = self.config.subnet_file.as_deref().filter(|path| !path.is_empty());
+        let subnet_env = fs::read_to_string(subnet_env.unwrap_or(SUBNET_FILE)).unwrap_or_default();
+        name_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();
         Ok(match &self.config.prev_result {
             _ if version < WITH_LISTS => result,

@@ -5,6 +5,7 @@
 //! ([`crate::cni_list`]).
 
 mod commands;
+pub(crate) mod containers;
 mod delegate;
 mod failure;
 mod plugin;
@@ -24,6 +25,9 @@ use self::failure::{ENVIRONMENT, Failure, INCOMPATIBLE, INVALID, IO, UNREADABLE}
 use self::state::{Attachment, is_interface, is_name};
 use self::version::VERSIONS;
 use crate::exit::Exit;
+
+/// Where the plugin keeps what it has made, unless its configuration has a `dataDir`.
+pub(crate) const DATA_DIR: &str = "/var/lib/cni/flannel";
 
 /// Answers a call of a container runtime.
 pub(crate) fn main() -> ExitCode {

@@ -2,7 +2,7 @@
 //!
 //! | file below `dataDir` | holds |
 //! |---|---|
-//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, and the boot in which it was used |
+//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, the boot in which it was used, and a [`Note`] of the container |
 //! | `CONTAINER` | that configuration alone, from flannel's plugin or an earlier release. It is read and removed, never written |
 
 use std::collections::BTreeSet;
@@ -16,8 +16,11 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::containers::Note;
 use super::failure::Failure;
 
+/// No container's name begins like this.
+pub(super) const NETWORKS: &str = "_networks";
 const HOST_LOCAL_DIR: &str = "/var/lib/cni/networks";
 /// What runtimes call a container's first interface.
 const FIRST_INTERFACE: &str = "eth0";
@@ -63,8 +66,7 @@ impl State {
     /// `network` must be a [name](is_name).
     pub(super) fn new(data_dir: &Path, network: &str) -> Self {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
-        // No container's name begins like this.
-        let dir = data_dir.join("_networks").join(network);
+        let dir = data_dir.join(NETWORKS).join(network);
         Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot }
     }
 
@@ -77,16 +79,35 @@ impl State {
     }
 
     /// Notes the configuration of an attachment. [`Self::lock`] has made the directory.
-    pub(super) fn keep(&self, attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
+    pub(super) fn keep(
+        &self,
+        attachment: &Attachment,
+        delegate: &Value,
+        note: Option<&Note>,
+    ) -> Result<(), Failure> {
         let path = self.file(attachment);
+        let kept = json!({"bootId": self.boot, "delegate": delegate, "note": note});
         let write = || -> io::Result<()> {
             let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
-            file.write_all(json!({"bootId": self.boot, "delegate": delegate}).to_string().as_bytes())?;
+            file.write_all(kept.to_string().as_bytes())?;
             file.as_file().sync_all()?;
             file.persist(&path)?;
             Ok(())
         };
         write().map_err(|error| Failure::io(&path, &error))
+    }
+
+    /// The notes of all networks' attachments since this host has booted.
+    pub(super) fn notes(data_dir: &Path) -> Result<Vec<Value>, Failure> {
+        let mut notes = Vec::new();
+        for network in names(&data_dir.join(NETWORKS))?.iter().filter(|name| is_name(name)) {
+            let state = Self::new(data_dir, network);
+            for attachment in state.kept()? {
+                let kept = read(&state.file(&attachment))?.unwrap_or_default();
+                notes.extend(kept.get("note").filter(|_| kept["bootId"] == json!(state.boot)).cloned());
+            }
+        }
+        Ok(notes)
     }
 
     /// Whether this very attachment is kept.

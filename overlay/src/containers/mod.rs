@@ -5,6 +5,7 @@
 //!
 //! Only [`mod@file`] does I/O.
 
+pub mod engine;
 pub mod file;
 #[cfg(test)]
 mod tests;

@@ -28,7 +28,8 @@ pub fn roots_list(file: &Path, own: &Path) -> Value {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
     let plugins = json!([
-        {"type": PLUGIN, "list": own.to_string_lossy(), "delegate": {"isDefaultGateway": true, "hairpinMode": true}},
+        {"type": PLUGIN, "list": own.to_string_lossy(), "capabilities": {"aliases": true},
+         "delegate": {"isDefaultGateway": true, "hairpinMode": true}},
         {"type": "portmap", "capabilities": {"portMappings": true}},
     ]);
     json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins})

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay::config;
+use overlay::containers::{Container, List, Runtime, engine};
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
 use overlay::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
@@ -17,7 +18,7 @@ use overlay::wire::lease::{self, LeaseValue};
 use overlay::wire::vxlan;
 
 /// The readers, in the order of the first byte.
-pub(crate) const READERS: [fn(&[u8]); 10] = [
+pub(crate) const READERS: [fn(&[u8]); 12] = [
     lease_key,
     lease_value,
     network_config,
@@ -28,6 +29,8 @@ pub(crate) const READERS: [fn(&[u8]); 10] = [
     datagrams,
     status,
     flags,
+    container_list,
+    engine_answer,
 ];
 
 /// One input.
@@ -173,5 +176,41 @@ fn flags(data: &[u8]) {
     match config::parse(&args, &|name| env.get(name).map(|value| (*value).to_owned())) {
         Ok(_) => {}
         Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+/// A list that is accepted means the same when it is written again.
+fn container_list(data: &[u8]) {
+    let Ok(list) = List::parse(data) else { return };
+    assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
+    list.containers.iter().for_each(has_only_checked_text);
+}
+
+/// Whatever Docker or podman answers, overlayd can read the list that is made of it, and an ID can stand in a URL.
+fn engine_answer(data: &[u8]) {
+    if let Ok(Some(running)) = engine::inspected(data, Runtime::Docker) {
+        has_only_checked_text(&running.container);
+        let list = List::new(vec![running.container], Vec::new());
+        assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
+    }
+    for id in engine::listed(data).into_iter().flatten().chain(engine::concerned(data)) {
+        assert!(
+            id.as_str().starts_with(id.short()) && id.as_str().bytes().all(|byte| byte.is_ascii_hexdigit())
+        );
+    }
+    if let Ok(version) = engine::negotiate(data) {
+        assert!(version.to_string().bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'));
+    }
+}
+
+fn has_only_checked_text(container: &Container) {
+    let json = serde_json::to_string(container).expect("strings and numbers");
+    assert!(
+        json.bytes().all(|byte| byte.is_ascii_alphanumeric() || br#"{}[]":,-_.?"#.contains(&byte)),
+        "{json}"
+    );
+    for name in container.names().keys() {
+        assert!(format!("{name}.weft.internal").len() <= 253);
+        assert!(name.labels().all(|label| (1..=63).contains(&label.len()) && !label.contains('?')));
     }
 }

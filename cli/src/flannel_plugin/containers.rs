@@ -1,0 +1,176 @@
+//! What the plugin has to do with names: it notes what a runtime says about a container, for `cli watch-containers`, and tells the
+//! runtime who answers DNS.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use overlay::containers::engine::FullId;
+use overlay::containers::{Container, Health, Network, Runtime, Text};
+use overlay::wire::env::variables;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::delegate::subnets;
+use super::failure::Failure;
+use super::state::{Attachment, State};
+
+/// What is kept of a connected container beside its configuration.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Note {
+    container: Container,
+    netns: PathBuf,
+}
+
+impl Note {
+    /// Of the container of this call, given the other plugin's configuration and result.
+    pub(super) fn of_call(attachment: &Attachment, delegate: &Value, result: &Value) -> Self {
+        let text = |name| env::var(name).unwrap_or_default();
+        let container = describe(&attachment.container, &text("CNI_ARGS"), delegate, result);
+        Self { container, netns: text("CNI_NETNS").into() }
+    }
+
+    /// Only who may trace a process can see its namespace.
+    fn has_ended(&self) -> bool {
+        fs::metadata(&self.netns).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    }
+}
+
+fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container {
+    let args: BTreeMap<&str, &str> = args
+        .split(';')
+        .filter_map(|pair| pair.split_once('='))
+        .filter(|(_, value)| !value.is_empty())
+        .collect();
+    let name = match (args.get("K8S_POD_NAME"), args.get("K8S_POD_NAMESPACE")) {
+        // podman gives the container's name as both.
+        (Some(pod), Some(namespace)) if pod != namespace => Some(format!("{pod}.{namespace}")),
+        (pod, _) => pod.or(args.get("NERDCTL_CNI_DHCP_HOSTNAME")).map(ToString::to_string),
+    };
+    let network = delegate["name"].as_str().unwrap_or_default();
+    // podman has a list for each network.
+    let aliases = &delegate["runtimeConfig"]["aliases"];
+    let aliases = aliases.get(network).unwrap_or(aliases).as_array().into_iter().flatten();
+    let id = FullId::try_from(id.to_owned()).map_or_else(|_| Text::lossy(id), |id| Text::lossy(id.short()));
+    let chosen = aliases.filter_map(Value::as_str).filter(|alias| *alias != id.as_str());
+    // Results before version 0.3.0 have no list.
+    let listed = result["ips"].as_array().into_iter().flatten().map(|ip| &ip["address"]);
+    let addresses = listed.chain([&result["ip4"]["ip"], &result["ip6"]["ip"]]);
+    let networks = vec![Network {
+        name: Text::lossy(network),
+        addresses: addresses
+            .filter_map(|address| address.as_str()?.split('/').next()?.parse().ok())
+            .collect(),
+        aliases: chosen.filter_map(|alias| alias.parse().ok()).collect(),
+    }];
+    let name = name.as_deref().map(Text::lossy);
+    Container { id, runtime: Runtime::Cni, name, compose: None, health: Health::Unchecked, networks }
+}
+
+/// Names overlayd's DNS server in a result that has none, if `subnet.env` has one. That file is not root's, so it can only choose an
+/// address in the container's own subnet.
+pub(super) fn name_dns_server(result: &mut Value, delegate: &Value, subnet_env: &str) {
+    let server = variables(subnet_env).get("WEFT_DNS").and_then(|server| server.parse::<IpAddr>().ok());
+    let server = server.filter(|server| subnets(delegate).iter().any(|subnet| subnet.contains(*server)));
+    let dns = result.as_object_mut().zip(server).and_then(|(result, server)| {
+        Some((result.entry("dns").or_insert_with(|| json!({})).as_object_mut()?, server))
+    });
+    if let Some((dns, server)) = dns {
+        dns.entry("nameservers").or_insert_with(|| json!([server]));
+    }
+}
+
+/// The directory that has one for each network.
+pub(crate) fn networks_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(super::state::NETWORKS)
+}
+
+/// The containers that are connected now, but for those that an earlier release has connected: it has noted no addresses.
+pub(crate) fn connected(data_dir: &Path) -> io::Result<Vec<Container>> {
+    let notes = State::notes(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
+    let notes = notes.into_iter().filter_map(|note| Note::deserialize(note).ok());
+    let mut containers: BTreeMap<Text, Container> = BTreeMap::new();
+    for Note { container, .. } in notes.filter(|note| !note.has_ended()) {
+        match containers.get_mut(&container.id) {
+            Some(known) => known.networks.extend(container.networks),
+            None => drop(containers.insert(container.id.clone(), container)),
+        }
+    }
+    Ok(containers.into_values().collect())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn delegate(aliases: &Value) -> Value {
+        let ipam = json!({"ranges": [[{"subnet": "10.1.2.0/24"}]]});
+        json!({"name": "weft", "ipam": ipam, "runtimeConfig": {"aliases": aliases}})
+    }
+
+    fn result() -> Value {
+        json!({"ips": [{"address": "10.1.2.3/24"}], "dns": {}})
+    }
+
+    #[test]
+    fn each_runtime_tells_names_in_its_own_way() {
+        for (args, aliases, wanted) in [
+            ("K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0", json!(null), "db-0.shop"),
+            (
+                "K8S_POD_NAMESPACE=db;K8S_POD_NAME=db",
+                json!({"weft": ["kv", "aaaaaaaaaaaa"], "b": ["c"]}),
+                "db kv",
+            ),
+            ("NERDCTL_CNI_DHCP_HOSTNAME=web;IgnoreUnknown=1", json!(["www"]), "web www"),
+            ("K8S_POD_NAME=$(reboot);=;;", json!(["*", 1, "a b"]), "aaaaaaaaaaaa"),
+            ("", json!("kv"), "aaaaaaaaaaaa"),
+        ] {
+            let container = describe(&"a".repeat(64), args, &delegate(&aliases), &result());
+            let names: Vec<String> = container.names().keys().map(ToString::to_string).collect();
+            assert_eq!(names.join(" "), wanted);
+            assert_eq!(container.addresses().collect::<Vec<_>>(), [IpAddr::from([10, 1, 2, 3])]);
+        }
+    }
+
+    #[test]
+    fn only_a_server_in_the_own_subnet_is_named_and_none_is_replaced() {
+        let named = |mut result: Value, subnet_env| {
+            name_dns_server(&mut result, &delegate(&Value::Null), subnet_env);
+            result["dns"]["nameservers"].clone()
+        };
+        assert_eq!(named(result(), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
+        assert_eq!(named(json!({}), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
+        assert_eq!(named(result(), "WEFT_DNS=192.0.2.1\n"), Value::Null);
+        assert_eq!(named(result(), ""), Value::Null);
+        let own = json!({"dns": {"nameservers": ["192.0.2.1"]}});
+        assert_eq!(named(own, "WEFT_DNS=10.1.2.1\n"), json!(["192.0.2.1"]));
+    }
+
+    #[test]
+    fn containers_that_have_ended_or_have_no_note_are_not_connected() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = State::new(dir.path(), "weft");
+        let (_lock, delegate) = (state.lock().unwrap(), delegate(&Value::Null));
+        let attach = |id: &str, interface: &str, netns: Option<PathBuf>| {
+            let note = netns.map(|netns| Note { container: describe(id, "", &delegate, &result()), netns });
+            let attachment = Attachment { container: id.to_owned(), interface: interface.to_owned() };
+            state.keep(&attachment, &delegate, note.as_ref()).unwrap();
+        };
+        attach("two", "eth0", Some(dir.path().to_owned()));
+        attach("two", "eth1", Some(dir.path().to_owned()));
+        attach("ended", "eth0", Some(dir.path().join("gone")));
+        attach("older", "eth0", None);
+        let note =
+            Note { container: describe("booted", "", &delegate, &result()), netns: dir.path().to_owned() };
+        let earlier = json!({"bootId": "earlier", "delegate": delegate, "note": note});
+        fs::write(networks_dir(dir.path()).join("weft/booted:eth0"), earlier.to_string()).unwrap();
+        let found = connected(dir.path()).unwrap();
+        assert_eq!(
+            found.iter().map(|it| (it.id.as_str(), it.networks.len())).collect::<Vec<_>>(),
+            [("two", 2)]
+        );
+    }
+}

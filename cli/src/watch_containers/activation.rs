@@ -1,0 +1,69 @@
+//! Says whether a connection to Docker's socket would start Docker.
+//!
+//! After `systemctl stop docker`, systemd still listens on the socket, and starts Docker for whoever connects. It does so also for a
+//! connection that came while Docker was stopping, when its containers' last events give most reason to ask. So systemd is asked first.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::time::{Instant, timeout};
+
+/// Where `docker.socket` listens.
+const SOCKET: &str = "/run/docker.sock";
+/// dockerd has it while it runs, unless it is told another one.
+const PID_FILE: &str = "/run/docker.pid";
+/// Without that file, systemd is not asked more often than this.
+const ASK_AGAIN: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Activation {
+    stopped_at: Cell<Option<Instant>>,
+}
+
+impl Activation {
+    pub(super) async fn would_start_docker(&self, socket: &Path) -> bool {
+        let is_dockers = socket.canonicalize().is_ok_and(|path| path == Path::new(SOCKET));
+        if !is_dockers || !Path::new("/run/systemd/system").exists() {
+            return false;
+        }
+        let has_pid = Path::new(PID_FILE).exists();
+        if !has_pid && self.stopped_at.get().is_some_and(|then| then.elapsed() < ASK_AGAIN) {
+            return true;
+        }
+        let is_stopped = states().await.as_deref().and_then(waits_for_a_client).unwrap_or(!has_pid);
+        self.stopped_at.set(is_stopped.then(Instant::now));
+        is_stopped
+    }
+}
+
+async fn states() -> Option<String> {
+    let mut systemctl = Command::new("systemctl");
+    systemctl.args(["is-active", "docker.socket", "docker.service"]).stdin(Stdio::null()).kill_on_drop(true);
+    String::from_utf8(timeout(PATIENCE, systemctl.output()).await.ok()?.ok()?.stdout).ok()
+}
+
+/// From the states of the socket and the service.
+fn waits_for_a_client(states: &str) -> Option<bool> {
+    let mut states = states.lines();
+    let (socket, service) = (states.next()?, states.next()?);
+    Some(socket == "active" && !matches!(service, "active" | "reloading" | "refreshing"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_service_or_a_socket_of_dockerds_own_is_asked() {
+        for service in ["inactive", "deactivating", "activating", "failed"] {
+            assert_eq!(waits_for_a_client(&format!("active\n{service}\n")), Some(true));
+            assert_eq!(waits_for_a_client(&format!("inactive\n{service}\n")), Some(false));
+        }
+        assert_eq!(waits_for_a_client("active\nactive\n"), Some(false));
+        assert_eq!(waits_for_a_client(""), None);
+    }
+}

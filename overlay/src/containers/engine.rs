@@ -1,0 +1,239 @@
+//! Reads the answers of Docker's Engine API, which podman has too.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::{Compose, Container, Health, Name, Network, Runtime, Text};
+
+/// The newest version of the API that this module was written for: that of Docker 29.0.
+const NEWEST: ApiVersion = ApiVersion(1, 52);
+
+/// Without serde's message, which may quote a container's environment.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("its answer is not {0}")]
+pub struct InvalidAnswer(&'static str);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct ApiVersion(u16, u16);
+
+/// The whole ID of a container: 64 hexadecimal digits, so it can stand in a URL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct FullId(String);
+
+/// A container that runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Running {
+    pub container: Container,
+    /// Its first process.
+    pub pid: u32,
+}
+
+/// The version to speak, given the answer to `GET /version`: the nearest to ours that the server has.
+///
+/// # Errors
+/// When it is another answer.
+pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidAnswer> {
+    #[derive(Deserialize)]
+    struct Versions {
+        #[serde(rename = "ApiVersion")]
+        newest: ApiVersion,
+        #[serde(rename = "MinAPIVersion")]
+        oldest: Option<ApiVersion>,
+    }
+    let Versions { newest, oldest } = parse(json, "its version")?;
+    Ok(oldest.map_or(NEWEST, |oldest| oldest.max(NEWEST)).min(newest))
+}
+
+/// The containers in the answer to `GET /containers/json`, which does not have their aliases.
+///
+/// # Errors
+/// When it is another answer.
+pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
+    #[derive(Deserialize)]
+    struct Listed {
+        #[serde(rename = "Id")]
+        id: FullId,
+    }
+    let listed: Option<Vec<Listed>> = parse(json, "a list of containers")?;
+    Ok(listed.into_iter().flatten().map(|listed| listed.id).collect())
+}
+
+/// The container whose names or addresses may have changed, given a line of the answer to `GET /events`.
+pub fn concerned(line: &[u8]) -> Option<FullId> {
+    let event: serde_json::Value = serde_json::from_slice(line).ok()?;
+    let (actor, action) = (&event["Actor"], event["Action"].as_str()?);
+    let id = match (event["Type"].as_str()?, action) {
+        // Each health check makes three of these.
+        ("container", _) if action.starts_with("exec") => return None,
+        ("container", _) => &actor["ID"],
+        // podman has the container where Docker has the network.
+        ("network", "connect" | "disconnect") => actor["Attributes"].get("container").unwrap_or(&actor["ID"]),
+        _ => return None,
+    };
+    id.as_str()?.to_owned().try_into().ok()
+}
+
+/// The container in the answer to `GET /containers/ID/json`, if it runs.
+///
+/// # Errors
+/// When it is another answer.
+pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidAnswer> {
+    let Inspected { id, name, state, config, host_config, network_settings } = parse(json, "a container")?;
+    let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
+        ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
+        ("running", Some("healthy")) => Health::Healthy,
+        ("running", Some("starting")) => Health::Starting,
+        ("running", _) => Health::Unchecked,
+        _ => return Ok(None),
+    };
+    let labels = config.and_then(|config| config.labels).unwrap_or_default();
+    let (name, compose) = (name.trim_start_matches('/'), compose(&labels));
+    let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
+    // podman shows the other container's networks and aliases.
+    let mode = host_config.and_then(|config| config.network_mode).unwrap_or_default();
+    let endpoints = network_settings.and_then(|all| all.networks).filter(|_| !mode.starts_with("container:"));
+    let mut networks: Vec<Network> =
+        endpoints.into_iter().flatten().map(|(name, endpoint)| endpoint.network(&name, &automatic)).collect();
+    if networks.is_empty() && matches!(mode.as_str(), "host" | "none") {
+        networks.push(Network { name: Text::lossy(&mode), addresses: Vec::new(), aliases: Vec::new() });
+    }
+    let (id, name) = (Text::lossy(id.short()), Some(Text::lossy(name)));
+    Ok(Some(Running {
+        container: Container { id, runtime, name, compose, health, networks },
+        pid: state.pid,
+    }))
+}
+
+/// An image that Compose has built has the labels of project and service, and so has each container of it. Only those that Compose
+/// has started have the other two.
+fn compose(labels: &BTreeMap<String, String>) -> Option<Compose> {
+    let label = |name: &str| labels.get(&format!("com.docker.compose.{name}"));
+    let replica = match label("oneoff") {
+        Some(one_off) if one_off.eq_ignore_ascii_case("true") => None,
+        _ => Some(label("container-number")?.parse().ok()?),
+    };
+    Some(Compose {
+        project: Text::lossy(label("project")?),
+        service: Text::lossy(label("service")?),
+        replica,
+    })
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, InvalidAnswer> {
+    serde_json::from_slice(json).map_err(|_| InvalidAnswer(what))
+}
+
+/// Go writes null for what is empty.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Inspected {
+    id: FullId,
+    name: String,
+    state: State,
+    config: Option<Config>,
+    host_config: Option<HostConfig>,
+    network_settings: Option<NetworkSettings>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    status: String,
+    #[serde(default)]
+    pid: u32,
+    health: Option<HealthCheck>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthCheck {
+    status: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    network_mode: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, Endpoint>>,
+}
+
+#[derive(Deserialize)]
+struct Endpoint {
+    #[serde(rename = "IPAddress")]
+    ipv4: Option<String>,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6: Option<String>,
+    #[serde(rename = "Aliases")]
+    aliases: Option<Vec<String>>,
+}
+
+impl Endpoint {
+    fn network(self, name: &str, automatic: &[&str]) -> Network {
+        let chosen = self.aliases.iter().flatten().filter(|alias| !automatic.contains(&alias.as_str()));
+        Network {
+            name: Text::lossy(name),
+            addresses: self
+                .ipv4
+                .iter()
+                .chain(&self.ipv6)
+                .filter_map(|address| address.parse().ok())
+                .collect(),
+            aliases: chosen.filter_map(|alias| alias.parse::<Name>().ok()).collect(),
+        }
+    }
+}
+
+impl FullId {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// As `docker ps` shows it.
+    pub fn short(&self) -> &str {
+        &self.0[..12]
+    }
+}
+
+impl TryFrom<String> for FullId {
+    type Error = InvalidAnswer;
+
+    fn try_from(text: String) -> Result<Self, InvalidAnswer> {
+        let is_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then_some(Self(text)).ok_or(InvalidAnswer("the ID of a container"))
+    }
+}
+
+impl TryFrom<String> for ApiVersion {
+    type Error = InvalidAnswer;
+
+    fn try_from(text: String) -> Result<Self, InvalidAnswer> {
+        let numbers = |(major, minor): (&str, &str)| Some(Self(major.parse().ok()?, minor.parse().ok()?));
+        text.split_once('.').and_then(numbers).ok_or(InvalidAnswer("a version"))
+    }
+}
+
+impl fmt::Display for ApiVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0, self.1)
+    }
+}
+
+#[cfg(test)]
+#[path = "engine_tests.rs"]
+mod tests;

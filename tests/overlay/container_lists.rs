@@ -1,0 +1,155 @@
+//! `cli watch-containers` with a real dockerd and a real podman.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay::containers::file::{Follower, NoList};
+use tempfile::TempDir;
+use weft_tests::command;
+use weft_tests::process::Process;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// The first process of the host's namespaces. The runtime and its containers end with it.
+const INIT: &str = r#"
+set -e
+for dir in /run /var/lib /dev/shm; do mount -t tmpfs tmpfs $dir; done
+cp -a /etc /run/etc; mount --bind /run/etc /etc; rm -rf /etc/docker /etc/cni
+mkdir -p /run/image/bin; cp "$1" /run/image/bin/sleep
+ip link set lo up
+echo ready; while :; do sleep 1; done
+"#;
+
+/// A host with a runtime that listens on `/run/api.sock`.
+struct Host {
+    dir: TempDir,
+    init: Process,
+    /// The start of the runtime's command lines.
+    client: &'static str,
+}
+
+impl Host {
+    fn new(client: &'static str) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let mut unshare = Command::new(programs::tool("unshare")?);
+        unshare.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", INIT, "sh"]);
+        unshare.arg(programs::tool("busybox")?);
+        let mut init = Process::spawn("init", unshare, &dir.path().join("init.log"))?;
+        init.wait_for_log("ready", LIMIT)?;
+        Ok(Self { dir, init, client })
+    }
+
+    fn command(&self, script: &str) -> Result<Command> {
+        let mut command = Command::new(programs::tool("nsenter")?);
+        let namespaces = format!("/proc/{}/ns", self.init.pid());
+        command.args(
+            [("net", "net"), ("mount", "mnt"), ("pid", "pid_for_children")]
+                .map(|(flag, file)| format!("--{flag}={namespaces}/{file}")),
+        );
+        command.args(["sh", "-ec", script]).env("client", self.client).env("dir", self.dir.path());
+        command.env("cli", programs::ours("cli")?);
+        Ok(command)
+    }
+
+    fn run(&self, script: &str) -> Result<()> {
+        command::run_with(&mut self.command(script)?, b"", LIMIT)?.ok().map(drop)
+    }
+
+    fn start(&self, name: &str, script: &str) -> Result<Process> {
+        let script = format!("echo $$ >/run/{name}.started; exec {script}");
+        Process::spawn(name, self.command(&script)?, &self.dir.path().join(format!("{name}.log")))
+    }
+
+    fn watch(&self, sockets: &str) -> Result<Process> {
+        self.start(
+            "watcher",
+            &format!(r#""$cli" watch-containers --list "$dir/list.json" --cni-state '' {sockets}"#),
+        )
+    }
+
+    fn list(&self) -> PathBuf {
+        self.dir.path().join("list.json")
+    }
+
+    /// Waits until the list has these names and addresses, and unreachable runtimes.
+    fn has(&self, wanted: &str) -> Result<()> {
+        wait_for("the list", LIMIT, || {
+            let list = Follower::new(&self.list()).poll()?.context("a first list")?;
+            let mut words: Vec<String> =
+                list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
+            for container in &list.containers {
+                words.extend(container.names().keys().map(ToString::to_string));
+                words.extend(container.addresses().map(|address| address.to_string()));
+            }
+            words.sort();
+            ensure!(words.join(", ") == wanted, "it has {words:?}, not {wanted}");
+            Ok(())
+        })
+    }
+
+    /// Leaves the container `cache` running.
+    fn start_and_change_containers(&self) -> Result<()> {
+        wait_for("the runtime", LIMIT, || self.run("$client version"))?;
+        self.run(
+            "tar -C /run/image -c bin | $client import - box
+            $client network create --subnet 10.1.2.0/24 weft
+            $client run -d --name My_DB --network weft --ip 10.1.2.7 --network-alias kv box /bin/sleep 600
+            $client run -d --name web --network weft --ip 10.1.2.8 box /bin/sleep 600",
+        )?;
+        self.has("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
+        self.run("$client rename My_DB cache; $client kill web")?;
+        self.has("10.1.2.7, cache, kv")
+    }
+}
+
+impl Drop for Host {
+    /// Their control groups would outlive them.
+    fn drop(&mut self) {
+        self.run("$client kill cache web || :; $client rm -f cache web").ok();
+    }
+}
+
+#[test]
+fn the_list_follows_docker_also_while_it_is_away() -> Result<()> {
+    const DOCKERD: &str =
+        "dockerd -H unix:///run/api.sock --live-restore --storage-driver vfs --iptables=false";
+    let host = Host::new("docker -H unix:///run/api.sock")?;
+    let _watcher = host.watch("--docker /run/api.sock --podman ''")?;
+    host.has("")?;
+    let mut dockerd = host.start("dockerd", DOCKERD)?;
+    host.start_and_change_containers()?;
+
+    host.run("$client start web; $client inspect -f '{{.State.Pid}}' web >/run/web.pid")?;
+    host.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
+    host.run("kill $(cat /run/dockerd.started); while [ -d /proc/$(cat /run/dockerd.started) ]; do sleep 0.1; done")?;
+    host.has("10.1.2.7, 10.1.2.8, cache, kv, no Docker, web")?;
+    host.run("kill -KILL $(cat /run/web.pid)")?;
+    host.has("10.1.2.7, cache, kv, no Docker")?;
+    dockerd.kill9().ok();
+    let _dockerd = host.start("dockerd", DOCKERD)?;
+    host.has("10.1.2.7, cache, kv")?;
+    host.run("$client kill cache")?;
+    host.has("")?;
+
+    host.run("kill -KILL $(cat /run/watcher.started)")?;
+    wait_for("the list to count no more", LIMIT, || {
+        ensure!(matches!(Follower::new(&host.list()).poll(), Err(NoList::NoWriter)), "it still counts");
+        Ok(())
+    })
+}
+
+#[test]
+fn the_list_follows_podman_also_where_it_stands_in_for_docker() -> Result<()> {
+    let host = Host::new(
+        "env CONTAINERS_CONF=/run/containers.conf podman --storage-driver vfs --runtime runc --cgroup-manager cgroupfs \
+         --events-backend file",
+    )?;
+    host.run(r#"printf '[containers]\ndefault_ulimits = []\n[network]\nnetwork_backend = "cni"\n' >/run/containers.conf; $client ps"#)?;
+    let _podman = host.start("podman", "$client system service --time 0 unix:///run/api.sock")?;
+    let _watcher = host.watch("--docker /run/api.sock --podman /run/api.sock")?;
+    host.start_and_change_containers()
+}
