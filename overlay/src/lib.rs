@@ -52,6 +52,7 @@ pub mod log;
 pub mod masq;
 pub mod mesh;
 mod metrics;
+mod mutex;
 pub mod net;
 pub mod netconf;
 pub mod networks;

@@ -1,10 +1,11 @@
 //! What the status socket reports about any backend. The daemon updates it; the status server reads it.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::datapath::capture::Capture;
 use crate::datapath::status::{Kind, Report, Source};
+use crate::mutex::lock;
 use crate::plan::LinkSpec;
 use crate::types::{Mtu, Subnet, Vni};
 
@@ -85,9 +86,4 @@ impl Source for DualStack {
     fn capturing(&self) {
         self.ipv4.capturing();
     }
-}
-
-/// Ignores poison: no panic can leave these values half changed.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,15 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::address::{AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::RouteProtocol;
 use tracing::{info, warn};
 
 use super::decode::{interface, output_interface};
 use super::host::kind;
-use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
+use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 use super::sysctl;
 use crate::networks::is_overlay_device;
 use crate::types::Family;
@@ -42,10 +41,8 @@ impl Netlink {
     /// The interfaces that have an address or a route from a router, and the network cards that would take one now. Never those of containers,
     /// which could pose as routers.
     async fn listening_to_routers(&self) -> Result<BTreeSet<String>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
-        let addresses: Vec<AddressMessage> =
-            self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
+        let links = self.links().await?;
+        let addresses = self.addresses().await?;
         let overlay = links.iter().map(interface).filter(|i| is_overlay_device(&i.name)).map(|i| i.index);
         let routes = self.routes_except(overlay.collect()).await?;
 

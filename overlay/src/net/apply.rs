@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoVxlan, LinkMessage};
 use nix::errno::Errno;
@@ -103,8 +102,7 @@ impl Netlink {
         spec: &LinkSpec,
         is_one: impl Fn(&VxlanState) -> bool,
     ) -> Result<Vec<String>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
+        let links = self.links().await?;
         let holders = links.iter().filter(|link| {
             let LinkState { kind, up, .. } = link_state(link);
             up && matches!(kind, KindState::Vxlan(state) if state.port == port(spec) && is_one(&state))

@@ -2,8 +2,6 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 use rtnetlink::LinkUnspec;
 
@@ -36,11 +34,9 @@ impl Netlink {
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn bridges(&self) -> Result<Vec<Bridge>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
+        let links = self.links().await?;
         let mut bridges: Vec<Bridge> = links.iter().filter_map(bridge).collect();
-        let addresses: Vec<AddressMessage> =
-            self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
+        let addresses = self.addresses().await?;
         for message in &addresses {
             let bridge = bridges.iter_mut().find(|bridge| bridge.index == message.header.index);
             if let Some((bridge, (address, _))) = bridge.zip(self.address(message))
@@ -57,16 +53,13 @@ impl Netlink {
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn containers(&self, name: &str) -> Result<Option<Containers>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
+        let links = self.links().await?;
         let Some(bridge) = links.iter().map(interface).find(|link| link.name == name) else {
             return Ok(None);
         };
         let ports = links.iter().filter(|link| is_port_of(link, bridge.index)).map(interface);
         let containers_mtu = ports.map(|port| port.mtu).max();
-        let addresses = self.handle.address().get().set_link_index_filter(bridge.index).execute();
-        let addresses: Vec<AddressMessage> =
-            addresses.try_collect().await.map_err(failed("list addresses"))?;
+        let addresses = self.addresses_of(bridge.index).await?;
         let addresses = addresses
             .iter()
             .filter_map(|message| self.address(message))

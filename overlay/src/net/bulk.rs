@@ -5,7 +5,7 @@
 //! made on a thread for blocking work, because they wait while another program changes the network's configuration.
 
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
@@ -14,6 +14,7 @@ use nix::libc::MSG_DONTWAIT;
 
 use super::answers::{DONE, ERROR, messages};
 use super::requests::{List, Requests};
+use crate::mutex::lock;
 use crate::types::Family;
 
 /// How many requests one call brings. Answers to all of them fit into the socket's buffer by its default size (208 KiB;
@@ -47,7 +48,7 @@ impl Bulk {
         }
         let socket = Arc::clone(&self.0);
         let sending = tokio::task::spawn_blocking(move || {
-            let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
+            let socket = lock(&socket);
             let mut refused = Vec::new();
             for piece in requests.pieces(REQUESTS_PER_CALL) {
                 socket.send(piece, 0)?;
@@ -66,7 +67,7 @@ impl Bulk {
     ) -> std::io::Result<Vec<T>> {
         let socket = Arc::clone(&self.0);
         let listing = tokio::task::spawn_blocking(move || {
-            let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
+            let socket = lock(&socket);
             socket.send(&list.request(LIST, family), 0)?;
             let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
             loop {

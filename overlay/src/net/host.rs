@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::route::{
@@ -30,10 +29,8 @@ impl Netlink {
         can_reach: Option<IpAddr>,
         network: Option<Subnet>,
     ) -> Result<HostInterfaces, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
-        let addresses: Vec<AddressMessage> =
-            self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
+        let links = self.links().await?;
+        let addresses = self.addresses().await?;
         let overlay = links.iter().map(interface).filter(|i| is_overlay_device(&i.name)).map(|i| i.index);
         let routes = self.routes_except(overlay.collect()).await?;
         let mut state =

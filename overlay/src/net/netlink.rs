@@ -10,7 +10,7 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage,
 use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use rtnetlink::packet_core::Parseable;
-use rtnetlink::{Handle, LinkUnspec};
+use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
 
 use super::answers;
 use super::bulk::Bulk;
@@ -83,6 +83,10 @@ pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -
     }
 }
 
+async fn list_addresses(request: AddressGetRequest) -> Result<Vec<AddressMessage>, NetlinkError> {
+    request.execute().try_collect().await.map_err(failed("list addresses"))
+}
+
 /// A netlink socket of the network namespace in which it was opened, for what there is of one address family.
 #[derive(Clone)]
 pub struct Netlink {
@@ -122,17 +126,28 @@ impl Netlink {
         Self { vxlan: InfoKind::Other("weft-none".to_owned()), ..self }
     }
 
+    pub(super) async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
+        self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))
+    }
+
+    /// Those of all interfaces, of both families.
+    pub(super) async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
+        list_addresses(self.handle.address().get()).await
+    }
+
+    /// Those of one interface, of both families.
+    pub(super) async fn addresses_of(&self, interface: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
+        list_addresses(self.handle.address().get().set_link_index_filter(interface)).await
+    }
+
     /// All interfaces with their addresses.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn interfaces(&self) -> Result<Vec<Interface>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
+        let links = self.links().await?;
         let mut interfaces: Vec<Interface> = links.iter().map(interface).collect();
-        let addresses = self.handle.address().get().execute();
-        let addresses: Vec<AddressMessage> =
-            addresses.try_collect().await.map_err(failed("list addresses"))?;
+        let addresses = self.addresses().await?;
         for message in &addresses {
             if let (Some((ip, _)), Some(interface)) =
                 (lasting_address(message), interfaces.iter_mut().find(|i| i.index == message.header.index))
@@ -184,9 +199,7 @@ impl Netlink {
         };
         let index = link.index;
 
-        let addresses = self.handle.address().get().set_link_index_filter(index).execute();
-        let addresses: Vec<AddressMessage> =
-            addresses.try_collect().await.map_err(failed("list addresses"))?;
+        let addresses = self.addresses_of(index).await?;
         let neighbour = move |body: &[u8]| answers::neighbour(body, index);
         let neighbours = self.bulk.list((List::Neighbours, family), neighbour).await?;
         let fdb = match link.kind {
@@ -219,9 +232,7 @@ impl Netlink {
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
-        let request = self.handle.address().get().set_address_filter(address).execute();
-        let found: Vec<AddressMessage> = request.try_collect().await.map_err(failed("list addresses"))?;
-        Ok(!found.is_empty())
+        Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
     }
 
     /// The device called `name`, if there is one.

@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 
 use super::decode::{is_main, output_interface};
-use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
+use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 use crate::types::Family;
 
 impl Netlink {
@@ -25,8 +23,7 @@ impl Netlink {
         if routes.is_empty() || !routes.iter().all(is_main) {
             return Ok(BTreeSet::new());
         }
-        let request = self.handle.address().get().set_link_index_filter(interface).execute();
-        let addresses: Vec<AddressMessage> = request.try_collect().await.map_err(failed("list addresses"))?;
+        let addresses = self.addresses_of(interface).await?;
         let addresses = addresses.iter().filter_map(|message| Some(self.address(message)?.0));
         // Where a route names none, IPv4 takes that of the gateway's network or else the first, and IPv6 the best of all.
         let candidates = if self.family == Family::V4 { 1 } else { usize::MAX };

@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt as _;
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
 
 use super::answers::{any_neighbour, attribute, number};
 use super::decode::{interface, link_state, local_address};
-use super::netlink::{Netlink, NetlinkError, failed};
+use super::netlink::{Netlink, NetlinkError};
 use super::requests::List;
 use super::traffic_control::{Side, Slot};
 use crate::types::{Family, VtepMac};
@@ -42,10 +40,8 @@ impl Netlink {
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn wiring(&self) -> Result<Vec<Wired>, NetlinkError> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))?;
-        let addresses: Vec<AddressMessage> =
-            self.handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
+        let links = self.links().await?;
+        let addresses = self.addresses().await?;
         let filtering = self.filtering_devices().await?;
         let mut devices: Vec<Wired> = links.iter().map(wired).collect();
         for device in &mut devices {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,6 +20,7 @@ use tracing::debug;
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
 use crate::mesh::port_test::{PortProbe, PortTest};
 use crate::mesh::{MAGIC, MAX_DURATION};
+use crate::mutex::lock;
 use crate::rate_limit::RateLimit;
 use crate::types::Family;
 
@@ -74,7 +75,7 @@ impl Listeners {
                 () = needed => {}
             }
         });
-        let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = lock(&self.0);
         if tasks.len() == CONCURRENT {
             tasks.pop_front();
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::io::unix::AsyncFd;
@@ -24,6 +24,7 @@ use crate::mesh::heard::Senders;
 use crate::mesh::station::{FrameMeaning, Station};
 use crate::mesh::train::{Hops, Trains};
 use crate::mesh::{Crossing, Echo, Unprobed};
+use crate::mutex::lock;
 use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
@@ -94,7 +95,7 @@ impl StandIns {
         let stand_in = Arc::new(StandIn::make(me, &netlink, bridge, time).await?);
         let reader = Arc::clone(&stand_in);
         {
-            let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut readers = lock(&self.readers);
             while readers.try_join_next().is_some() {}
             readers.spawn(async move { reader.serve().await });
         }
@@ -160,7 +161,7 @@ impl StandIn {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut StandInState) -> T) -> T {
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.state))
     }
 
     /// Answers until its time is over.

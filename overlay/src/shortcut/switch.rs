@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
@@ -11,6 +11,7 @@ use overlay_bpf::shortcut::Settings;
 use crate::datapath::capture::Capture;
 use crate::datapath::kernel::shortcut::Programs;
 use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
+use crate::mutex::lock;
 use crate::repeated_warning::log_warn;
 
 /// For how long the programs go on learning after overlayd has last looked. Without it nobody would see a port being shaped.
@@ -55,19 +56,15 @@ impl Switch {
         switch
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn turn_off(&self, reason: &str) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.findings.report = ShortcutReport { reason: reason.to_owned(), ..ShortcutReport::default() };
         self.tell(&mut state, false);
     }
 
     /// The keeper has just found this.
     pub(super) fn confirm(&self, programs: &Arc<Programs>, findings: Findings) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         (state.programs, state.findings, state.trusted_until) =
             (Some(Arc::clone(programs)), findings, now() + TRUST);
         self.tell(&mut state, false);
@@ -75,7 +72,7 @@ impl Switch {
 
     /// Has all flows ask for their way again.
     pub(super) fn forget_ways(&self) {
-        self.tell(&mut self.lock(), true);
+        self.tell(&mut lock(&self.state), true);
     }
 
     /// Why it is off although the host allows it.
@@ -109,7 +106,7 @@ impl Switch {
 impl Source for Switch {
     fn report(&self) -> Report {
         let mut report = self.inner.report();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // A pause or a capture may have ended just now.
         self.tell(&mut state, false);
         let mut shortcut = state.findings.report.clone();
@@ -133,7 +130,7 @@ impl Source for Switch {
     }
 
     fn pause_shortcut(&self, time: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.paused_until = Instant::now().checked_add(time);
         self.tell(&mut state, false);
         state.programs.is_some()

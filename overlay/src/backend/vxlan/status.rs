@@ -9,13 +9,14 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use crate::backend::status::{DeviceStatus, lock};
+use crate::backend::status::DeviceStatus;
 use crate::config::DatapathOptions;
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::{DropReason, Snapshot};
 use crate::datapath::engine::{Engine, Queue};
 use crate::datapath::packet::forwarding::{ForwardingTable, Shared};
 use crate::datapath::status::{self, Feature, Report, Source};
+use crate::mutex::lock;
 
 /// The status of our own data path. It holds everything that survives a restart of the engine.
 pub(super) struct EngineStatus {

@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use sd_notify::NotifyState::Custom;
 use tracing::{debug, info};
 
-use crate::backend::status::lock;
 use crate::datapath::kernel::{left, wait};
+use crate::mutex::lock;
 use crate::service_manager::{self, tell};
 
 /// The service manager's names for the files of one data path.
