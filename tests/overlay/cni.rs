@@ -89,8 +89,8 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
         own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
     });
     let script = format!("ping -c 1 -W 5 {address} && nc -w 3 {address} 7000 </dev/null");
-    let out = run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?;
-    ensure!(out.ok()?.matches(" 0% packet loss").count() == 2, "{out}");
+    // `ctr` may lose the output of a short command. The exit codes and the listener tell that both containers have got through.
+    run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?.ok()?;
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
     ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
     // The first address of a host's subnet is its bridge's.
