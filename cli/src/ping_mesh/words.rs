@@ -20,7 +20,7 @@ pub(super) const NO_REPORT: &str =
 
 /// What is said wherever "encrypted" is.
 pub(crate) const NOT_ENCRYPTED: &str =
-    "not covered: published ports, and other packets to or from addresses outside the overlay";
+    "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
 /// Why a host's overlayd has ended, if its last report says so.
 pub(crate) fn end_in_words(report: &NodeReport) -> Option<String> {

@@ -12,6 +12,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{debug, info, warn};
 
 use super::{DaemonError, read_config};
+use crate::alloc::Range;
 use crate::config::Config;
 use crate::file;
 use crate::masq::tunnel_only::TunnelOnly;
@@ -22,6 +23,7 @@ use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::notifications::WiringChanges;
 use crate::netconf::NetworkConfig;
 use crate::networks::{Reached, ReachedBy};
+use crate::recent_warnings::{log_lasting, withdraw};
 use crate::registry::addresses;
 use crate::repeated_warning::{RepeatedWarning, log_info};
 use crate::types::{Family, Subnet, Vni};
@@ -70,6 +72,10 @@ struct State {
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
     is_owner: bool,
     unsaved: RepeatedWarning,
+    /// Where subnets may be leased, once the store has said so.
+    ranges: Vec<Range>,
+    /// What the log has said of routes into those, as far as it still holds.
+    gaps: Vec<String>,
 }
 
 struct Kept {
@@ -100,6 +106,7 @@ impl TunnelFilter {
         let had_one = !state.kept.is_empty() || !state.saved.is_empty();
         state.keep_for(&networks);
         state.is_owner = true;
+        state.ranges = [config.range].into_iter().chain(config.ipv6.map(|(_, range)| range)).collect();
         state.read_host().await;
         // An encrypted network counts as VNI 1, so a filter without a record is nobody else's.
         if had_one || config.backend.vni() == Vni::DEFAULT {
@@ -214,6 +221,8 @@ impl State {
             members: BTreeSet::new(),
             is_owner: false,
             unsaved: RepeatedWarning::default(),
+            ranges: Vec::new(),
+            gaps: Vec::new(),
         };
         if let Some(network) = read_config(&config.kept("config.json")) {
             state.keep_for(&encrypted(&network));
@@ -268,6 +277,15 @@ impl State {
         if self.is_owner {
             self.save();
         }
+        self.warn_of_gaps();
+    }
+
+    fn warn_of_gaps(&mut self) {
+        let gap = |kept: &Kept| self.ranges.iter().find_map(|range| kept.filter.gap(*range));
+        let now: Vec<String> = self.kept.iter().filter_map(gap).collect();
+        self.gaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
+        now.iter().filter(|line| !self.gaps.contains(line)).for_each(|line| log_lasting(line));
+        self.gaps = now;
     }
 
     fn save(&mut self) {

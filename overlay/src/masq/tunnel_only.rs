@@ -13,6 +13,9 @@
 //! | in a network to which any routing table has a route | that route's | pass |
 //! | any other | any | drop |
 //!
+//! A route's addresses may be other machines' or those of a lease that this host has not heard of yet: no packet tells which. Dropping them
+//! all would cut the host off from its VPN, and from peers whose own addresses are there. So [`TunnelOnly::gap`] names such a route.
+//!
 //! Interfaces go by name, so the rules can be set before the interfaces exist.
 
 use std::collections::BTreeSet;
@@ -21,6 +24,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::nftables;
+use crate::alloc::Range;
 use crate::networks::{HostNetworks, RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device};
 use crate::types::Subnet;
 
@@ -145,6 +149,22 @@ impl TunnelOnly {
         }
         rules.push(Rule::Drop(None));
         rules
+    }
+
+    /// A warning if a route passes for addresses that a host may yet lease from `range`.
+    pub fn gap(&self, range: Range) -> Option<String> {
+        let leased = self.leased.as_ref()?;
+        let last = Subnet::containing(range.max, range.len)?.last();
+        let (to, interface) = self.routed.iter().find(|(to, _)| {
+            let is_leased = leased.iter().chain(&self.own).any(|subnet| subnet.contains_subnet(*to));
+            to.base() <= last && to.last() >= range.min && !is_leased
+        })?;
+        let prefix = if to.base().is_ipv6() { "IPv6" } else { "" };
+        Some(format!(
+            "the route to {to} through {interface} leads past the tunnel, and hosts may lease subnets there. Packets for such a subnet \
+             are not encrypted until this host has read its lease: delete the route, or set {prefix}SubnetMin and {prefix}SubnetMax in the \
+             network config to a range without it, and restart overlayd on all hosts"
+        ))
     }
 
     /// Input for `nft -f -` that replaces the table in one transaction.

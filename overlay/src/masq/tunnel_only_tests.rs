@@ -83,6 +83,22 @@ fn no_route_counts_until_the_leases_are_known() {
 }
 
 #[test]
+fn a_route_is_a_gap_where_a_subnet_may_yet_be_leased() {
+    let range = Range { min: [172, 17, 8, 0].into(), max: [172, 17, 99, 0].into(), len: 24 };
+    for (to, is_gap) in [
+        ("172.17.0.0/21", false),
+        ("172.17.0.0/20", true),
+        ("172.17.9.0/24", false),
+        ("172.17.71.128/25", false),
+        ("172.17.99.128/25", true),
+        ("172.17.100.0/22", false),
+        ("172.0.0.0/8", false),
+    ] {
+        assert_eq!(filter(true, &[(to, "eth0", VIA_ROUTER)]).gap(range).is_some(), is_gap, "{to}");
+    }
+}
+
+#[test]
 fn the_name_of_an_interface_is_never_a_command_or_a_pattern() {
     let plain = filter(true, &[]).rules();
     for name in ["a\";flush", "e*", "e+", "-j", "a\nb"] {
