@@ -43,8 +43,9 @@ impl EncryptedPaths {
 
     pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
         let Self { paths_seen, paths_total, problems } = self;
-        let others = if paths_seen < paths_total { "`cli ping-mesh` tests all; " } else { "" };
-        writeln!(out, "encryption: seen on {paths_seen} of {paths_total} paths; {others}{NOT_ENCRYPTED}")?;
+        // Keys may have been agreed on through a port that lets in answers only, or before it was closed.
+        let untested = "whether the ports are open, only `cli ping-mesh` tests";
+        writeln!(out, "encryption: seen on {paths_seen} of {paths_total} paths; {NOT_ENCRYPTED}; {untested}")?;
         problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
     }
 }

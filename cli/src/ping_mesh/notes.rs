@@ -58,7 +58,8 @@ impl Mesh {
     fn untested_ports(&self) -> Vec<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
         if hosts.clone().any(|host| host.is_ip_in_ip) {
-            let line = "not tested whether each host can begin: a stateful firewall lets IP protocol 4 in while the host sends some itself";
+            let line = "not tested whether each host can begin: a stateful firewall lets IP protocol 4 in while the host sends some itself, \
+                        so make sure that each has a rule for it";
             return vec![line.to_owned()];
         }
         if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
