@@ -465,6 +465,10 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     wait_for("the missing list to be named", Duration::from_secs(60), || {
         says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist is missing")
     })?;
+    machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
+    wait_for("the new directory to be noticed", Duration::from_secs(60), || {
+        says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist can no longer be read")
+    })?;
     let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
     ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");
     let delete = start_pod(machine, subnet, 2)?;

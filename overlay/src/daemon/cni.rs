@@ -113,8 +113,11 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
     let (wanted, path) = (roots_list(&file, &own), file.display());
     let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
     let mut wrong = RepeatedWarning::default();
+    let mut was_open = false;
     loop {
-        match fs::read(&file) {
+        let found = fs::read(&file);
+        was_open |= found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
+        match found {
             Ok(text) if serde_json::from_slice::<Value>(&text).is_ok_and(|list| list == wanted) => {
                 wrong.resolve();
             }
@@ -123,6 +126,11 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
             )),
             Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
                 "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
+            )),
+            // As when the directory was deleted, and containerd has made it anew for root alone.
+            Err(error) if was_open => wrong.warn(&format!(
+                "the CNI list {path} can no longer be read, and may be missing ({}): {cure}",
+                error.kind()
             )),
             // Runtimes are root, and may well read it.
             Err(error) => {
