@@ -386,21 +386,40 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     ensure!(taken.ok()? == "1\n", "the pod from before the reboot still has its address");
     says(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
     the_filter_is_set_without_overlayd(&machine)?;
+    let machine = the_older_unit_sets_the_filter_at_boot(machine, &root, &network)?;
     machine
         .run(&format!("dpkg -r weft && ! pgrep overlayd && ! ls /etc/cni/net.d {PLUGINS} | grep weft"))?
         .ok()?;
     Ok(())
 }
 
+const REMOVE_FILTER: &str = "nft flush ruleset || { iptables -t mangle -F; iptables -t mangle -X; }";
+const LIST_FILTER: &str = "nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT";
+
 /// The boot has run the unit, whose rights are enough.
 fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
     let script = "systemctl is-active overlayd-filter network-pre.target | uniq | xargs test active =
         systemctl stop overlayd
-        nft flush ruleset || { iptables -t mangle -F; iptables -t mangle -X; }
-        systemctl restart overlayd-filter
-        nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT
-        systemctl --no-block start overlayd";
-    says(&machine.run(script)?, "172.17.0.0/16")
+        systemctl stop overlayd-filter";
+    machine.run(&format!("{script}; {REMOVE_FILTER}; systemctl start overlayd-filter"))?.ok()?;
+    says(&machine.run(LIST_FILTER)?, "172.17.0.0/16")
+}
+
+/// The same with the units for a systemd that knows less, whose services are root. Returns the machine with overlayd started.
+fn the_older_unit_sets_the_filter_at_boot(machine: Machine, root: &Root, network: &Namespace) -> Result<Machine> {
+    // overlayd would set it too, so it is held back.
+    let units = "cp /usr/share/weft/older-systemd/overlayd*.service /etc/systemd/system/
+        sed -i '/^Type=notify/i ExecStartPre=/bin/sleep infinity' /etc/systemd/system/overlayd.service
+        chown -R root: /var/lib/weft/overlay";
+    // The machine's network outlives the boot.
+    machine.run(&format!("{units}; {REMOVE_FILTER}"))?.ok()?;
+    machine.power_off()?;
+    let machine = root.boot(network)?;
+    wait_for("the filter", Duration::from_secs(60), || says(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
+    let back = "systemctl stop overlayd; rm /etc/systemd/system/overlayd*.service; systemctl daemon-reload
+        chown -R weft-overlay: /var/lib/weft/overlay; systemctl --no-block start overlayd";
+    machine.run(back)?.ok()?;
+    Ok(machine)
 }
 
 /// Where it may load no BPF programs, overlayd carries the packets itself. While it is away, systemd keeps what they wait in.
