@@ -157,3 +157,36 @@ fn one_tunnel_of_wireguard_carries_both_families() {
     }
     drop(reach_by_both("flannel-wg"));
 }
+
+#[test]
+fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
+    let hosts = hosts(&format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{{"Type":"wireguard"}}}}"#));
+    let sh = |host, script: &str| hosts.exec(host, &["sh", "-ec", script]);
+    let [_first, second] = [start(&hosts, 0), start(&hosts, 1)];
+    reach_each_other(&hosts, "flannel-wg-v6");
+    let subnet = ipv6_subnet(&hosts, 1);
+    let change_prefix = |old: &str, new: &str| {
+        sh(0, &format!("ip route add {new}::/64 dev eth0"));
+        sh(1, &format!("ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad preferred_lft 0"));
+    };
+    // The rules only count: a packet that arrives from the old address makes the other host answer there.
+    let is_left = |old: &str| {
+        let script = format!(
+            "ip6tables -F; ip6tables -A INPUT -p udp -s {old}::3; ip6tables -A OUTPUT -p udp -d {old}::3
+            ping -c 2 -i 0.1 -W 1 {subnet} >/dev/null && ip6tables-save -c -t filter || true"
+        );
+        eventually(&format!("echoes without {old}::3"), SOON, || {
+            (sh(0, &script).matches("[0:0] -A ").count() == 2).then_some(())
+        });
+        assert_eq!(ipv6_subnet(&hosts, 1), subnet);
+    };
+    change_prefix("fd99", "fd98");
+    is_left("fd99");
+    let is_told = || second.log().contains("interface address (fd98::3)").then_some(());
+    eventually("overlayd's move", SOON, is_told);
+
+    drop(second);
+    change_prefix("fd98", "fd97");
+    let _second = start(&hosts, 1);
+    is_left("fd98");
+}

@@ -150,7 +150,10 @@ impl WireGuard {
         );
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
         let config = Self { port, ..self.clone() };
-        let moves = Moves::new(has_moved);
+        // The prefix may have changed while overlayd was down.
+        let may_have_moved = place.external.address.is_ipv6()
+            && !place.netlink.host_state(None, None).await?.deprecated.is_empty();
+        let moves = Moves::new(has_moved || may_have_moved);
         let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), moves, status };
         Ok(Box::new(Routed::new(place, Vni::DEFAULT, Way::OnlyTunnel, Some(Box::new(encrypted)))))
     }
