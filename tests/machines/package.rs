@@ -394,7 +394,8 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 }
 
 const REMOVE_FILTER: &str = "nft flush ruleset || { iptables -t mangle -F; iptables -t mangle -X; }";
-const LIST_FILTER: &str = "nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT";
+const LIST_FILTER: &str =
+    "nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT";
 
 /// The boot has run the unit, whose rights are enough.
 fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
@@ -406,7 +407,11 @@ fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
 }
 
 /// The same with the units for a systemd that knows less, whose services are root. Returns the machine with overlayd started.
-fn the_older_unit_sets_the_filter_at_boot(machine: Machine, root: &Root, network: &Namespace) -> Result<Machine> {
+fn the_older_unit_sets_the_filter_at_boot(
+    machine: Machine,
+    root: &Root,
+    network: &Namespace,
+) -> Result<Machine> {
     // overlayd would set it too, so it is held back.
     let units = "cp /usr/share/weft/older-systemd/overlayd*.service /etc/systemd/system/
         sed -i '/^Type=notify/i ExecStartPre=/bin/sleep infinity' /etc/systemd/system/overlayd.service
@@ -486,7 +491,10 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
     wait_for("the new directory to be noticed", Duration::from_secs(60), || {
-        says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist can no longer be read")
+        says(
+            &machine.run(". /etc/profile.d/weft-cli.sh; cli health")?,
+            "10-weft.conflist can no longer be read",
+        )
     })?;
     let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
     ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");

@@ -45,7 +45,10 @@ impl EncryptedPaths {
         let Self { paths_seen, paths_total, problems } = self;
         // Keys may have been agreed on through a port that lets in answers only, or before it was closed.
         let untested = "whether the ports are open, only `cli ping-mesh` tests";
-        writeln!(out, "encryption: seen on {paths_seen} of {paths_total} paths; {NOT_ENCRYPTED}; {untested}")?;
+        writeln!(
+            out,
+            "encryption: seen on {paths_seen} of {paths_total} paths; {NOT_ENCRYPTED}; {untested}"
+        )?;
         problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
     }
 }

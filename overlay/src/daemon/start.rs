@@ -86,7 +86,7 @@ pub(super) async fn start(
     let host = start.survey(surroundings, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;
     start.filter.configure(&start.network).await;
-    let leased = start.lease(host, mac).await?;
+    let leased = Box::pin(start.lease(host, mac)).await?;
 
     let node = start.set_up(leased, tasks).await?;
     let bridge = start.offer_subnet(&node, tasks)?;

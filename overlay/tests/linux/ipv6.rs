@@ -167,7 +167,12 @@ fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
     let subnet = ipv6_subnet(&hosts, 1);
     let change_prefix = |old: &str, new: &str| {
         sh(0, &format!("ip route add {new}::/64 dev eth0"));
-        sh(1, &format!("ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad preferred_lft 0"));
+        sh(
+            1,
+            &format!(
+                "ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad preferred_lft 0"
+            ),
+        );
     };
     // The rules only count: a packet that arrives from the old address makes the other host answer there.
     let is_left = |old: &str| {

@@ -220,8 +220,12 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     sh(hosts, 0, "ip addr add 172.17.250.2 dev lo");
     sh(hosts, 1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
     let words = "the route to 172.17.250.0/24 through eth0 leads past the tunnel, and hosts may lease";
-    eventually("the gap", SOON, || (daemon.log().contains(words) && reaches(hosts, 1, "172.17.250.2")).then_some(()));
+    eventually("the gap", SOON, || {
+        (daemon.log().contains(words) && reaches(hosts, 1, "172.17.250.2")).then_some(())
+    });
     hosts.set("subnets/172.17.250.0-24", r#"{"PublicIP":"10.99.0.7","BackendType":"host-gw"}"#);
-    eventually("its end", SOON, || sh(hosts, 1, scene.list).contains("daddr 172.17.250.0/24 counter").then_some(()));
+    eventually("its end", SOON, || {
+        sh(hosts, 1, scene.list).contains("daddr 172.17.250.0/24 counter").then_some(())
+    });
     assert!(!reaches(hosts, 1, "172.17.250.2"));
 }
