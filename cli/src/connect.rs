@@ -83,8 +83,6 @@ pub(crate) fn cure(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
         if own_cluster::needs_root() {
             "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
-        } else if std::path::Path::new("weft.hosts").is_file() {
-            "\nTo ask the cluster in weft.hosts, run `cli cluster check`, or this command on one of its hosts, as root"
         } else {
             "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
         }
@@ -150,7 +148,8 @@ pub(crate) fn settings(
 
 /// The same for this process, on this host.
 pub(crate) fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
-    settings(args, &own_cluster::environment(&args.endpoints))
+    let has_files = args.ca_file.is_some() && args.cert_file.is_some();
+    settings(args, &own_cluster::environment(&args.endpoints, has_files))
 }
 
 /// etcdctl's prompt for a password.

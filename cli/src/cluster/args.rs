@@ -164,7 +164,7 @@ pub(crate) struct HostsArgs {
     #[arg(value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
     /// Names some of the cluster's hosts, which are asked for the others
-    #[arg(long, value_name = "FILE", default_value = "weft.hosts")]
+    #[arg(long, value_name = "FILE", default_value = hosts::LIST)]
     pub(crate) list: PathBuf,
     /// Directory with store, overlayd and cli for the hosts, one for each kind of processor. Repeatable [default: that of this program]
     #[arg(long, value_name = "DIR")]

@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
 use std::{
-    env, fs,
+    fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::SystemTime,
@@ -25,7 +25,7 @@ use pki::{
 use time::OffsetDateTime;
 
 use super::{planning::credentials, protocol::files};
-use crate::hosts::Host;
+use crate::hosts::{self, Host};
 
 /// The last line of a certificate.
 const END: &str = "-----END CERTIFICATE-----\n";
@@ -37,10 +37,7 @@ pub(crate) struct Folders(pub(crate) Option<PathBuf>);
 
 impl Folders {
     pub(crate) fn of_user() -> Self {
-        let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
-        let dir =
-            env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()).or_else(home);
-        Self(dir.map(|dir| dir.join("weft")))
+        Self(hosts::config_dir())
     }
 
     fn root(&self) -> Result<&Path> {
@@ -62,8 +59,7 @@ impl Folders {
             return Ok(given.to_owned());
         }
         let root = self.root()?;
-        let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
-        folders.chain([root.to_owned()]).find(|folder| has_key_of(folder, trusted)).with_context(|| {
+        hosts::ca_folders(root).find(|folder| has_key_of(folder, trusted)).with_context(|| {
             format!(
                 "the key of the cluster's CA is not on this machine. Copy ca-key.pem, from the machine where the first `cli cluster up` ran, into \
                  a directory below {}, or name its directory with --ca",
@@ -118,7 +114,7 @@ impl Folders {
 
     /// Where the CAs are that belong to clusters with this first host.
     fn numbered(&self, first: &str) -> Result<impl Iterator<Item = PathBuf>> {
-        ensure!(crate::hosts::is_name(first), "{first:?} is no name of a host");
+        ensure!(hosts::is_name(first), "{first:?} is no name of a host");
         let root = self.root()?;
         let names =
             std::iter::once(first.to_owned()).chain((2..).map(move |number| format!("{first}-{number}")));
@@ -239,8 +235,7 @@ mod tests {
     fn a_ca_is_found_by_its_key_alone_and_never_given_to_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let folders = Folders(Some(dir.path().to_owned()));
-        let [web1, other] =
-            ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| crate::hosts::readable(line).remove(0));
+        let [web1, other] = ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::readable(line).remove(0));
         let first = folders.create(&web1).unwrap();
         assert_eq!(folders.with_first_host(&web1).unwrap(), Some(first.folder.clone()));
         assert_eq!(folders.with_first_host(&other).unwrap(), None);

@@ -39,7 +39,7 @@ use self::{
     screen::Screen,
     transport::{over_ssh::OverSsh, programs::Programs},
 };
-use crate::{exit::Exit, hosts};
+use crate::exit::Exit;
 
 /// Runs the command.
 pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {

@@ -173,7 +173,7 @@ pub(crate) async fn run(
 
 /// Whether this is a host of a cluster that `cli cluster` has made.
 fn is_managed() -> bool {
-    Path::new(crate::hosts::FILE).exists()
+    Path::new(crate::hosts::FILE).exists() || crate::own_cluster::is_beside_list()
 }
 
 /// How long an endpoint may take to show its certificate when nothing else can be had of it.
@@ -197,7 +197,7 @@ fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUs
         return Default::default();
     };
     let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {
-        let Some(file) = file else { return vec![] };
+        let Some(file) = file.filter(|file| !crate::own_cluster::is_made_here(file)) else { return vec![] };
         let found = pem::certificates(&file).unwrap_or_default();
         found
             .into_iter()

@@ -3,7 +3,12 @@
 mod list;
 mod roster;
 
-use std::{fs, time::Duration};
+use std::{
+    env, fs,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use etcd_proto::etcdserverpb::RangeRequest;
 use store_client::v3::Client;
@@ -15,12 +20,32 @@ pub(crate) use self::{
 
 /// A host's copy of the list, which only a cluster of `cli cluster` has.
 pub(crate) const FILE: &str = "/etc/weft/hosts";
+/// The admin's copy, in the working directory.
+pub(crate) const LIST: &str = "weft.hosts";
 /// The v3 key of the roster. Nodes may read it.
 pub(crate) const KEY: &str = "/weft/hosts";
 /// Where the network of such a cluster is in the store.
 pub(crate) const NETWORK_PREFIX: &str = "/coreos.com/network";
 /// Names are not worth a longer wait.
 const LIMIT: Duration = Duration::from_secs(2);
+
+/// Where clients reach the member at this address.
+pub(crate) fn client_url(address: Ipv4Addr) -> String {
+    format!("https://{address}:2379")
+}
+
+/// The directory in which this user keeps the clusters' CAs. `None` if the user has no home.
+pub(crate) fn config_dir() -> Option<PathBuf> {
+    let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
+    let dir = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()).or_else(home);
+    dir.map(|dir| dir.join("weft"))
+}
+
+/// The directories in which the key of a CA may be: those in the [`config_dir`], and that itself.
+pub(crate) fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+    folders.chain([root.to_owned()])
+}
 
 /// The hosts of the cluster that has this store, if `prefix` has its network. A cluster that was made by hand has none. Needs no majority.
 pub(crate) async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
@@ -35,9 +60,9 @@ pub(crate) async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
         return roster.list();
     }
     // An earlier release has made the cluster, or the store does not answer.
-    let listed = readable(&fs::read_to_string(FILE).unwrap_or_default());
     let endpoints = store.endpoints();
-    let is_its_store =
-        |host: &Host| host.is_store && endpoints.contains(&format!("https://{}:2379", host.reached_at()));
-    if listed.iter().any(is_its_store) { listed } else { Vec::new() }
+    let is_its_store = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
+    let mut lists =
+        [FILE, LIST].into_iter().map(|file| readable(&fs::read_to_string(file).unwrap_or_default()));
+    lists.find(|listed| listed.iter().any(is_its_store)).unwrap_or_default()
 }

@@ -178,11 +178,11 @@ async fn execute(
         }
         _ => {}
     }
-    let env = crate::own_cluster::environment(&options.endpoints);
+    let is_offline = matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }));
+    let has_files = options.cacert.is_some() && options.cert.is_some();
+    let env = crate::own_cluster::environment(&options.endpoints, has_files || is_offline);
     let mut options = options.clone();
-    if !matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }))
-        && options.lacks_password(&env)
-    {
+    if !is_offline && options.lacks_password(&env) {
         options.password = connect::ask_password(connect::PASSWORD)?;
     }
     let settings = options.settings(&env)?;

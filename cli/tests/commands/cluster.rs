@@ -1,4 +1,4 @@
-//! `cli cluster` where no host answers. `tests/machines/install_guide.rs` has those that do.
+//! `cli cluster` where no host answers, and `cli` beside its list of hosts. `tests/machines/install_guide.rs` has hosts that do.
 
 use std::process::Command;
 
@@ -15,4 +15,42 @@ fn a_cluster_that_is_away_is_neither_sound_nor_missing() {
         let said = out.exits(code).unwrap();
         assert!(said.contains("0 hosts reached") && said.contains("1 problem\n  web1: "), "{out}");
     }
+}
+
+/// A store as `cli cluster` sets it up, and an admin who has the CAs of two clusters.
+const BESIDE_THE_LIST: &str = r#"set -e
+ip link set lo up
+cli pki init --hosts 127.0.0.2 --out ssl >/dev/null
+cli pki init --hosts 127.0.0.2 --out config/weft/other >/dev/null
+printf 'web1 127.0.0.9 store\nweb2 127.0.0.2 store\n' >weft.hosts
+cli kv get a 2>&1 || true
+store --listen-client-urls=https://127.0.0.2:2379 --advertise-client-urls=https://127.0.0.2:2379 --client-cert-auth \
+    --trusted-ca-file=ssl/ca.pem --cert-file=ssl/server.pem --key-file=ssl/server-key.pem >store.log 2>&1 &
+until cli kv put a found --cacert ssl/ca.pem --cert ssl/admin.pem --key ssl/admin-key.pem >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
+cli kv get a 2>&1 || true
+mkdir config/weft/ours
+for file in ca-key.pem ca.pem; do
+    cp ssl/$file config/weft/ours
+    echo "$file: $(cli kv get a --print-value-only)"
+    cli health
+done"#;
+
+#[test]
+fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = format!("{}:{}", programs::directory().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut shell = Command::new("unshare");
+    shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", BESIDE_THE_LIST]);
+    shell.current_dir(dir.path()).env("PATH", path).env("XDG_CONFIG_HOME", dir.path().join("config"));
+    let out = command::run(&mut shell).unwrap();
+    let said = out.exits(0).unwrap();
+    for words in [
+        "weft.hosts: this machine reaches no member",
+        "weft.hosts: the key of this cluster's CA is not on this machine",
+        "ca-key.pem: found",
+        "ca.pem: found",
+    ] {
+        assert!(said.contains(words), "no `{words}` in {out}");
+    }
+    assert_eq!(said.matches("cluster is healthy").count(), 2, "{out}");
 }

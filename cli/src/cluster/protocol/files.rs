@@ -11,6 +11,7 @@ use overlay::{
 };
 
 use crate::hosts::Host;
+pub(crate) use crate::hosts::client_url;
 
 /// `cli` on a host.
 pub(crate) const CLI: &str = "/usr/bin/weft-cli";
@@ -196,10 +197,6 @@ pub(crate) fn peer_url(address: Ipv4Addr) -> String {
 
 pub(crate) fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
     url.strip_prefix("https://")?.strip_suffix(":2380")?.parse().ok()
-}
-
-pub(crate) fn client_url(address: Ipv4Addr) -> String {
-    format!("https://{address}:2379")
 }
 
 /// All members, as a new cluster's settings name them.

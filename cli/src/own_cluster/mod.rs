@@ -1,4 +1,7 @@
-//! On a host of `cli cluster`, finds that cluster's store for commands that are given none: also for ssh and cron, which read no profile.
+//! Finds the store of `cli cluster` for commands that are given none: on its hosts, also for ssh and cron, which read no profile, and on the
+//! [`admin`]'s machine.
+
+mod admin;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,6 +10,8 @@ use std::path::Path;
 
 use overlay::wire::env::variables;
 use pki::cluster::file_names;
+
+pub(crate) use self::admin::{is_found as is_beside_list, is_made_here};
 
 const SETTINGS: &str = "/etc/weft";
 /// The variables that are filled in, each with its other names.
@@ -18,9 +23,14 @@ const NAMES: [&[&str]; 4] = [
 ];
 
 /// The variables of this process for a command with these `--endpoints`. If nothing names a store, those that it lacks are filled in.
-pub(crate) fn environment(endpoints: &[String]) -> impl Fn(&str) -> Option<String> + use<> {
+/// `has_files` says that options name the CA and a certificate.
+pub(crate) fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
     let given = |name: &str| std::env::var(name).ok();
-    let found = if endpoints.is_empty() { missing(Path::new(SETTINGS), &given) } else { BTreeMap::new() };
+    let find = || {
+        let has_files = has_files || NAMES[1..].iter().all(|names| is_set(names, &given));
+        of_host(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
+    };
+    let found = if endpoints.is_empty() { missing(&given, find) } else { BTreeMap::new() };
     move |name: &str| found.get(name).cloned().or_else(|| given(name))
 }
 
@@ -40,25 +50,30 @@ fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
         .ok_or(ErrorKind::NotFound)
 }
 
-/// The variables that `given` lacks. There are none if it names a store: this cluster's certificate is not shown to others.
-fn missing(dir: &Path, given: &dyn Fn(&str) -> Option<String>) -> BTreeMap<&'static str, String> {
-    let is_set = |names: &[&str]| names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()));
-    if is_set(NAMES[0]) {
-        return BTreeMap::new();
-    }
-    let Ok(endpoints) = endpoints(dir) else { return BTreeMap::new() };
+/// The values of [`NAMES`] on a host of a cluster.
+fn of_host(dir: &Path) -> Option<Vec<String>> {
     let ssl = dir.join("ssl");
     // A node has only the certificate of overlayd.
     let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
     let [certificate, key] = file_names(own);
     let file = |name: &str| ssl.join(name).display().to_string();
-    let values = [endpoints, file("ca.pem"), file(&certificate), file(&key)];
-    NAMES
-        .into_iter()
-        .zip(values)
-        .filter(|(names, _)| !is_set(names))
-        .map(|(names, value)| (names[0], value))
-        .collect()
+    Some(vec![endpoints(dir).ok()?, file("ca.pem"), file(&certificate), file(&key)])
+}
+
+fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
+    names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
+}
+
+/// The variables that `given` lacks. There are none if it names a store: this cluster's certificate is not shown to others.
+fn missing(
+    given: &dyn Fn(&str) -> Option<String>,
+    find: impl FnOnce() -> Option<Vec<String>>,
+) -> BTreeMap<&'static str, String> {
+    if is_set(NAMES[0], given) {
+        return BTreeMap::new();
+    }
+    let found = NAMES.into_iter().zip(find().unwrap_or_default());
+    found.filter(|(names, _)| !is_set(names, given)).map(|(names, value)| (names[0], value)).collect()
 }
 
 #[cfg(test)]
@@ -71,7 +86,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         let with = |set: &str| {
-            let found = missing(dir.path(), &|name| (name == set).then(|| "given".to_owned()));
+            let found = missing(&|name| (name == set).then(|| "given".to_owned()), || of_host(dir.path()));
             let prefix = format!("{}/ssl/", dir.path().display());
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };
