@@ -118,7 +118,8 @@ impl<R: Remote> Cluster<'_, R> {
             }
             self.remove_member(member.id).await?;
         }
-        self.put_aside(target, Operation::PutDataAside).await?;
+        self.ensure_no_member(target).await?;
+        target.apply(self.remote, Operation::PutDataAside).await?;
         self.change_store(StoreChange::AddMember { peer_url: url.clone() }).await?;
         let (name, cluster) = joining(&target.host.name, &url, &self.read_store().await?.members)?;
         let settings = settings(target, &name, &cluster, false);
@@ -140,12 +141,12 @@ impl<R: Remote> Cluster<'_, R> {
         }
     }
 
-    /// Puts a host's data aside, after a majority has confirmed that it is no member's.
-    pub(crate) async fn put_aside(&self, target: &Target, operation: Operation<'_>) -> Result<()> {
+    /// Lets a majority confirm that a host's data is no member's, before it is put aside.
+    pub(crate) async fn ensure_no_member(&self, target: &Target) -> Result<()> {
         if let Some(member) = member_on(&target.machine, Some(&target.host), &self.read_store().await?) {
             bail!("its files are left as they are, because it has the member {:x} of the store", member.id);
         }
-        target.apply(self.remote, operation).await
+        Ok(())
     }
 
     /// Waits until the members on all hosts that are worked on are healthy, and so are most members. Returns how many are. Hosts whose member

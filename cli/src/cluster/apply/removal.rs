@@ -11,7 +11,7 @@ use crate::{
             files,
             store_wire::{Enforces, Member, StoreChange},
         },
-        remote::{Operation, Remote},
+        remote::Remote,
     },
     hosts::{Entry, Leaver, Roster},
     output::with_causes,
@@ -53,7 +53,8 @@ impl<R: Remote> Cluster<'_, R> {
         let revocations = self.roster.revocations_of(entry);
         self.revoke(revocations.clone()).await?;
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
-            self.put_aside(target, Operation::PutAllAside).await?;
+            self.ensure_no_member(target).await?;
+            target.take_down(self.remote).await?;
         }
         // A host that has its address now takes over its subnet.
         let address = entry.host.reached_at();
@@ -83,12 +84,13 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
         for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
         {
-            let done = if has_store {
-                self.put_aside(&target, Operation::PutAllAside).await
-            } else {
-                target.apply(self.remote, Operation::PutAllAside).await
+            let done = async {
+                if has_store {
+                    self.ensure_no_member(&target).await?;
+                }
+                target.take_down(self.remote).await
             };
-            if let Err(why) = done.map_err(|error| with_causes(&error)) {
+            if let Err(why) = done.await.map_err(|error| with_causes(&error)) {
                 self.each(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}"))).await?;
             }
         }

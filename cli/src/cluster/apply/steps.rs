@@ -8,7 +8,14 @@ use overlay::types::Subnet;
 
 use crate::{
     cluster::{
-        planning::{checks::Finding, layout::Layout, plan::newest_crl, ports, target::Target, tunnel},
+        planning::{
+            checks::{Finding, InspectedHost},
+            layout::Layout,
+            plan::newest_crl,
+            ports,
+            target::Target,
+            tunnel,
+        },
         protocol::{
             files,
             store_wire::{StoreChange, StoreState},
@@ -52,6 +59,23 @@ pub(crate) fn on_hosts(count: usize) -> String {
 impl Target {
     pub(crate) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
         remote.apply(&self.host, &self.machine, operation).await
+    }
+
+    /// The host as it is now.
+    pub(crate) async fn inspect_again(&self, remote: &impl Remote) -> Result<InspectedHost> {
+        let inspected = remote.inspect(std::slice::from_ref(&self.machine.ssh)).await.pop();
+        inspected.context("it was not inspected")?.map_err(|why| anyhow!(why))
+    }
+
+    /// Takes the cluster off the host, and sees that it is gone.
+    pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::PutAllAside).await?;
+        let machine = self.inspect_again(remote).await?;
+        for service in ["store", "overlayd"] {
+            ensure!(!machine.runs(service), "{service} still runs");
+        }
+        ensure!(!machine.has_data() && machine.file(files::HOSTS).is_none(), "its files are still in place");
+        Ok(())
     }
 
     /// Replaces a file of the host, unless it has these contents.
@@ -230,13 +254,18 @@ impl<'a, R: Remote> Cluster<'a, R> {
             Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, networks)).await,
             None => Ok(()),
         };
-        let count = self.each(|target| target.work.open.is_some(), open).await?;
-        if count == 0 {
+        if self.each(|target| target.work.open.is_some(), open).await? == 0 {
             return Ok(Vec::new());
         }
-        self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
         let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
         let sent = remote.test_ports(&machines).await?;
+        let is_open = |Target { host, work, .. }: &&Target| {
+            work.open.is_some() && !sent.iter().any(|sent| sent.is_lost_at(host))
+        };
+        let count = self.targets.iter().filter(is_open).count();
+        if count > 0 {
+            self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
+        }
         let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
         let mut found = ports::findings(&machines, &sent);
         // The same length was told before.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::Result;
 use futures_util::future::join_all;
 
 use super::{session::Session, survey};
@@ -19,7 +19,7 @@ use crate::{
             target::Target,
         },
         protocol::files,
-        remote::{Operation, Remote},
+        remote::Remote,
     },
     exit::Exit,
     hosts::Host,
@@ -49,7 +49,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     // overlayd has the store as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
-        let results = join_all(group.iter().map(|target| take_down(session.remote, target))).await;
+        let results = join_all(group.iter().map(|target| target.take_down(session.remote))).await;
         for (Target { host, machine, .. }, result) in group.into_iter().zip(results) {
             match result {
                 Ok(()) => {
@@ -122,17 +122,4 @@ fn in_words(targets: &[Target]) -> String {
         }
     }
     text
-}
-
-/// Takes the cluster off a host, and inspects it again.
-async fn take_down(remote: &impl Remote, target: &Target) -> Result<()> {
-    target.apply(remote, Operation::PutAllAside).await?;
-    for inspected in remote.inspect(std::slice::from_ref(&target.machine.ssh)).await {
-        let machine = inspected.map_err(|why| anyhow!(why))?;
-        for service in ["store", "overlayd"] {
-            ensure!(!machine.runs(service), "{service} still runs");
-        }
-        ensure!(!machine.has_data() && machine.file(files::HOSTS).is_none(), "its files are still in place");
-    }
-    Ok(())
 }

@@ -93,6 +93,10 @@ fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
     all.filter(|target| target.host.is_store || target.machine.has_data())
 }
 
+fn old_member_names(layout: &Layout) -> String {
+    old_members(layout).map(|target| target.host.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
 /// The problems that no `--ignore` passes over.
 fn impossible(layout: &Layout) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -130,13 +134,12 @@ async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Findin
 
 impl Plan<'_> {
     fn in_words(&self) -> String {
-        let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
         let mut text = format!(
             "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
              {}: a new member with the keys of the backup\n",
             self.file.display(),
             self.backup,
-            names.join(", "),
+            old_member_names(self.layout),
             self.first.host.name
         );
         for entry in journal::lost(self.layout) {
@@ -200,7 +203,10 @@ impl Plan<'_> {
         for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
             first.apply(remote, operation).await.with_context(|| name.clone())?;
         }
-        cluster.screen.step(&format!("the old members are stopped. Their data is in {}.DATE", files::DATA));
+        let stopped = old_member_names(self.layout);
+        cluster
+            .screen
+            .step(&format!("{stopped}: the old member is stopped, and its data is in {}.DATE", files::DATA));
 
         cluster.only_endpoint = Some(local);
         // Hosts of a new cluster have the ids that the first hosts at their addresses had.

@@ -19,7 +19,7 @@ use crate::{
             target::Target,
         },
         protocol::{files, store_wire::StoreChange},
-        remote::{Operation, Remote},
+        remote::Remote,
     },
     exit::Exit,
     hosts::Leaver,
@@ -297,7 +297,7 @@ async fn verify<R: Remote>(
 /// Takes the last host out of the cluster.
 async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
     for target @ Target { host, .. } in &cluster.departures {
-        target.apply(session.remote, Operation::PutAllAside).await.with_context(|| host.name.clone())?;
+        target.take_down(session.remote).await.with_context(|| host.name.clone())?;
     }
     session.write_list(&[])?;
     session.screen.step("there is no cluster any more");

@@ -121,7 +121,16 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
             );
         }
     }
-    cluster.screen.step(&format!("the new programs run on {}", on_hosts(order.len())));
+    let verify = async |target: &mut Target| {
+        let machine = target.inspect_again(remote).await?;
+        ensure!(!remote.has_other_programs(&machine), "it has other programs than it was given");
+        ensure!(machine.runs("overlayd"), "overlayd does not run: journalctl -u overlayd");
+        let outdated = machine.facts.weft.outdated.join(" ");
+        ensure!(outdated.is_empty(), "the old program still runs: systemctl restart {outdated}");
+        Ok(())
+    };
+    let count = cluster.each(|target| order.iter().any(|old| old.id == target.id), verify).await?;
+    cluster.screen.step(&format!("the new programs run on {}", on_hosts(count)));
     Ok(())
 }
 

@@ -181,7 +181,7 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
 }
 
 /// What is said about a removed host whose keys are not all known.
-pub(crate) const UNREVOKED: &str = "it is out of the cluster, but may have certificates of an earlier release that the store still accepts. If somebody \
+pub(crate) const UNREVOKED: &str = "it is out of the cluster, but not all of its certificates could be revoked, so the store may still accept one. If somebody \
                                     can get at its disk, run: cli cluster renew --new-ca";
 
 /// What `up` would change about who is in the cluster, and with which rights.

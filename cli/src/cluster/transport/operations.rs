@@ -33,6 +33,7 @@ const STAGED: &str = "/var/lib/weft/restored";
 
 /// What a host does that has left the cluster. Its files stay, under names that nothing reads.
 const PUT_ALL_ASIDE: &str = "set -e
+    systemctl stop overlayd-filter 2>/dev/null || true
     rm -rf /run/flannel
     # Last what tells whose data it is.
     for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
@@ -104,7 +105,14 @@ impl Executor<'_> {
             to.write(path, 0o644, contents.as_bytes()).await?;
         }
         to.shell(files::complete_installation(systemd), STEP).await?;
-        to.ask(Request::InstallCli { path: cli.into() }).await
+        to.ask::<()>(Request::InstallCli { path: cli.into() }).await?;
+        for (path, sum) in files::PROGRAMS.iter().zip(sums) {
+            let script = format!(
+                "[ \"$(sha256sum <{path} | cut -c 1-64)\" = {sum} ] || {{ echo {path} differs from the program that was sent; exit 1; }}"
+            );
+            to.shell(&script, STEP).await?;
+        }
+        Ok(())
     }
 
     async fn stage_backup(&self, to: &mut Connection, file: &Path, token: &str, bump: i64) -> Result<()> {
