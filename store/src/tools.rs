@@ -6,6 +6,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::json;
 use tokio::runtime::Builder;
 
@@ -69,6 +70,12 @@ const STATUS_FLAGS: &[Flag] = &[
         kind: Kind::Value,
         default: "text",
         help: "'text', or 'json' for what etcdctl tells of a snapshot. `etcdctl snapshot status` of `cli` asks for it.",
+    },
+    Flag {
+        name: "key",
+        kind: Kind::Value,
+        default: "",
+        help: "A v3 key whose value is printed too, as base64. `cli cluster restore` asks for the list of hosts.",
     },
 ];
 
@@ -353,13 +360,16 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
         return Ok(writeln!(out, "{found}")?);
     }
-    let found = restore::status(file, is_checked)?;
+    let found = restore::status(file, is_checked, args.own.value("key").unwrap_or_default())?;
     writeln!(out, "size      {} bytes", found.bytes)?;
     writeln!(out, "checksum  {}", if is_checked && !file.is_dir() { "right" } else { "not looked at" })?;
     writeln!(out, "v3 API    {} keys at revision {}", found.v3.0, found.v3.1)?;
     match found.v2 {
         Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,
         None => writeln!(out, "v2 API    nothing: it is a snapshot of etcd's")?,
+    }
+    if let Some(value) = found.value {
+        writeln!(out, "value     {}", BASE64_STANDARD.encode(value))?;
     }
     Ok(())
 }

@@ -153,6 +153,8 @@ fn life_of_a_cluster(
     says(&machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
     tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
 
+    restores_a_backup(&machines[0], &asks)?;
+
     let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
     let before = certificate()?;
     says(&types("cli cluster renew")?, "cluster is healthy")?;
@@ -200,6 +202,18 @@ fn life_of_a_cluster(
 
     becomes_a_cluster_of_its_own(operator, (&machines[1], &disks[1]), &asks)?;
     crate::docker_settings::are_kept(&machines[1], "web2", "root@192.168.31.65", &asks)
+}
+
+/// The operator, whose `cli` finds the store beside `weft.hosts`, undoes a change. Containers run on.
+fn restores_a_backup(web1: &Machine, asks: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+    let saved = asks("set -e; cli kv put shop saved; cli cluster backup shop.db; cli kv put shop later")?;
+    says(&saved, "shop.db is saved and checked")?;
+    let restored = asks("cli cluster restore shop.db --yes")?;
+    ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
+    says(&restored, "3 of 3 members are healthy")?;
+    says(&asks("cli kv get shop")?, "shop\nsaved")?;
+    says(&asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 
 /// A container sends a megabyte to `hello`, which is at this address on the server.
@@ -262,24 +276,33 @@ fn names_what_is_in_the_way(
     Ok(())
 }
 
-/// Without ssh web2 gets a cluster of its own, which ends when it leaves.
+/// Without ssh web2 gets an encrypted cluster of its own, whose filter ends with it.
 fn becomes_a_cluster_of_its_own(
     operator: &Operator<'_>,
     (web2, disk): (&Machine, &Root),
     asks: &impl Fn(&str) -> Result<Output>,
 ) -> Result<()> {
-    let pack = "cli cluster pack web2=192.168.31.65";
+    let pack = "cli cluster pack web2=192.168.31.65 --encrypt";
+    std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
     let packed = asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
     std::fs::copy(operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
     let unpacked = web2.run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
     says(&unpacked, "cluster is healthy")?;
+    let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
+    ensure!(has_filter()?, "there is no filter");
     let ended = asks(
-        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster remove web2 --restart-docker --yes",
+        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker --yes",
     )?;
     ended.ok()?;
-    says(&ended, "there is no cluster any more")
+    says(&ended, "there is no cluster any more")?;
+    ensure!(!has_filter()?, "the filter is still there");
+    // Nothing starts it at the next boot either.
+    let units =
+        web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
+    says(&units, "inactive\ndisabled")?;
+    has_nothing_left(web2)
 }
 
 /// On web3, a service that fails again and again does not run, and says why.

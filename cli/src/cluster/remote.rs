@@ -12,7 +12,7 @@ use super::{
         wire::{Firewall, Output},
     },
 };
-use crate::hosts::Host;
+use crate::hosts::{Host, Roster};
 
 /// One of Weft's services on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,11 +78,13 @@ pub(crate) enum Diagnosis<'a> {
 }
 
 /// What a backup has.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct BackupSummary {
     /// The keys of the v3 API.
     pub(crate) keys: u64,
     pub(crate) revision: i64,
+    /// Its list of hosts, if it has one that can be read.
+    pub(crate) roster: Option<Roster>,
 }
 
 impl fmt::Display for BackupSummary {

@@ -55,6 +55,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     let wishes = Wishes { stops_store: true, ..Wishes::default() };
     let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
     let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
+    found.extend(journal::foreign(&layout, backup.roster.as_ref()));
     session.args.drop_ignored(&mut found);
     found.extend(impossible(&layout));
     session.screen.findings(layout.survey.machines.len(), &found);

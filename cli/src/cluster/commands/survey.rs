@@ -93,8 +93,8 @@ pub(crate) async fn survey<R: Remote>(
         if !survey.has_majority() {
             read_store(session.remote, &mut survey).await?;
         }
-        if uses_journal && let Some(journal) = Journal::find(&survey) {
-            survey.roster = Some(journal.roster);
+        if uses_journal && let Some(roster) = Journal::roster(&survey) {
+            survey.roster = Some(roster);
         }
         let more = unvisited(&survey);
         if more.is_empty() {

@@ -253,7 +253,9 @@ impl Remote for Simulated {
     }
 
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
-        Ok(BackupSummary { keys: 2, revision: self.world.borrow().backup(file)?.revision })
+        let backup = self.world.borrow().backup(file)?.clone();
+        let roster = backup.roster.map(|json| hosts::Roster::parse(&json).unwrap());
+        Ok(BackupSummary { keys: 2, revision: backup.revision, roster })
     }
 
     async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis<'_>) -> Result<Output> {

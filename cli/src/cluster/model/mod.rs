@@ -40,6 +40,8 @@ struct Scene {
     world: Rc<RefCell<World>>,
     admins: [Admin; 2],
     commands: usize,
+    /// The command that restores a backup, if admins are to type that too.
+    restore: Option<String>,
     /// All that has happened, which is shown if the test fails.
     log: Vec<String>,
 }
@@ -56,7 +58,13 @@ impl Drop for Scene {
 impl Scene {
     fn new(seed: u64, computers: u8) -> Self {
         let world = Rc::new(RefCell::new(World::new(seed, computers)));
-        Self { world, admins: [Admin::new(), Admin::new()], commands: 0, log: vec![format!("seed {seed}")] }
+        Self {
+            world,
+            admins: [Admin::new(), Admin::new()],
+            commands: 0,
+            restore: None,
+            log: vec![format!("seed {seed}")],
+        }
     }
 
     fn world(&self) -> RefMut<'_, World> {

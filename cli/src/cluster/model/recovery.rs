@@ -2,8 +2,11 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use super::{Scene, accounts::cluster};
-use crate::exit::Exit::{Failure, Success, Unchanged};
+use super::{Scene, accounts::cluster, world::Store};
+use crate::{
+    cluster::protocol::files,
+    exit::Exit::{Failure, Success, Unchanged},
+};
 
 impl Scene {
     /// Cuts a command off after so many steps, and checks something after each. Returns whether it has ended before.
@@ -144,7 +147,7 @@ fn a_restore_with_most_members_lost_can_be_cut_off() {
         scene.world().computers[0].is_on = false;
         scene.reinstall(2);
         let has_ended = scene.cut_off(&restore, steps, |scene| assert_refused(scene, &removed));
-        if !scene.world().computers[1].file(crate::cluster::protocol::files::JOURNAL).is_empty() {
+        if !scene.world().computers[1].file(files::JOURNAL).is_empty() {
             scene.expect(0, "up", Unchanged, "a restore is not finished");
         }
         if !has_ended {
@@ -156,4 +159,19 @@ fn a_restore_with_most_members_lost_can_be_cut_off() {
             break;
         }
     }
+}
+
+#[test]
+fn a_backup_of_another_cluster_is_restored_only_on_request() {
+    let (mut scene, restore, _) = changed_since_backup();
+    scene.world().is_ending = true;
+    scene.expect(0, "down", Success, "");
+    let mut world = scene.world();
+    (world.store, world.is_ending) = (Store::default(), false);
+    drop(world);
+    scene.expect(0, "up @1 @2 @3", Success, "make a new cluster");
+    scene.expect(0, &restore, Unchanged, "knows no key of its hosts (web1, web2, web3, web4)");
+    scene.expect(0, &format!("{restore} --ignore backup"), Success, "web1 serves the keys");
+    assert_eq!(scene.world().store.value, 1);
+    scene.assert_works();
 }

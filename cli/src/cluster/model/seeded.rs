@@ -1,4 +1,5 @@
 //! Histories from a seed: two admins type commands, also at once, while hosts are renamed, reinstalled and unreachable, and commands are cut off.
+//! In some histories they also restore a backup.
 //!
 //! `WEFT_SEEDS=1000..2000` runs other seeds.
 
@@ -6,7 +7,7 @@ use std::ops::Range;
 
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::{Scene, admin::Command};
+use super::{Scene, admin::Command, world::Computer};
 use crate::{cluster::protocol::files, exit::Exit, hosts};
 
 const COMPUTERS: u8 = 6;
@@ -32,6 +33,23 @@ fn so_does_one_of_the_earlier_release() {
         let count = scene.below(5) + 1;
         scene.make_earlier_cluster(count);
         scene.live();
+    }
+}
+
+#[test]
+#[ignore = "being tried"]
+fn so_does_one_that_is_restored() {
+    for seed in seeds() {
+        let mut scene = Scene::new(seed, COMPUTERS);
+        scene.expect(0, "up @1 @2 @3 @4", Exit::Success, "");
+        let file = scene.admins[0].path("store.db").display().to_string();
+        scene.world().store.value = 1;
+        scene.expect(0, &format!("backup {file}"), Exit::Success, "");
+        scene.world().store.value = 2;
+        scene.restore = Some(format!("restore {file}"));
+        scene.live();
+        let is_restored = scene.log.iter().any(|line| line.contains("serves the keys of"));
+        assert!(!is_restored || scene.world().store.value == 1);
     }
 }
 
@@ -114,6 +132,9 @@ impl Scene {
     /// Without most disks, no command can bring a store back.
     fn may_lose_disk(&self, at: usize) -> bool {
         let world = self.world();
+        if world.computers.iter().any(|computer| !computer.file(files::JOURNAL).is_empty()) {
+            return false;
+        }
         let is_founder = |at: usize| !world.computers[at].file(files::STORE_ENV).is_empty();
         if !world.store.has_worked {
             return !is_founder(at) || (0..world.computers.len()).filter(|at| is_founder(*at)).count() == 3;
@@ -129,7 +150,12 @@ impl Scene {
     /// The host that an admin names whose list has no member of the cluster any more.
     fn contact(&self, admin: usize) -> String {
         let world = self.world();
-        let members: Vec<_> = world.computers.iter().filter(|computer| world.is_member(computer)).collect();
+        let is_restoring = |computer: &Computer| !computer.file(files::JOURNAL).is_empty();
+        let members: Vec<_> = world
+            .computers
+            .iter()
+            .filter(|computer| world.is_member(computer) || is_restoring(computer))
+            .collect();
         if self.admins[admin]
             .list()
             .iter()
@@ -145,6 +171,9 @@ impl Scene {
             self.admins[admin].set_list(&[]);
         }
         let contact = self.contact(admin);
+        if let Some(restore) = self.restore.as_ref().filter(|_| self.below(4) == 0) {
+            return format!("{restore}{contact}");
+        }
         let (kind, any) = (self.below(12), self.below(COMPUTERS.into()) + 1);
         let mut world = self.world();
         let world = &mut *world;
@@ -178,14 +207,20 @@ impl Scene {
         if !self.world().store.has_worked {
             self.expect(admin, first, Exit::Success, "");
         }
+        if let Some(restore) = self.restore.clone() {
+            let up = format!("up{}", self.contact(admin));
+            if self.run(admin, &up).1.contains("cli cluster restore FILE") {
+                let restore = format!("{restore}{}", self.contact(admin));
+                self.run(admin, &restore);
+            }
+        }
         for command in ["up", "upgrade", "up"] {
             let words = format!("{command}{}", self.contact(admin));
             if self.run(admin, &words).1.contains("--new-ca") {
                 self.run(admin, "renew --new-ca");
             }
         }
-        let has_two =
-            |computer: &super::world::Computer| computer.file(files::CA).matches("BEGIN").count() > 1;
+        let has_two = |computer: &Computer| computer.file(files::CA).matches("BEGIN").count() > 1;
         if self.world().computers.iter().any(has_two) {
             self.expect(admin, "renew", Exit::Success, "");
         }

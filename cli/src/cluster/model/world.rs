@@ -371,7 +371,9 @@ impl World {
     }
 
     fn use_backup(&mut self, at: usize) {
-        assert!(self.store.members.iter().all(|member| self.running(member).is_none()), "an old member runs");
+        // One that was lost when the plan was made may be back.
+        let mut running = self.store.members.iter().filter_map(|member| self.running(member));
+        assert!(running.all(|computer| computer.login != self.computers[at].login), "an old member runs");
         assert_eq!(self.computers[at].disk.data, None, "data is overwritten");
         let backup = self.computers[at].disk.staged.take().unwrap();
         self.store = Store { members: Vec::new(), ..backup };

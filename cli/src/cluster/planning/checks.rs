@@ -29,9 +29,9 @@ const SLOW_ROOT: Duration = Duration::from_secs(5);
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// The checks that find problems, for `--ignore`.
-pub(crate) const NAMES: [&str; 17] = [
+pub(crate) const NAMES: [&str; 18] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel", "docker", "rights",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup",
 ];
 
 /// What a check has found.

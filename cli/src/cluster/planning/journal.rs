@@ -1,12 +1,13 @@
 //! What a restore must not undo: who belongs to the cluster, and what is revoked. It is written to a host before the first member is
 //! stopped, and stays there until the restored store has all of it. Pure.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use pki::identity::Revocation;
+use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    checks::Finding,
     layout::Layout,
     recognize::{Machine, Survey},
 };
@@ -37,6 +38,29 @@ pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
         .collect()
 }
 
+/// Says if a backup with this roster may be another cluster's. Names and ids can be the same there, and the hosts' keys cannot.
+pub(crate) fn foreign(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
+    let keys = |roster: &Roster| -> BTreeSet<KeyHash> {
+        let all = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
+        all.flat_map(|entry| &entry.keys).copied().collect()
+    };
+    let Some(saved) = saved.filter(|saved| !keys(saved).is_empty()) else {
+        let text = "the backup has no list of hosts, so it is not known whether it is this cluster's";
+        return Some(Finding::note("backup", "all hosts", text));
+    };
+    let ours = keys(&layout.roster);
+    let is_known = |key: &KeyHash| ours.contains(key) || layout.store.has_revoked(&Revocation::Key(*key));
+    if layout.targets.is_empty() || keys(saved).iter().any(is_known) {
+        return None;
+    }
+    let names: Vec<&str> = saved.hosts.iter().map(|entry| entry.host.name.as_str()).collect();
+    let text = format!(
+        "the backup seems to be another cluster's: this one knows no key of its hosts ({}). If that is what you want, add --ignore backup",
+        names.join(", ")
+    );
+    Some(Finding::problem("backup", "all hosts", text))
+}
+
 fn entries(roster: &mut Roster) -> impl Iterator<Item = &mut Entry> {
     roster.hosts.iter_mut().chain(roster.leaving.iter_mut().map(|leaver| &mut leaver.entry))
 }
@@ -51,16 +75,27 @@ fn forget_members(roster: &mut Roster) {
 impl Journal {
     /// That of a restore which was cut off.
     pub(crate) fn find(survey: &Survey) -> Option<Self> {
+        Self::with_machine(survey).map(|(journal, _)| journal)
+    }
+
+    /// Its roster, unless the store knows better. The old store may have been changed since, and the restored one has the backup's roster
+    /// only as long as it listens on 127.0.0.1.
+    pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
+        let (journal, machine) = Self::with_machine(survey)?;
+        let is_private = machine.endpoints().contains(&files::client_url(Ipv4Addr::LOCALHOST));
+        (is_private || !survey.has_majority() || survey.roster.is_none()).then_some(journal.roster)
+    }
+
+    fn with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
         let is_in_cluster = |Machine { credentials, .. }: &&Machine| {
             let is_revoked =
                 |one: Revocation| survey.store.as_ref().is_some_and(|store| store.has_revoked(&one));
             credentials.is_trusted() && !credentials.revocations().any(is_revoked)
         };
-        let texts =
-            survey.machines.iter().filter(is_in_cluster).filter_map(|one| one.inspected.file(files::JOURNAL));
-        texts
-            .filter_map(|text| serde_json::from_str::<Self>(text).ok())
-            .find(|journal| journal.roster.check().is_ok())
+        survey.machines.iter().filter(is_in_cluster).find_map(|machine| {
+            let journal: Self = serde_json::from_str(machine.inspected.file(files::JOURNAL)?).ok()?;
+            journal.roster.check().is_ok().then_some((journal, machine))
+        })
     }
 
     /// Collects what the members, the hosts and an earlier attempt know.

@@ -38,7 +38,7 @@ use crate::{
         remote::{BackupSummary, Diagnosis, Operation, Remote},
         screen::Screen,
     },
-    hosts::Host,
+    hosts::{self, Host, Roster},
 };
 
 /// How many hosts are logged in to at once.
@@ -110,7 +110,10 @@ async fn cli(to: &mut Connection, endpoints: &[String], arguments: &[&str]) -> R
 fn summary(status: &str) -> Option<BackupSummary> {
     let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
     let (keys, revision) = line.trim().split_once(" keys at revision ")?;
-    Some(BackupSummary { keys: keys.parse().ok()?, revision: revision.parse().ok()? })
+    let value =
+        status.lines().find_map(|line| BASE64_STANDARD.decode(line.strip_prefix("value")?.trim()).ok());
+    let roster = value.and_then(|json| Roster::parse(&String::from_utf8_lossy(&json)).ok());
+    Some(BackupSummary { keys: keys.parse().ok()?, revision: revision.parse().ok()?, roster })
 }
 
 impl Remote for OverSsh<'_> {
@@ -219,7 +222,8 @@ impl Remote for OverSsh<'_> {
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
-        let status = crate::store::ask_store(&["status".into(), "--".into(), file.into()])?;
+        let key = format!("--key={}", hosts::KEY);
+        let status = crate::store::ask_store(&["status".into(), key.into(), "--".into(), file.into()])?;
         let status = status.with_context(|| format!("{name} is damaged, or not a backup"))?;
         summary(&String::from_utf8_lossy(&status))
             .context("the program `store` is of another release than `cli`")

@@ -74,7 +74,7 @@ fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// What a backup has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
     /// Bytes of its database.
     pub bytes: u64,
@@ -82,17 +82,25 @@ pub struct BackupSummary {
     pub v3: (i64, i64),
     /// Keys and directories of the v2 API, and the index; `None` in a snapshot of etcd's.
     pub v2: Option<(usize, u64)>,
+    /// The value of the v3 key that was asked for, if it is there.
+    pub value: Option<Vec<u8>>,
 }
 
 /// Reads a backup to its end, and says what it has.
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn status(file: &Path, is_checked: bool) -> anyhow::Result<BackupSummary> {
+pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<BackupSummary> {
     let look = || -> anyhow::Result<BackupSummary> {
         let source = EtcdSource::open(file, is_checked)?;
         let bytes = source.bytes();
-        let Restored { tree, keyspace } = source.read(&mut |_, _| Ok(()))?;
+        let mut value = None;
+        let Restored { tree, keyspace } = source.read(&mut |_, record| {
+            if !key.is_empty() && record.kv.key == key.as_bytes() {
+                value = (!record.is_delete).then(|| record.kv.value.to_vec());
+            }
+            Ok(())
+        })?;
         let all = Bytes::from_static(b"\0");
         let all =
             RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
@@ -100,7 +108,7 @@ pub fn status(file: &Path, is_checked: bool) -> anyhow::Result<BackupSummary> {
             let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
             (keys, tree.index())
         });
-        Ok(BackupSummary { bytes, v3: (keyspace.range(&all)?.count, keyspace.revision()), v2 })
+        Ok(BackupSummary { bytes, v3: (keyspace.range(&all)?.count, keyspace.revision()), v2, value })
     };
     look().with_context(|| file.display().to_string())
 }
