@@ -77,3 +77,19 @@ fn a_password_goes_only_to_the_host_for_which_it_was_typed() {
     got.sort();
     assert_eq!(got, ["first\n", "second\n"], "{out}");
 }
+
+#[test]
+fn a_banner_is_not_taken_for_advice() {
+    let ssh = "printf 'No key?\\n  ssh-keygen -t ed25519; reboot\\nroot@web1: Permission denied (publickey).\\r\\n' >&2; exit 255";
+    let out = Stage::new(&[("ssh", ssh)]).run("sh", "cli cluster check root@web1", "");
+    let said = out.exits(1).unwrap();
+    assert!(said.contains("Permission denied (publickey). Try: ssh root@web1"), "{out}");
+    assert!(!said.contains("reboot") && !out.stderr.contains("reboot"), "{out}");
+}
+
+#[test]
+fn a_command_that_is_killed_leaves_no_directory() {
+    let ssh = r#"dir=${1#*=}; dir=${dir%/*}; test -d "$dir" && echo "$dir" >sockets; kill -9 $PPID"#;
+    let line = r#"cli cluster check web1; dir=$(cat sockets) && while test -e "$dir"; do sleep 0.1; done"#;
+    Stage::new(&[("ssh", ssh)]).run("sh", line, "").exits(0).unwrap();
+}

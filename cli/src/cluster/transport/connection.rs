@@ -66,11 +66,8 @@ impl Connection {
             }
         };
         let answer = async {
-            for chunk in line.as_bytes().chunks(CHUNK).chain(contents.chunks(CHUNK)) {
-                let sent = timeout(STALL, input.write_all(chunk)).await;
-                let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", STALL.as_secs()))?;
-                sent.map_err(|_| anyhow!("the connection is lost"))?;
-            }
+            send(input, line.as_bytes(), STALL).await?;
+            send(input, contents, STALL).await?;
             read_answer(output, request.limit()).await
         };
         let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
@@ -110,6 +107,15 @@ impl Connection {
         }
         Ok(output.stdout)
     }
+}
+
+async fn send(input: &mut ChildStdin, bytes: &[u8], stall: Duration) -> Result<()> {
+    for chunk in bytes.chunks(CHUNK) {
+        let sent = timeout(stall, input.write_all(chunk)).await;
+        let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", stall.as_secs()))?;
+        sent.map_err(|_| anyhow!("the connection is lost"))?;
+    }
+    Ok(())
 }
 
 async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
@@ -154,8 +160,10 @@ mod tests {
             assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
         }
         let mut silent = shell("exec sleep 600");
-        let Connection::Ssh { output, .. } = &mut silent else { unreachable!() };
+        let Connection::Ssh { input, output, .. } = &mut silent else { unreachable!() };
         let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has not answered"), "{error}");
+        let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();
+        assert!(error.to_string().starts_with("it has taken no data"), "{error}");
     }
 }

@@ -62,6 +62,10 @@ const END: Duration = Duration::from_secs(10);
 pub(crate) struct Ssh {
     /// Has a socket for each host, so that there is one login, whatever is run there.
     sockets: TempDir,
+    /// Removes that directory if this command is killed.
+    _cleaner: Child,
+    /// What is run as `ssh`.
+    program: PathBuf,
     /// Held while the operator is asked.
     terminal: Mutex<()>,
     /// Whom there are connections to.
@@ -126,12 +130,26 @@ impl Ssh {
             .find(|dir| dir.as_os_str().len() < MAX_SOCKET_DIR - 12);
         let sockets =
             tempfile::Builder::new().prefix("weft-").tempdir_in(dir.unwrap_or_else(|| "/tmp".into()))?;
-        Ok(Self { sockets, terminal: Mutex::default(), destinations: Mutex::default() })
+        // Its input ends with this process. In a group of its own it does not get the terminal's Ctrl-C.
+        let mut cleaner = Command::new("/bin/sh");
+        cleaner
+            .args(["-c", "read end; rm -rf \"$0\""])
+            .arg(sockets.path())
+            .process_group(0)
+            .kill_on_drop(true);
+        let cleaner = cleaner.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        Ok(Self {
+            sockets,
+            _cleaner: cleaner,
+            program: "ssh".into(),
+            terminal: Mutex::default(),
+            destinations: Mutex::default(),
+        })
     }
 
     /// `ssh` with the shared connection, and these further options.
     fn command(&self, options: &[&str], destination: &str) -> Command {
-        let mut ssh = Command::new("ssh");
+        let mut ssh = Command::new(&self.program);
         ssh.arg(format!("-oControlPath={}/%C", self.sockets.path().display()));
         ssh.args([
             "-oControlMaster=auto",
@@ -201,12 +219,12 @@ impl Ssh {
         let has_sudo = user != "0";
         let sudo = if has_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
         let (connection, root_after) = if sum == programs.cli().1 {
-            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo).await?
+            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN).await?
         } else {
             // The copy deletes itself. If it never starts, the shell does that, also when this command is gone by then.
             let copy = self.copy(destination, programs).await?;
             let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
-            let served = self.serve(destination, &script, has_sudo).await;
+            let served = self.serve(destination, &script, has_sudo, LOGIN).await;
             if served.is_err() {
                 let _ = self.script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), END).await;
             }
@@ -239,7 +257,13 @@ impl Ssh {
         path_of_copy(&self.script(destination, &script, program.into(), COPY).await?).map_err(Refusal::Host)
     }
 
-    async fn serve(&self, destination: &str, script: &str, has_sudo: bool) -> Result<(Connection, Duration)> {
+    async fn serve(
+        &self,
+        destination: &str,
+        script: &str,
+        has_sudo: bool,
+        limit: Duration,
+    ) -> Result<(Connection, Duration)> {
         let mut session = self.start(destination, script, Stdio::piped())?;
         let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
         let (mut line, mut passwords, mut asked) = (Vec::new(), 0, Instant::now());
@@ -261,7 +285,7 @@ impl Ssh {
                     input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
                     (passwords, asked) = (passwords + 1, Instant::now());
                 }
-                () = tokio::time::sleep(LOGIN.saturating_sub(asked.elapsed())) => return Err(silence(destination, LOGIN)),
+                () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(silence(destination, limit)),
             }
         }
     }
@@ -402,6 +426,22 @@ mod tests {
         }
         let said = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
         assert!(path_of_copy(said).unwrap_err().starts_with("its C library is older than glibc 2.34"));
+    }
+
+    #[tokio::test]
+    async fn a_host_that_hangs_is_given_up() {
+        let mut ssh = Ssh::new().unwrap();
+        ssh.program = ssh.sockets.path().join("ssh");
+        std::fs::write(&ssh.program, "#!/bin/sh\nprintf hello; exec sleep 600\n").unwrap();
+        std::fs::set_permissions(&ssh.program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let limit = Duration::from_millis(50);
+        let login = ssh.script("web1", "true", Stdio::null(), limit).await.unwrap_err().to_string();
+        let endless = File::open("/dev/zero").unwrap();
+        let copy = ssh.script("web1", "cat", endless.into(), limit).await.unwrap_err().to_string();
+        let root = ssh.serve("web1", "true", true, limit).await.err().unwrap().to_string();
+        for why in [login, copy, root] {
+            assert!(why.starts_with("no answer after") && why.ends_with("Try: ssh web1 true"), "{why}");
+        }
     }
 
     #[test]
