@@ -48,7 +48,9 @@ struct ApiServer {
 impl ApiServer {
     fn parse(text: &str) -> Result<ApiServer, String> {
         const FORM: &str = "write https://HOST or https://HOST:PORT, as in https://lb.example:6443";
-        let Some(("https", address, path)) = url::parts(text) else { return Err(FORM.to_owned()) };
+        // Clients would speak plain HTTP to an address without a scheme.
+        let text = &if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+        let Some(("https" | "http", address, path)) = url::parts(text) else { return Err(FORM.to_owned()) };
         let is_plain =
             |text: &str, signs: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c));
         if !is_plain(address, "-._:[]") || address.ends_with(':') || !is_plain(path, "-._~/") {
@@ -56,7 +58,7 @@ impl ApiServer {
         }
         let address = HostPort::parse(address).map_err(|error| format!("{error}: {FORM}"))?;
         let host = Host::parse(address.host()).map_err(|error| error.to_string())?;
-        Ok(ApiServer { url: text.to_owned(), host })
+        Ok(ApiServer { url: text.clone(), host })
     }
 
     /// The one that is given; or that of an earlier run, if the hosts are those of that run too; or the first host.
@@ -189,17 +191,18 @@ mod tests {
             ("https://lb.example:6443", "lb.example"),
             ("https://lb.example/clusters/a", "lb.example"),
             ("https://[fd00::1]:6443/", "fd00::1"),
+            ("http://127.0.0.1:8001", "127.0.0.1"),
         ] {
             assert_eq!(
                 ApiServer::parse(url),
                 Ok(ApiServer { url: url.to_owned(), host: Host::parse(host).unwrap() })
             );
         }
+        assert_eq!(ApiServer::parse("lb:6443").unwrap().url, "https://lb:6443");
         let injected = "https://10.0.0.1:6443\n    insecure-skip-tls-verify: true";
         for wrong in [
             injected,
-            "lb:6443",
-            "http://lb",
+            "ftp://lb",
             "https://",
             "https://lb:",
             "https://lb:x",

@@ -1,3 +1,5 @@
+//! Which keys and leases a node may read and write, request by request.
+
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use etcd_proto::etcdserverpb::RequestOp;
