@@ -1,6 +1,7 @@
 //! The package and `cli cluster` on Debian machines that boot, and backends that need another kernel.
 
 mod docker_settings;
+mod image;
 mod install_guide;
 mod kernel_modules;
 mod package;
