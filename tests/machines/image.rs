@@ -49,7 +49,10 @@ accepts legacy 10.2.0.0/16
 
 fn make(out: &Path) -> Result<PathBuf> {
     let mut image = Command::new(format!("{PACKAGING}/image"));
-    image.arg(programs::directory()?).arg(out).env("WEFT_IMAGE_PACKAGES", prepared::directory("image-packages")?);
+    image
+        .arg(programs::directory()?)
+        .arg(out)
+        .env("WEFT_IMAGE_PACKAGES", prepared::directory("image-packages")?);
     Ok(command::run_with(&mut image, b"", LIMIT)?.ok()?.trim_end().into())
 }
 
@@ -58,7 +61,10 @@ fn the_image_is_reproducible_and_runs_in_containerd() -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     let manifest = std::fs::read_to_string(format!("{PACKAGING}/kube-weft.yml"))?;
     for line in manifest.lines().filter(|line| line.contains("image:")) {
-        ensure!(line.ends_with(&format!(" localhost/weft:{version}")), "kube-weft.yml names another image: {line}");
+        ensure!(
+            line.ends_with(&format!(" localhost/weft:{version}")),
+            "kube-weft.yml names another image: {line}"
+        );
     }
     let dir = tempfile::tempdir()?;
     let archive = make(dir.path())?;

@@ -1,8 +1,21 @@
 //! Kernel parameters under `/proc/sys`, for the network namespace of this process.
 
-use std::{fs, io};
+use std::fs;
+use std::io::{self, Write as _};
 
 use crate::types::Family;
+
+/// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a manifest that lets overlayd change
+/// parameters mounts `/proc/sys/net` below `/host`.
+fn write(path: &str, value: &str) -> io::Result<()> {
+    match fs::write(path, value) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            let file = fs::OpenOptions::new().write(true).open(format!("/host{path}"));
+            file.and_then(|mut file| file.write_all(value.as_bytes())).map_err(|_| error)
+        }
+        outcome => outcome,
+    }
+}
 
 /// The parameter that lets the kernel forward packets of this family.
 pub fn forwarding(family: Family) -> &'static str {
@@ -46,7 +59,7 @@ pub fn shows_next_hops() -> bool {
 /// # Errors
 /// When the parameter cannot be written; a kernel without IPv6 does not have it.
 pub fn ignore_router_advertisements(device: &str) -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
+    write(&format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
 }
 
 /// Whether `device` acts as an IPv6 router's, and by default ignores other routers. `None` when that cannot be read.
@@ -63,7 +76,7 @@ pub fn keep_router_advertisements(device: &str) -> io::Result<bool> {
     let path = format!("/proc/sys/net/ipv6/conf/{device}/accept_ra");
     let is_default = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "1");
     if is_default {
-        fs::write(&path, "2")?;
+        write(&path, "2")?;
     }
     Ok(is_default)
 }
@@ -73,7 +86,7 @@ pub fn keep_router_advertisements(device: &str) -> io::Result<bool> {
 /// # Errors
 /// As [`ignore_router_advertisements`].
 pub fn no_ipv6(device: &str) -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
+    write(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
 }
 
 /// Lets packets in from `device` that have an address of this host as source.
@@ -81,7 +94,7 @@ pub fn no_ipv6(device: &str) -> io::Result<()> {
 /// # Errors
 /// When the parameter cannot be written.
 pub fn accept_local(device: &str) -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
+    write(&format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
 
 /// Has connection tracking bear with TCP connections of which it sees a packet now and then. Returns what it has changed.
@@ -101,7 +114,7 @@ pub fn track_sampled_connections() -> Result<Vec<String>, String> {
     let too_low = least.into_iter().filter(|(name, least)| read(name).is_some_and(|now| now < *least));
     let raise = |(name, value): (&'static str, u64)| {
         let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
-        match fs::write(path(name), value.to_string()) {
+        match write(&path(name), &value.to_string()) {
             Ok(()) => Ok(setting),
             Err(error) => Err(format!("overlayd cannot set {setting} ({error}): set it with sysctl")),
         }
