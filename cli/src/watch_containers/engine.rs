@@ -78,11 +78,14 @@ impl Follower<'_> {
                 self.report(false);
             }
             tokio::select! {
-                Some(line) = OptionFuture::from(events.as_mut().map(Lines::next)) => match line {
-                    Ok(line) => queue.changed.extend(engine::concerned(&line)),
-                    // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
-                    Err(_) => (events, pause) = (None, SECOND_LISTING),
-                },
+                Some(line) = OptionFuture::from(events.as_mut().map(Lines::next)) => {
+                    if let Ok(line) = line {
+                        queue.changed.extend(engine::concerned(&line));
+                    } else {
+                        // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
+                        (events, pause) = (None, SECOND_LISTING);
+                    }
+                }
                 Some((id, answer)) = inspections.next() => {
                     queue.started.remove(&id);
                     has_changed |= self.note(id, answer)?;

@@ -7,6 +7,7 @@
 //! run --name side --network container:cache, and the same after `kill`
 //! compose up: project shop, service db with a health check, in the networks default and weft, there with the alias Orders
 //! ```
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 use serde_json::{Value, json};
 
