@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
 //! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own |
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
@@ -42,7 +43,7 @@ pub enum NodeRefusal {
     Request,
     #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
     Read,
-    #[error("a node's certificate may only write the subnet and the reports of its own host")]
+    #[error("a node's certificate may only write the subnet and the reports of its own host, and its containers' names")]
     Write,
     #[error(
         "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
@@ -68,6 +69,8 @@ enum NodeKey<'a> {
     Subnet,
     /// With the subnet of the host that it is about.
     Report(&'a str),
+    /// With the name of its host's subnet, as that is below `subnets`.
+    Names(&'a str),
     Request,
     Results,
     Refused(&'a str),
@@ -86,6 +89,7 @@ impl<'a> NodeKey<'a> {
             ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
                 Some(NodeKey::Report(subnet))
             }
+            ["names", subnet] | ["names", subnet, _] => Some(NodeKey::Names(subnet)),
             ["mesh", "requests", _] => Some(NodeKey::Request),
             ["mesh", "results", _] => Some(NodeKey::Results),
             ["refused", address] => Some(NodeKey::Refused(address)),
@@ -187,6 +191,7 @@ impl Node<'_> {
                     return Err(NodeRefusal::Write);
                 }
             }
+            NodeKey::Names(subnet) => self.check_names(subnet, keyspace)?,
             NodeKey::Refused(address) => {
                 self.check_address(address.parse().map_err(|_| NodeRefusal::Write)?)?;
             }
@@ -208,9 +213,20 @@ impl Node<'_> {
         let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
         match named.and_then(NodeKey::parse) {
             Some(NodeKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
+            Some(NodeKey::Names(subnet)) if range_end.is_empty() => self.check_names(subnet, keyspace),
             Some(NodeKey::Request | NodeKey::Results) => Ok(()),
             _ => Err(NodeRefusal::Write),
         }
+    }
+
+    /// Checks that this node has a subnet by exactly this name: readers take the addresses that it may publish from the name.
+    fn check_names(self, name: &str, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let key = format!("{NETWORK}/subnets/{name}");
+        // All hosts without IPv4 have the same first half.
+        let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
+        let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
+        let may = is_own(read(keyspace, key.into(), Bytes::new())?.first()) && is_own(holder(subnet, keyspace)?.as_ref());
+        may.then_some(()).ok_or(NodeRefusal::Write)
     }
 
     /// Checks that the key of a subnet will be this node's or absent if the comparisons hold.

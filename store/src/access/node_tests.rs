@@ -192,3 +192,37 @@ fn a_node_takes_over_its_subnet_and_keeps_it_at_other_addresses() {
         assert_eq!(ask(at(&one, 9), &mut keyspace, txn.clone()), Ok(true), "{txn:?}");
     }
 }
+
+#[test]
+fn a_node_publishes_names_for_its_own_subnet_only() {
+    let (mut keyspace, [own, others]) = keyspace();
+    let (one, two) = (host(1), host(2));
+    for (node, value, lease, name) in [
+        (at(&two, 2), OTHERS, others, "subnets/172.17.2.0-24"),
+        (at(&two, 2), OTHERS, others, "subnets/0.0.0.0-0&fd00:2::-64"),
+        (at(&one, 1), OWN, own, "subnets/172.17.1.0-24&fd00:1::-64"),
+        (at(&one, 1), OWN, own, "subnets/0.0.0.0-0&fd00:3::-64"),
+        (at(&one, 1), OWN, own, "subnets/172.17.2.0-24&fd00:4::-64"),
+    ] {
+        assert_eq!(ask(node, &mut keyspace, when(name, 0, put(name, value, lease))), Ok(true));
+    }
+    for (name, may) in [
+        ("names/172.17.1.0-24&fd00:1::-64", true),
+        ("names/172.17.1.0-24&fd00:1::-64/abc", true),
+        ("names/0.0.0.0-0&fd00:3::-64/abc", true),
+        ("names/172.17.1.0-24&fd00:1::-64/abc/d", false),
+        ("names/172.17.1.0-24&fd00:2::-64/abc", false),
+        ("names/0.0.0.0-0&fd00:2::-64/abc", false),
+        ("names/172.17.2.0-24/abc", false),
+        ("names/172.17.2.0-24&fd00:4::-64/abc", false),
+        ("names/172.17.9.0-24/abc", false),
+    ] {
+        for op in [put(name, "{}", own), delete(name, "")] {
+            assert_eq!(ask(at(&one, 1), &mut keyspace, always(op)).is_ok(), may, "{name}");
+        }
+    }
+    let name = "names/172.17.1.0-24&fd00:1::-64";
+    for op in [put(name, "{}", 0), put(name, "{}", others), delete(name, "names0")] {
+        assert!(ask(at(&one, 1), &mut keyspace, always(op)).is_err());
+    }
+}
