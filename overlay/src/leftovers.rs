@@ -38,6 +38,7 @@ pub async fn remove(
         ip_masq: false,
         forward: false,
         docker: false,
+        dns: false,
     };
     if let Some(firewall) = Firewall::find(nothing, Some(network), prefer_nft) {
         firewall.remove().await;

@@ -19,6 +19,7 @@
 //! | [`mesh`], [`probe`] | the probes of `cli ping-mesh` |
 //! | `diagnosis` | says why probes were lost, from what the kernel traces and counts |
 //! | [`containers`] | the list of this host's containers, and their names |
+//! | [`names`] | publishes this host's containers, and answers DNS queries for those of all hosts |
 //! | [`node_report`] | what this node tells `cli health` |
 //! | [`runtime`] | what makes each container runtime take a new subnet or MTU |
 //! | [`health`] | the health port, with the metrics |
@@ -53,6 +54,7 @@ pub mod masq;
 pub mod mesh;
 mod metrics;
 mod mutex;
+pub mod names;
 pub mod net;
 pub mod netconf;
 pub mod networks;

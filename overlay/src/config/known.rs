@@ -96,6 +96,30 @@ pub const FLAGS: &[Flag] = &[
         "60",
         "minutes before expiry at which the lease is renewed (1 to 1439)",
     ),
+    flag(
+        "names",
+        Kind::Bool,
+        "false",
+        "publish this host's containers, and answer DNS queries at the subnet's first address",
+    ),
+    flag(
+        "containers-file",
+        Kind::Value,
+        crate::containers::file::DEFAULT_PATH,
+        "with -names: the list that `cli watch-containers` writes",
+    ),
+    flag(
+        "names-resolv-conf",
+        Kind::Value,
+        "/etc/resolv.conf",
+        "with -names: the file with the name servers for all other names",
+    ),
+    flag(
+        "names-upstream",
+        Kind::List,
+        "",
+        "with -names: name server to ask instead of those, as 10.0.0.2 or 10.0.0.2:5353; repeatable",
+    ),
     flag("healthz-ip", Kind::Value, "0.0.0.0", "address of the health server"),
     flag("healthz-port", Kind::Value, "0", "TCP port of the health server; 0 is off"),
     flag(

@@ -19,10 +19,12 @@ use store_client::TlsFiles;
 
 mod datapath;
 mod known;
+mod names;
 
 pub use datapath::DatapathOptions;
 pub use known::FLAGS;
 use known::{REFUSED, asks_for_nothing, flag};
+pub use names::NamesOptions;
 
 use crate::iface::public_ip_flag;
 use crate::types::Family;
@@ -69,6 +71,8 @@ pub struct Config {
     /// Where the health server listens, if it does.
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
+    /// How containers get names, if they do.
+    pub names: Option<NamesOptions>,
     /// Where the status socket is, if there is one.
     pub status_socket: Option<PathBuf>,
     pub log_level: tracing::Level,
@@ -251,6 +255,7 @@ fn check(parsed: &Parsed) -> Result<Config, UsageError> {
         renew_margin: Duration::from_secs(margin_min * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
+        names: names::options(parsed)?,
         status_socket: datapath::status_socket(parsed),
         log_level,
         log_format,

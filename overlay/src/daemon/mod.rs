@@ -38,7 +38,7 @@ mod upkeep;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 pub use self::error::DaemonError;
 use self::network_config::read_config;
@@ -46,6 +46,8 @@ use self::start::start;
 pub use self::tunnel_filter::set_saved_filter;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
+use crate::datapath::kernel::left;
+use crate::names::Names;
 use crate::node_report::{ENDED, STOPPED};
 use crate::recent_warnings;
 use crate::service_manager::tell;
@@ -55,10 +57,17 @@ use crate::service_manager::tell;
 /// # Errors
 /// Whatever makes it impossible to go on. The text names the flag, key or device and what to do.
 pub async fn run(config: Config) -> Result<(), DaemonError> {
-    let waiting = Waiting::inherited();
+    // Before any other program is started, which would inherit the files.
+    let mut files = left::inherited().unwrap_or_else(|error| {
+        debug!("the files of the service manager cannot be used: {error}");
+        Vec::new()
+    });
+    let waiting = Waiting::inherited(&mut files);
+    let names = Names::start(&config, &mut files);
+    drop(files);
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
     let outcome = tokio::select! {
-        outcome = start_anew_when_moved(&config, &waiting) => outcome,
+        outcome = start_anew_when_moved(&config, &waiting, names.as_ref()) => outcome,
         name = stop.wait() => {
             info!(signal = name, "shutdownHandler sent cancel signal...");
             Ok(())
@@ -69,6 +78,9 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     let _ = tell(&[NotifyState::Stopping], &[]);
     let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
     last_report::leave(&config, why).await;
+    if let Some(names) = names {
+        names.stop().await;
+    }
     if outcome.is_ok() {
         info!("Exiting cleanly...");
     }
@@ -94,7 +106,11 @@ impl Stop {
     }
 }
 
-async fn start_anew_when_moved(config: &Config, waiting: &[Waiting; 2]) -> Result<(), DaemonError> {
+async fn start_anew_when_moved(
+    config: &Config,
+    waiting: &[Waiting; 2],
+    names: Option<&Names>,
+) -> Result<(), DaemonError> {
     let mut has_moved = false;
     // The device goes with its interface. With the same VTEP address the next one belongs to the same lease.
     let mut mac = rand::random();
@@ -102,7 +118,7 @@ async fn start_anew_when_moved(config: &Config, waiting: &[Waiting; 2]) -> Resul
         // Dropped, and with it every task, when a signal cancels this.
         let mut tasks = JoinSet::new();
         recent_warnings::withdraw_lasting();
-        let outcome = Box::pin(start(config, waiting, has_moved, &mut mac, &mut tasks)).await;
+        let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, &mut tasks)).await;
         // Waits until their sockets are closed, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {

@@ -181,6 +181,7 @@ pub(super) async fn keep_rules(
             forward: config.forward_rules,
             // These would let in from the uplink what only the tunnel may bring.
             docker: config.docker_forward_rules && routing != Routing::Tunnel,
+            dns: config.names.is_some() && network == last.network,
         };
         if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
             tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(grounds).1));

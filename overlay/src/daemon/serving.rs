@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use store_client::v3::Client;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::info;
@@ -22,6 +23,7 @@ use crate::endpoint::Endpoint;
 use crate::file::write_atomically;
 use crate::lease::peers::ThisHost;
 use crate::leftovers;
+use crate::names::{self, Names};
 use crate::net::netlink::Netlink;
 use crate::net::notifications::watch_kernel;
 use crate::net::sysctl;
@@ -48,6 +50,19 @@ pub(super) struct Node {
     env: SubnetEnv,
     /// What the status socket and `/metrics` report.
     pub(super) source: Arc<dyn Source>,
+}
+
+impl Node {
+    /// Publishes this host's containers, and follows those of its peers.
+    pub(super) fn share_names(
+        &self,
+        names: &Names,
+        client: Client,
+        prefix: &str,
+    ) -> impl Future<Output = ()> + use<> {
+        let peers = self.probed.iter().map(|context| context.targets.clone()).collect();
+        names.share(client, prefix.to_owned(), self.name.clone(), peers)
+    }
 }
 
 impl Start<'_> {
@@ -102,7 +117,7 @@ impl Start<'_> {
     /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will have.
     pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
-        write_atomically(file, &env.render())
+        write_atomically(file, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
@@ -157,7 +172,7 @@ impl Start<'_> {
         };
         tasks.spawn(reporter.serve(is_asked));
 
-        let saver = Saver::new(config, env.render(), endpoint.public_ip);
+        let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {
             upkeep,
             own: name,
@@ -168,6 +183,12 @@ impl Start<'_> {
             saver,
             is_listed: false,
         })
+    }
+
+    /// The text of `subnet.env`.
+    fn render(&self, env: &SubnetEnv) -> String {
+        let dns = format!("{}={}\n", names::ENV_VARIABLE, names::server_address(env.subnet));
+        env.render() + if self.config.names.is_some() { &dns } else { "" }
     }
 
     /// What probes and reports say of this host, for each family.

@@ -60,6 +60,7 @@ impl SettingUp<'_> {
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
             docker: config.docker_forward_rules,
+            dns: config.names.is_some() && us.network == network.network,
         };
         let (targets, known_targets) = watch::channel(None);
         let (grounds, known_grounds) = watch::channel(BasisChoice::of(surroundings.networks(), own));

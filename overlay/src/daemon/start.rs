@@ -25,6 +25,7 @@ use crate::endpoint::Endpoint;
 use crate::file::read;
 use crate::health::Health;
 use crate::iface::External;
+use crate::names::Names;
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
 use crate::registry::Registry;
@@ -59,6 +60,7 @@ pub(super) struct Start<'a> {
 pub(super) async fn start(
     config: &Config,
     waiting: &[Waiting; 2],
+    names: Option<&Names>,
     has_moved: bool,
     mac: &mut [u8; 6],
     tasks: &mut JoinSet<()>,
@@ -93,6 +95,9 @@ pub(super) async fn start(
     // Dropped with everything else, and its socket with it.
     let _status = status.map(|status| status.serve(Arc::clone(&node.source)));
 
+    if let Some(names) = names {
+        tasks.spawn(node.share_names(names, client, start.registry.prefix()));
+    }
     let main_loop = start.serve(node, &bridge, ready, is_ready, tasks)?;
     Err(main_loop.run().await)
 }

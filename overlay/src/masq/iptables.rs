@@ -190,7 +190,7 @@ impl ChainRules {
 pub enum Stale {
     /// Those for POSTROUTING and FORWARD of these networks, whatever subnet and device they name.
     OfNetworks(Vec<Subnet>),
-    /// Those for DOCKER-USER and raw PREROUTING.
+    /// Those for DOCKER-USER, raw PREROUTING and INPUT.
     Entries(Vec<Subnet>),
 }
 

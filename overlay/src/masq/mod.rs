@@ -24,8 +24,9 @@
 //! | | | `-s N -i D -j ACCEPT` |
 //! | | | `-d N -o D -j ACCEPT` |
 //! | filter DOCKER-USER, raw PREROUTING | `-s N -d S -i D -j ACCEPT` | the same |
+//! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
-//! Where packets come from hosts in the same LAN without a tunnel, the last one is there for the uplink, too. If there is no tunnel at all, D is the
+//! Where packets come from hosts in the same LAN without a tunnel, the one for DOCKER-USER is there for the uplink, too. If there is no tunnel at all, D is the
 //! uplink, where the LAN's packets are as well. So the second set has no rules for `-i D` and `-o D` then, and what containers send leaves with
 //! this host's address.
 //!
@@ -53,6 +54,7 @@
 //! Departures: flannel v0.10 leaves the `-d S` rule of an earlier subnet, the rules of an earlier network, and all
 //! rules when `-ip-masq` is taken away; overlayd removes them. It also restores the order of its rules.
 
+use crate::names;
 use crate::networks::is_overlay_device;
 use crate::types::{DeviceName, Subnet, Vni};
 
@@ -68,10 +70,11 @@ pub mod nftables;
 pub(crate) mod tests;
 pub mod tunnel_only;
 
-use self::basis::{Basis, marked};
+use self::basis::{Basis, lets_in, marked};
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each turns a set of rules on")]
 pub struct FirewallConfig {
     pub network: Subnet,
     pub subnet: Subnet,
@@ -88,6 +91,8 @@ pub struct FirewallConfig {
     pub forward: bool,
     /// Whether to accept it also where dockerd would drop it.
     pub docker: bool,
+    /// Whether to accept DNS queries for [`crate::names`], which decides itself whom it answers.
+    pub dns: bool,
 }
 
 impl FirewallConfig {
@@ -105,6 +110,13 @@ impl FirewallConfig {
             if is_overlay_device(device.as_str()) { rule } else { marked(*network, &rule) }
         };
         self.entries().map(rule).collect()
+    }
+
+    fn dns_rules(&self) -> Vec<String> {
+        let address = Subnet::host(names::server_address(self.subnet));
+        let rule =
+            |protocol| format!("-d {address} -p {protocol} -m {protocol} --dport {} -j ACCEPT", names::PORT);
+        ["udp", "tcp"].map(|protocol| marked(self.network, &rule(protocol))).into()
     }
 }
 
@@ -147,6 +159,11 @@ pub fn chains(
     }
     if drops {
         chains.push(entry("raw", "PREROUTING", Position::BeforeDropsTo(subnet), wanted.docker));
+    }
+    let is_ours = |rule: &&str| networks.iter().any(|network| lets_in(*network, rule));
+    if wanted.dns || filter.rules("INPUT").iter().any(is_ours) {
+        let input = chain("filter", "INPUT", Position::BeforeBarrier, wanted.dns.then(|| wanted.dns_rules()));
+        chains.push(ChainRules { stale: Stale::Entries(networks.clone()), ..input });
     }
     chains
 }

@@ -31,6 +31,7 @@ pub(crate) fn wanted(subnet: &str) -> FirewallConfig {
         ip_masq: true,
         forward: true,
         docker: true,
+        dns: false,
     }
 }
 
@@ -294,4 +295,18 @@ proptest! {
         prop_assert!(rules[..barrier].iter().filter(|r| ours.contains(r)).count() == 2);
         prop_assert_eq!(rest, others);
     }
+}
+
+#[test]
+fn dns_queries_are_accepted_before_a_firewall_rejects_them() {
+    let settled = |wanted: &FirewallConfig, text: &str| settle(wanted, "filter", text, text);
+    let off = FirewallConfig { forward: false, ..wanted("172.17.71.0/24") };
+    let before = "-P INPUT ACCEPT\n-A INPUT -j REJECT\n";
+    let on = settled(&FirewallConfig { dns: true, ..off }, before);
+    let lines: Vec<&str> = on.lines().collect();
+    assert!(lines[1].starts_with("-A INPUT -d 172.17.71.1/32 -p udp -m udp --dport 53 "), "{on}");
+    assert!(lines[2].contains(" -p tcp ") && lines[3] == "-A INPUT -j REJECT", "{on}");
+    let moved = FirewallConfig { dns: true, subnet: "172.17.72.0/24".parse().unwrap(), ..off };
+    assert_eq!(settled(&moved, &on), on.replace(".71.1/", ".72.1/"));
+    assert_eq!(settled(&off, &on), before);
 }

@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 use rtnetlink::LinkUnspec;
 
-use super::decode::{interface, link_state};
+use super::decode::{interface, link_state, local_address};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
 use crate::node_report::Containers;
@@ -46,6 +47,30 @@ impl Netlink {
             }
         }
         Ok(bridges)
+    }
+
+    /// The host's own addresses, and the networks of the bridges that have only containers behind them, in both families.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn local_networks(&self) -> Result<Vec<Subnet>, NetlinkError> {
+        let links = self.links().await?;
+        let has_only_containers = |bridge: &u32| {
+            links
+                .iter()
+                .filter(|link| is_port_of(link, *bridge))
+                .all(|port| kind(port) == Some(&InfoKind::Veth))
+        };
+        let bridges: Vec<u32> =
+            links.iter().filter_map(bridge).map(|it| it.index).filter(has_only_containers).collect();
+        let addresses = self.addresses().await?;
+        let network = |message: &AddressMessage| {
+            let (address, len) = local_address(message)?;
+            // Every link has the same link-local network.
+            let is_of_containers = bridges.contains(&message.header.index) && !is_made_by_itself(address);
+            if is_of_containers { Subnet::containing(address, len) } else { Some(Subnet::host(address)) }
+        };
+        Ok(addresses.iter().filter_map(network).collect())
     }
 
     /// The bridge `name` and its containers, if there is one.

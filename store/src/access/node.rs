@@ -43,7 +43,9 @@ pub enum NodeRefusal {
     Request,
     #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
     Read,
-    #[error("a node's certificate may only write the subnet and the reports of its own host, and its containers' names")]
+    #[error(
+        "a node's certificate may only write the subnet and the reports of its own host, and its containers' names"
+    )]
     Write,
     #[error(
         "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
@@ -225,7 +227,8 @@ impl Node<'_> {
         // All hosts without IPv4 have the same first half.
         let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
         let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
-        let may = is_own(read(keyspace, key.into(), Bytes::new())?.first()) && is_own(holder(subnet, keyspace)?.as_ref());
+        let may = is_own(read(keyspace, key.into(), Bytes::new())?.first())
+            && is_own(holder(subnet, keyspace)?.as_ref());
         may.then_some(()).ok_or(NodeRefusal::Write)
     }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use sd_notify::NotifyState::Custom;
 use tracing::{debug, info};
 
-use crate::datapath::kernel::{left, wait};
+use crate::datapath::kernel::wait;
 use crate::mutex::lock;
 use crate::service_manager::{self, tell};
 
@@ -63,14 +63,9 @@ struct Left {
 }
 
 impl Waiting {
-    /// What each data path of the process before this one has left. To be called before any other program is started, which would inherit
-    /// the files.
-    pub fn inherited() -> [Self; 2] {
-        let mut files = left::inherited().unwrap_or_else(|error| {
-            debug!("the files of the service manager cannot be used: {error}");
-            Vec::new()
-        });
-        NAMES.map(|names| Self::of(names, &mut files))
+    /// What each data path of the process before this one has left among the service manager's `files`.
+    pub fn inherited(files: &mut Vec<(OwnedFd, String)>) -> [Self; 2] {
+        NAMES.map(|names| Self::of(names, files))
     }
 
     /// With those of `files` that have these names.

@@ -69,7 +69,8 @@ fn unix_inode(table: &str, name: &str) -> Option<u64> {
     named.find_map(|row| row.get(6)?.parse().ok().filter(|inode| *inode != 0))
 }
 
-fn of_inode(inode: u64) -> SocketHolder {
+/// The holder of the socket with this inode.
+pub(crate) fn of_inode(inode: u64) -> SocketHolder {
     let target = format!("socket:[{inode}]");
     let Ok(processes) = fs::read_dir("/proc") else { return SocketHolder::Unknown };
     let ids = processes.flatten().filter_map(|process| process.file_name().to_str()?.parse::<u32>().ok());

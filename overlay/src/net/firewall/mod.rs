@@ -281,7 +281,13 @@ impl Firewall {
                 }
             }
             Tool::Iptables(path) => {
-                let nothing = FirewallConfig { ip_masq: false, forward: false, docker: false, ..self.wanted };
+                let nothing = FirewallConfig {
+                    ip_masq: false,
+                    forward: false,
+                    docker: false,
+                    dns: false,
+                    ..self.wanted
+                };
                 if let Err(error) = check_iptables(path, &nothing, self.previous, true).await {
                     debug!(%error, "the rules of iptables cannot be removed");
                 }

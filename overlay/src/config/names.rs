@@ -1,0 +1,43 @@
+//! The flags for the names of containers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use flags::Parsed;
+
+use super::{UsageError, text, value};
+use crate::names::PORT;
+use crate::names::resolvers::MOST_SERVERS;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamesOptions {
+    /// The list of this host's containers.
+    pub containers_file: PathBuf,
+    /// The file with the host's name servers and search domains.
+    pub resolv_conf: PathBuf,
+    /// The name servers to ask instead of those, if there are any.
+    pub upstream: Vec<SocketAddr>,
+}
+
+/// `None` without `-names`.
+pub(super) fn options(parsed: &Parsed) -> Result<Option<NamesOptions>, UsageError> {
+    const UPSTREAM: &str = "names-upstream";
+    let server = |given: &str| {
+        let server = given.parse().or_else(|_| given.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
+        let server = server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified());
+        server.ok_or_else(|| {
+            value(UPSTREAM, given, "must be the address of a name server, as 10.0.0.2 or 10.0.0.2:5353")
+        })
+    };
+    let given = parsed.values(UPSTREAM);
+    let servers = given.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|it| !it.is_empty());
+    let upstream = servers.map(server).collect::<Result<Vec<_>, _>>()?;
+    if upstream.len() > MOST_SERVERS {
+        return Err(value(UPSTREAM, &given.join(","), &format!("takes at most {MOST_SERVERS} name servers")));
+    }
+    Ok(parsed.bool("names").then(|| NamesOptions {
+        containers_file: text(parsed, "containers-file").into(),
+        resolv_conf: text(parsed, "names-resolv-conf").into(),
+        upstream,
+    }))
+}

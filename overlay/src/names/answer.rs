@@ -1,0 +1,95 @@
+//! Decides which queries are answered from the table, and which go to the host's name servers. No I/O.
+//!
+//! | name | in the table | not in it |
+//! |---|---|---|
+//! | in the zone | its addresses | NXDOMAIN |
+//! | one word, or a Compose service such as `db.shop` | its addresses | forwarded |
+//! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
+//! | a reversed address | its container's name | forwarded |
+//!
+//! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records.
+
+use std::net::IpAddr;
+
+use simple_dns::{RCODE, TYPE};
+
+use super::ZONE;
+use super::message::{Query, code};
+use super::table::Table;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    Reply(Vec<u8>),
+    Forward(Fallback),
+}
+
+/// Our replies for when the host's name servers do not help.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fallback {
+    /// Instead of their NXDOMAIN.
+    if_unknown: Option<Vec<u8>>,
+    /// If all of them fail or are silent.
+    if_failed: Vec<u8>,
+}
+
+impl Fallback {
+    /// The reply for the client, given that of a name server.
+    pub fn choose(self, forwarded: Option<Vec<u8>>) -> Vec<u8> {
+        match (forwarded, self.if_unknown) {
+            (None, _) => self.if_failed,
+            (Some(reply), Some(ours)) if code(&reply) == RCODE::NameError => ours,
+            (Some(reply), _) => reply,
+        }
+    }
+}
+
+/// What to do about a query from the address `client`. `search` are the host's search domains, which its containers have too.
+pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
+    let forward = |if_failed| {
+        Decision::Forward(Fallback { if_unknown: None, if_failed: query.reply_with_code(if_failed) })
+    };
+    let name = query.name.as_str();
+    let in_zone = below(name, ZONE);
+    if name == ZONE || in_zone.is_some() && !query.is_internet() {
+        return Decision::Reply(query.reply_with_code(RCODE::NoError));
+    }
+    if !query.is_internet() {
+        return forward(RCODE::ServerFailure);
+    }
+    if let Some(container) = query.reversed_address().and_then(|address| table.name_of(address)) {
+        return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
+    }
+    let is_one_word = !name.contains('.');
+    if let Some(found) = table.lookup(in_zone.unwrap_or(name), client) {
+        let reply = query.reply_with_addresses(&found.addresses);
+        if in_zone.is_some() || is_one_word || found.is_service {
+            return Decision::Reply(reply);
+        }
+        return Decision::Forward(Fallback { if_unknown: Some(reply.clone()), if_failed: reply });
+    }
+    let absent = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
+    if in_zone.is_some() {
+        return Decision::Reply(query.reply_with_code(absent));
+    }
+    // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
+    let is_searching =
+        search.iter().filter_map(|domain| below(name, domain)).any(|it| table.lookup(it, client).is_some());
+    // systemd-resolved fails for any single word, where a name server would not know it.
+    let is_stopped = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA));
+    forward(match (is_searching, is_stopped) {
+        (true, _) => RCODE::NameError,
+        (false, true) => absent,
+        (false, false) => RCODE::ServerFailure,
+    })
+}
+
+/// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.
+pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
+    let name = below(&query.name, ZONE).unwrap_or(&query.name);
+    !name.contains('.') && table.depends_on_unknown_client(name, client)
+}
+
+/// What `name` has before `domain`.
+fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    name.strip_suffix(domain)?.strip_suffix('.')
+}

@@ -1,0 +1,154 @@
+//! Opens the sockets of the DNS server, and has systemd keep them, so that queries wait in them while overlayd restarts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::message::Transport;
+use super::port_holder;
+use super::server::Server;
+use crate::repeated_warning::Troubles;
+use crate::service_manager;
+
+/// How often a port that is taken is tried again.
+const RETRY: Duration = Duration::from_secs(2);
+const BACKLOG: i32 = 128;
+
+/// The socket of one transport.
+#[derive(Debug)]
+pub(super) struct Listener {
+    transport: Transport,
+    /// That of the process before this one.
+    inherited: Option<Socket>,
+    /// Whether the service manager may have one.
+    is_kept: bool,
+    address: Option<SocketAddr>,
+    task: JoinSet<()>,
+    /// When to try again, and why that is needed.
+    failure: Option<(Instant, io::ErrorKind)>,
+    trouble: Troubles,
+}
+
+impl Listener {
+    /// Takes its socket from the service manager's `files`, if it is among them.
+    pub(super) fn new(transport: Transport, files: &mut Vec<(OwnedFd, String)>) -> Self {
+        let ours = files.extract_if(.., |(_, name)| name == kept_name(transport));
+        let inherited = ours.map(|(file, _)| Socket::from(file)).last();
+        let is_kept = inherited.is_some();
+        Self {
+            transport,
+            inherited,
+            is_kept,
+            address: None,
+            task: JoinSet::new(),
+            failure: None,
+            trouble: Troubles::default(),
+        }
+    }
+
+    /// Gives up the port.
+    pub(super) fn close(&mut self) {
+        (self.inherited, self.address, self.failure, self.task) = (None, None, None, JoinSet::new());
+        self.trouble.set(None);
+        if std::mem::take(&mut self.is_kept) {
+            service_manager::close(kept_name(self.transport));
+        }
+    }
+
+    /// Has `server` answer at this address, and no longer at another. To be called again and again: a failure is a complaint until then.
+    pub(super) fn listen(&mut self, address: SocketAddr, server: &Arc<Server>) {
+        let is_there = |socket: &Socket| socket.local_addr().is_ok_and(|at| at.as_socket() == Some(address));
+        let inherited = self.inherited.take().filter(is_there);
+        if self.address != Some(address) && inherited.is_none() {
+            self.close();
+        }
+        self.address = Some(address);
+        if !self.task.is_empty() || self.failure.is_some_and(|(retry, _)| Instant::now() < retry) {
+            return;
+        }
+        let protocol = protocol(self.transport);
+        match inherited.map_or_else(|| self.bind(address), Ok).and_then(|socket| self.serve(socket, server)) {
+            Ok(()) => {
+                info!("answering DNS queries at {address} ({protocol})");
+                self.failure = None;
+                self.trouble.set(None);
+            }
+            Err(error) => {
+                let before = self.failure.replace((Instant::now() + RETRY, error.kind()));
+                if before.is_none_or(|(_, kind)| kind != error.kind()) {
+                    self.trouble.set([self.explain(address, &error)]);
+                }
+            }
+        }
+    }
+
+    fn bind(&mut self, address: SocketAddr) -> io::Result<Socket> {
+        let is_tcp = self.transport == Transport::Tcp;
+        let socket =
+            Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
+        // The runtime makes the bridge with this address later.
+        match address {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+            SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
+        // With UDP it would silently take the queries of a program that listens on all addresses.
+        socket.set_reuse_address(is_tcp)?;
+        socket.bind(&address.into())?;
+        if is_tcp {
+            socket.listen(BACKLOG)?;
+        }
+        service_manager::keep(kept_name(self.transport), &[socket.as_fd()]);
+        self.is_kept = true;
+        Ok(socket)
+    }
+
+    fn serve(&mut self, socket: Socket, server: &Arc<Server>) -> io::Result<()> {
+        socket.set_nonblocking(true)?;
+        let server = Arc::clone(server);
+        match self.transport {
+            Transport::Udp => self.task.spawn(server.serve_udp(UdpSocket::from_std(socket.into())?)),
+            Transport::Tcp => self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?)),
+        };
+        Ok(())
+    }
+
+    fn explain(&self, address: SocketAddr, error: &io::Error) -> String {
+        let why = match error.kind() {
+            io::ErrorKind::AddrInUse => format!(
+                "{} has that port: make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it",
+                port_holder::find(address, self.transport)
+            ),
+            io::ErrorKind::PermissionDenied => {
+                "overlayd may not open that port: give it CAP_NET_BIND_SERVICE".to_owned()
+            }
+            _ => error.to_string(),
+        };
+        format!(
+            "containers get no DNS answers from overlayd at {address} ({}), because {why}",
+            protocol(self.transport)
+        )
+    }
+}
+
+/// The service manager's name for the socket.
+fn kept_name(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Udp => "weft-dns-udp",
+        Transport::Tcp => "weft-dns-tcp",
+    }
+}
+
+fn protocol(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Udp => "UDP",
+        Transport::Tcp => "TCP",
+    }
+}

@@ -1,0 +1,218 @@
+//! Reads DNS queries and writes replies, with `simple-dns`. No I/O.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use simple_dns::rdata::{OPT, PTR, RData};
+use simple_dns::{
+    CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE, header_buffer,
+};
+
+const HEADER_BYTES: usize = 12;
+/// A question ends with its type and class.
+const TYPE_AND_CLASS_BYTES: usize = 4;
+/// Type A, class IN.
+const A_IN: [u8; TYPE_AND_CLASS_BYTES] = [0, 1, 0, 1];
+/// The longest datagram for a client without EDNS (RFC 1035).
+const PLAIN_UDP_BYTES: u16 = 512;
+/// And with it: this passes any IPv6 path unfragmented.
+const EDNS_UDP_BYTES: u16 = 1232;
+/// An OPT record without options.
+const OPT_BYTES: usize = 11;
+/// A record without its data, if its name points to the question.
+const RECORD_BYTES: usize = 12;
+/// How long clients may keep an answer, in seconds.
+const TTL_S: u32 = 1;
+/// The type that asks for all records.
+const ANY: u16 = 255;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    Udp,
+    Tcp,
+}
+
+/// A query with one question.
+#[derive(Debug, Clone)]
+pub struct Query {
+    bytes: Vec<u8>,
+    question_end: usize,
+    /// The name as it was asked: some clients check that its case comes back.
+    asked: Name<'static>,
+    /// The same in lower case, without a dot at its end. A dot inside a label, and what is not printable, is `?`.
+    pub name: String,
+    pub transport: Transport,
+    /// The longest datagram that the client takes, if it speaks EDNS.
+    edns_bytes: Option<u16>,
+}
+
+impl Query {
+    /// # Errors
+    /// The reply to what is no such query. There is none to a reply, lest two servers answer each other for ever.
+    pub fn parse(bytes: &[u8], transport: Transport) -> Result<Self, Option<Vec<u8>>> {
+        if bytes.len() < HEADER_BYTES || header_buffer::has_flags_unchecked(bytes, PacketFlag::RESPONSE) {
+            return Err(None);
+        }
+        // The header alone, with the query's ID and opcode.
+        let refusal = |code: RCODE| {
+            let mut header = vec![0; HEADER_BYTES];
+            header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code as u8]);
+            Some(header)
+        };
+        if header_buffer::opcode_unchecked(bytes) != OPCODE::StandardQuery {
+            return Err(refusal(RCODE::NotImplemented));
+        }
+        let question_end = question_end(bytes).ok_or_else(|| refusal(RCODE::FormatError))?;
+        // The library refuses types that it does not know, such as SSHFP, and those must be forwarded too.
+        let mut known = bytes.to_vec();
+        known[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
+        let packet = Packet::parse(&known).map_err(|_| refusal(RCODE::FormatError))?;
+        let asked = packet.questions.first().ok_or_else(|| refusal(RCODE::FormatError))?.qname.clone();
+        let plain = |byte: &u8| {
+            if byte.is_ascii_graphic() && *byte != b'.' { char::from(byte.to_ascii_lowercase()) } else { '?' }
+        };
+        let labels: Vec<String> = asked.as_bytes().map(|label| label.iter().map(plain).collect()).collect();
+        Ok(Self {
+            bytes: bytes.to_vec(),
+            question_end,
+            asked: asked.into_owned(),
+            name: labels.join("."),
+            transport,
+            edns_bytes: packet.opt().map(|opt| opt.udp_packet_size),
+        })
+    }
+
+    /// The whole message.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Whether it asks in the class IN.
+    pub fn is_internet(&self) -> bool {
+        self.type_and_class()[2..] == A_IN[2..]
+    }
+
+    /// Whether it asks for records of this type.
+    pub fn wants(&self, kind: TYPE) -> bool {
+        let asked = u16::from_be_bytes([self.type_and_class()[0], self.type_and_class()[1]]);
+        asked == ANY || asked == u16::from(kind)
+    }
+
+    fn type_and_class(&self) -> &[u8] {
+        &self.bytes[self.question_end - TYPE_AND_CLASS_BYTES..self.question_end]
+    }
+
+    fn id(&self) -> u16 {
+        header_buffer::id_unchecked(&self.bytes)
+    }
+
+    /// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for.
+    pub fn reversed_address(&self) -> Option<IpAddr> {
+        if let Some(octets) = self.name.strip_suffix(".in-addr.arpa") {
+            return Some(Ipv4Addr::from_bits(octets.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()).into());
+        }
+        let nibbles: Vec<&str> = self.name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
+        let is_whole = nibbles.len() == 32 && nibbles.iter().all(|it| it.len() == 1 && *it != "+");
+        let bits = u128::from_str_radix(&nibbles.concat(), 16).ok().filter(|_| is_whole)?;
+        Some(Ipv6Addr::from_bits(bits).into())
+    }
+
+    /// Whether `reply` answers this question, asked with this ID.
+    pub fn is_answered_by(&self, reply: &[u8], id: u16) -> bool {
+        let is_ours = reply.len() >= HEADER_BYTES
+            && header_buffer::id_unchecked(reply) == id
+            && header_buffer::has_flags_unchecked(reply, PacketFlag::RESPONSE);
+        if !is_ours {
+            return false;
+        }
+        // Some servers leave out the question when they refuse it.
+        if header_buffer::questions_unchecked(reply) == 0 {
+            return !matches!(code(reply), RCODE::NoError | RCODE::NameError);
+        }
+        reply.get(HEADER_BYTES..self.question_end).is_some_and(|question| {
+            question.eq_ignore_ascii_case(&self.bytes[HEADER_BYTES..self.question_end])
+                && question.ends_with(self.type_and_class())
+        })
+    }
+
+    /// A reply without records.
+    pub fn reply_with_code(&self, code: RCODE) -> Vec<u8> {
+        self.reply(code, Vec::new(), false)
+    }
+
+    /// A reply with those of `addresses` that were asked for, which may be none. If they do not fit, it has some and is marked as truncated:
+    /// musl before 1.2.4 never asks again over TCP.
+    pub fn reply_with_addresses(&self, addresses: &[IpAddr]) -> Vec<u8> {
+        let is_wanted = |address: &&IpAddr| self.wants(if address.is_ipv4() { TYPE::A } else { TYPE::AAAA });
+        let mut wanted: Vec<IpAddr> = addresses.iter().filter(is_wanted).copied().collect();
+        // Clients choose IDs at random, and many take the first address.
+        let first = usize::from(self.id()).checked_rem(wanted.len()).unwrap_or(0);
+        wanted.rotate_left(first);
+        let mut room =
+            self.limit().saturating_sub(self.question_end + self.edns_bytes.map_or(0, |_| OPT_BYTES));
+        let fitting = wanted.iter().map_while(|address| {
+            let (data, bytes) = match *address {
+                IpAddr::V4(address) => (RData::A(address.into()), 4),
+                IpAddr::V6(address) => (RData::AAAA(address.into()), 16),
+            };
+            room = room.checked_sub(RECORD_BYTES + bytes)?;
+            Some(data)
+        });
+        let fitting: Vec<RData<'_>> = fitting.collect();
+        let is_truncated = fitting.len() < wanted.len();
+        self.reply(RCODE::NoError, fitting, is_truncated)
+    }
+
+    /// A reply to a reverse lookup. It always fits: the question has at most 78 bytes, and the name at most 255.
+    pub fn reply_with_name(&self, name: &str) -> Vec<u8> {
+        let data = self.wants(TYPE::PTR).then(|| RData::PTR(PTR(Name::new_unchecked(name))));
+        self.reply(RCODE::NoError, Vec::from_iter(data), false)
+    }
+
+    /// The longest reply that the client takes.
+    pub fn limit(&self) -> usize {
+        usize::from(match self.transport {
+            Transport::Udp => self.edns_bytes.unwrap_or(0).clamp(PLAIN_UDP_BYTES, EDNS_UDP_BYTES),
+            Transport::Tcp => u16::MAX,
+        })
+    }
+
+    fn reply(&self, code: RCODE, records: Vec<RData<'_>>, is_truncated: bool) -> Vec<u8> {
+        let mut packet = Packet::new_reply(self.id());
+        let is_desired = header_buffer::has_flags_unchecked(&self.bytes, PacketFlag::RECURSION_DESIRED);
+        let mut flags = PacketFlag::RECURSION_AVAILABLE;
+        flags.set(PacketFlag::RECURSION_DESIRED, is_desired);
+        flags.set(PacketFlag::AUTHORITATIVE_ANSWER, matches!(code, RCODE::NoError | RCODE::NameError));
+        flags.set(PacketFlag::TRUNCATION, is_truncated);
+        packet.set_flags(flags);
+        *packet.rcode_mut() = code;
+        *packet.opt_mut() = self.edns_bytes.map(|_| OPT {
+            opt_codes: Vec::new(),
+            udp_packet_size: EDNS_UDP_BYTES,
+            version: 0,
+        });
+        packet.questions.push(Question::new(self.asked.clone(), TYPE::A.into(), CLASS::IN.into(), false));
+        let record = |data| ResourceRecord::new(self.asked.clone(), CLASS::IN, TTL_S, data);
+        packet.answers.extend(records.into_iter().map(record));
+        let mut reply = packet.build_bytes_vec_compressed().expect("a vector takes any length");
+        reply[self.question_end - TYPE_AND_CLASS_BYTES..self.question_end]
+            .copy_from_slice(self.type_and_class());
+        reply
+    }
+}
+
+/// The response code of a message that has a whole header.
+pub fn code(reply: &[u8]) -> RCODE {
+    header_buffer::rcode(reply).unwrap_or(RCODE::ServerFailure)
+}
+
+/// Where the only question of a message ends. Its name has no pointer, since there is nothing before it to point to.
+fn question_end(message: &[u8]) -> Option<usize> {
+    let mut at = (header_buffer::questions_unchecked(message) == 1).then_some(HEADER_BYTES)?;
+    loop {
+        match *message.get(at)? {
+            0 => return Some(at + 1 + TYPE_AND_CLASS_BYTES).filter(|end| *end <= message.len()),
+            length @ 1..64 => at += 1 + usize::from(length),
+            _ => return None,
+        }
+    }
+}

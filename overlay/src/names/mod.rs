@@ -1,0 +1,51 @@
+//! Containers find each other by name: overlayd publishes this host's containers in the store, follows those of all hosts, and answers
+//! DNS queries from memory. `docs/dev/names.md` explains the design.
+//!
+//! | file | job | pure |
+//! |---|---|---|
+//! | [`records`] | the keys and values in the store | yes |
+//! | [`table`] | which addresses a name has, and which name an address | yes |
+//! | [`message`] | reads queries and writes replies | yes |
+//! | [`answer`] | which queries are answered here and how, and which are forwarded | yes |
+//! | [`resolvers`] | the host's name servers and search domains | yes |
+//! | `service` | starts the rest, and follows the host's files | |
+//! | `store` | publishes this host's records and follows all | |
+//! | `listener`, `port_holder` | opens the sockets; says who has the port instead | |
+//! | `server`, `clients`, `forward` | serves them; decides who may ask; asks the host's name servers | |
+//! | `saved` | keeps the table for a start without the store | |
+
+pub mod answer;
+mod clients;
+mod forward;
+mod listener;
+pub mod message;
+mod port_holder;
+pub mod records;
+pub mod resolvers;
+mod saved;
+mod server;
+mod service;
+mod store;
+pub mod table;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+
+use std::net::IpAddr;
+
+pub use self::records::HostContainers;
+pub(crate) use self::service::Names;
+pub use self::store::{Publisher, follow, read};
+use crate::types::Subnet;
+
+/// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
+pub const ZONE: &str = "weft.internal";
+/// The port of DNS.
+pub const PORT: u16 = 53;
+/// The variable in `subnet.env` with the address at which overlayd answers, if it does.
+pub const ENV_VARIABLE: &str = "WEFT_DNS";
+
+/// Where the host with this subnet answers queries: at the address of its containers' bridge.
+pub fn server_address(subnet: Subnet) -> IpAddr {
+    subnet.first_host()
+}

@@ -1,0 +1,92 @@
+//! Keeps the other hosts' records in a file, so that their names are known when overlayd starts while the store is away.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::records::Records;
+use super::table::Table;
+use crate::file;
+use crate::repeated_warning::Troubles;
+use crate::types::Subnet;
+
+/// The least time between two writes.
+const SPACING: Duration = Duration::from_secs(1);
+/// A larger file is written less often, so that a busy cluster does not wear out disks.
+const BYTES_PER_SPACING: usize = 32 << 10;
+
+#[derive(Serialize, Deserialize)]
+struct Saved<P, R> {
+    peers: P,
+    records: R,
+}
+
+/// Fills the table from the file, unless the store has answered by now.
+pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
+    let saved = file::read(path, true)
+        .and_then(|text| Ok(serde_json::from_str::<Saved<BTreeSet<Subnet>, Records>>(&text)?));
+    match saved {
+        Ok(Saved { peers, records }) => table.send_modify(|table| {
+            if !table.is_complete() {
+                info!("answering with the names in {} until the store answers", path.display());
+                table.set_peers(peers);
+                table.set_records(&records);
+            }
+        }),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => {
+            warn!("other hosts' names are unknown until the store answers: {}: {error}", path.display())
+        }
+    }
+}
+
+/// Writes the file after changes of the table, and when it is dropped.
+#[derive(Debug)]
+pub(super) struct Saver {
+    path: PathBuf,
+    table: watch::Receiver<Table>,
+    /// The table's version in the file.
+    version: u64,
+    trouble: Troubles,
+}
+
+impl Saver {
+    pub(super) fn new(path: PathBuf, table: watch::Receiver<Table>) -> Self {
+        let version = table.borrow().version();
+        Self { path, table, version, trouble: Troubles::default() }
+    }
+
+    pub(super) async fn run(mut self) {
+        while self.table.changed().await.is_ok() {
+            let spacings = u32::try_from(1 + self.save() / BYTES_PER_SPACING).unwrap_or(u32::MAX);
+            tokio::time::sleep(SPACING * spacings).await;
+        }
+    }
+
+    /// Returns how many bytes it has written.
+    fn save(&mut self) -> usize {
+        let table = self.table.borrow();
+        if !table.is_complete() || std::mem::replace(&mut self.version, table.version()) == table.version() {
+            return 0;
+        }
+        let text = serde_json::to_string(&Saved { peers: table.peers(), records: table.records() });
+        drop(table);
+        let text = text.expect("its keys are strings");
+        self.trouble.set(file::write_secret(&self.path, &text).err().map(|error| {
+            let path = self.path.display();
+            format!("other hosts' names will be unknown if overlayd starts while the store is away: {path} cannot be written: {error}")
+        }));
+        text.len()
+    }
+}
+
+impl Drop for Saver {
+    fn drop(&mut self) {
+        self.save();
+    }
+}

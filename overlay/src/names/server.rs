@@ -1,0 +1,179 @@
+//! Serves DNS over UDP and TCP. What the table answers is sent at once; only queries that have to wait get a task.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use simple_dns::RCODE;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::answer::{Decision, decide, is_early};
+use super::clients::{LocalNetworks, Quota};
+use super::forward::{Forwarder, read_message, write_message};
+use super::message::{Query, Transport};
+use super::resolvers::Resolvers;
+use super::table::Table;
+use crate::repeated_warning::log_warn;
+
+/// How many queries may wait for the host's name servers or for the list: in all, and of one client.
+const WAITING: (usize, usize) = (256, 128);
+/// The same for TCP connections.
+const CONNECTIONS: (usize, usize) = (128, 32);
+/// The same for addresses that are not known to be local. They have a quota of their own, so they cannot take that of containers.
+const STRANGERS: (usize, usize) = (64, 16);
+/// How long a query waits for the list to have its client.
+const LIST_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a connection may take to bring a query or to take a reply.
+const IDLE: Duration = Duration::from_secs(10);
+/// No query is longer, even with padding and a signature.
+const QUERY_BYTES: usize = 4096;
+/// After an error of a socket, such as too many open files.
+const PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) table: watch::Sender<Table>,
+    pub(super) resolvers: watch::Sender<Resolvers>,
+    networks: LocalNetworks,
+    forwarder: Forwarder,
+    waiting: Quota,
+    connections: Quota,
+    strangers: Quota,
+}
+
+impl Server {
+    pub(super) fn new() -> Self {
+        let [waiting, connections, strangers] =
+            [WAITING, CONNECTIONS, STRANGERS].map(|(total, each)| Quota::new(total, each));
+        Self {
+            table: watch::Sender::default(),
+            resolvers: watch::Sender::default(),
+            networks: LocalNetworks::default(),
+            forwarder: Forwarder::default(),
+            waiting,
+            connections,
+            strangers,
+        }
+    }
+
+    pub(super) async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
+        let (socket, mut tasks, mut buffer) = (Arc::new(socket), JoinSet::new(), vec![0; QUERY_BYTES]);
+        loop {
+            while tasks.try_join_next().is_some() {}
+            let (length, from) = match socket.recv_from(&mut buffer).await {
+                Ok(received) => received,
+                Err(error) => {
+                    debug!("no DNS query can be received: {error}");
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            };
+            let reply = match Query::parse(&buffer[..length], Transport::Udp) {
+                Err(reply) => reply,
+                Ok(query) => self.answer_at_once(&query, from.ip()).or_else(|| {
+                    let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                    tasks.spawn(async move {
+                        let reply = match server.admits(from.ip()).await {
+                            Some(true) => server.answer(&query, from.ip()).await,
+                            Some(false) => query.reply_with_code(RCODE::Refused),
+                            None => return,
+                        };
+                        let _ = socket.send_to(&reply, from).await;
+                    });
+                    None
+                }),
+            };
+            if let Some(reply) = reply {
+                // A client that is gone or slow must not hold up the others.
+                let _ = socket.try_send_to(&reply, from);
+            }
+        }
+    }
+
+    pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
+        let mut tasks = JoinSet::new();
+        loop {
+            while tasks.try_join_next().is_some() {}
+            match listener.accept().await {
+                Ok((stream, from)) => {
+                    drop(tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip())))
+                }
+                Err(error) => {
+                    debug!("no DNS connection can be accepted: {error}");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, client: IpAddr) {
+        if self.admits(client).await != Some(true) {
+            return;
+        }
+        let Some(_permit) = self.connections.take(client) else { return };
+        let _ = stream.set_nodelay(true);
+        while let Ok(Ok(message)) = timeout(IDLE, read_message(&mut stream)).await {
+            let reply = match Query::parse(&message, Transport::Tcp) {
+                Ok(query) => self.answer(&query, client).await,
+                Err(Some(reply)) => reply,
+                Err(None) => return,
+            };
+            if !matches!(timeout(IDLE, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    fn is_known(&self, client: IpAddr) -> bool {
+        let is_own = self.table.borrow().is_own(client);
+        is_own || self.networks.had(client)
+    }
+
+    /// Whether this is the host or one of its containers; `None` if too many strangers are asking to find out.
+    async fn admits(&self, client: IpAddr) -> Option<bool> {
+        if self.is_known(client) {
+            return Some(true);
+        }
+        let _permit = self.strangers.take(client)?;
+        Some(self.networks.has(client).await)
+    }
+
+    fn decide(&self, query: &Query, client: IpAddr) -> Decision {
+        decide(query, client, &self.table.borrow(), &self.resolvers.borrow().search)
+    }
+
+    fn answer_at_once(&self, query: &Query, client: IpAddr) -> Option<Vec<u8>> {
+        if !self.is_known(client) || is_early(query, client, &self.table.borrow()) {
+            return None;
+        }
+        match self.decide(query, client) {
+            Decision::Reply(reply) => Some(reply),
+            Decision::Forward(_) => None,
+        }
+    }
+
+    async fn answer(&self, query: &Query, client: IpAddr) -> Vec<u8> {
+        let permit = self.waiting.take(client);
+        if permit.is_some() {
+            let mut table = self.table.subscribe();
+            let is_listed = async { table.wait_for(|table| !is_early(query, client, table)).await.is_ok() };
+            let _ = timeout(LIST_PATIENCE, is_listed).await;
+        }
+        let fallback = match self.decide(query, client) {
+            Decision::Reply(reply) => return reply,
+            Decision::Forward(fallback) => fallback,
+        };
+        if permit.is_none() {
+            log_warn(
+                "DNS queries of containers fail, because too many wait for the host's name servers: see whether those answer",
+            );
+            return query.reply_with_code(RCODE::ServerFailure);
+        }
+        let servers = self.resolvers.borrow().servers.clone();
+        fallback.choose(self.forwarder.forward(query, &servers).await)
+    }
+}

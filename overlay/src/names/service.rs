@@ -1,0 +1,277 @@
+//! Runs the DNS server from overlayd's first moment to its last, whatever the store does, and follows the files that it depends on:
+//! `subnet.env`, the list of containers and `resolv.conf`.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use futures_util::future::select_all;
+use nix::net::if_::if_nametoindex;
+use store_client::v3::Client;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use super::listener::Listener;
+use super::message::Transport;
+use super::resolvers::Resolvers;
+use super::saved::{self, Saver};
+use super::server::Server;
+use super::store::{Publisher, follow};
+use super::table::Table;
+use super::{PORT, records, server_address};
+use crate::config::{Config, NamesOptions};
+use crate::containers::List;
+use crate::containers::file::{Follower, NoList};
+use crate::file;
+use crate::mesh::ProbeTarget;
+use crate::net::sysctl;
+use crate::repeated_warning::{Troubles, log_only};
+use crate::types::{Family, Subnet};
+use crate::wire::env::Previous;
+use crate::wire::lease::LeaseName;
+
+/// How often the files are checked, with one system call each.
+const POLL: Duration = Duration::from_millis(100);
+/// How long the last list counts while there is none: its writer restarts in a second.
+const LIST_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the store may take after a reboot before the saved names are used. Other hosts may have rebooted too, and their containers
+/// may have swapped addresses.
+const STORE_PATIENCE: Duration = Duration::from_secs(10);
+
+/// What is known of this host's containers.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum LocalList {
+    /// overlayd has only just started, and so may the list's writer.
+    #[default]
+    Awaited,
+    Missing,
+    Present(List),
+}
+
+/// The names of containers on this host.
+#[derive(Debug)]
+pub(crate) struct Names {
+    server: Arc<Server>,
+    list: watch::Receiver<LocalList>,
+    tasks: JoinSet<()>,
+}
+
+impl Names {
+    /// Begins to answer if the config asks for it. Takes its sockets from the service manager's `files`, or has it close them.
+    pub(crate) fn start(config: &Config, files: &mut Vec<(OwnedFd, String)>) -> Option<Self> {
+        let mut listeners = [Transport::Udp, Transport::Tcp].map(|transport| Listener::new(transport, files));
+        let Some(options) = config.names.clone() else {
+            listeners.iter_mut().for_each(Listener::close);
+            return None;
+        };
+        let (server, mut tasks, path) = (Arc::new(Server::new()), JoinSet::new(), config.kept("names.json"));
+        // After a restart without a reboot the file is there.
+        if config.subnet_file.exists() {
+            saved::restore(&path, &server.table);
+        } else {
+            let (path, table) = (path.clone(), server.table.clone());
+            tasks.spawn(async move {
+                sleep(STORE_PATIENCE).await;
+                saved::restore(&path, &table);
+            });
+        }
+        tasks.spawn(Saver::new(path, server.table.subscribe()).run());
+        let (sender, list) = watch::channel(LocalList::Awaited);
+        let host = HostFiles {
+            subnet_env: FileWatch::new(&config.subnet_file),
+            resolv_conf: FileWatch::new(&options.resolv_conf),
+            follower: Follower::new(&options.containers_file),
+            options,
+            subnets: Vec::new(),
+            list: sender,
+            listed: Instant::now(),
+            list_trouble: Troubles::default(),
+            resolver_trouble: Troubles::default(),
+            listeners,
+            server: Arc::clone(&server),
+        };
+        tasks.spawn(host.follow());
+        Some(Self { server, list, tasks })
+    }
+
+    /// Publishes this host's containers and follows those of its peers, for as long as it has this lease. `peers` has one entry for each
+    /// address family.
+    pub(crate) fn share(
+        &self,
+        client: Client,
+        prefix: String,
+        lease: LeaseName,
+        mut peers: Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (table, mut list) = (self.server.table.clone(), self.list.clone());
+        async move {
+            let (wanted, to_publish) = watch::channel(None);
+            let render = async {
+                loop {
+                    let host = |list| Some(records::of_host(&lease, &sysctl::hostname(), list));
+                    wanted.send_replace(match &*list.borrow_and_update() {
+                        LocalList::Awaited => None,
+                        LocalList::Missing => host(None),
+                        LocalList::Present(list) => host(Some(list)),
+                    });
+                    if list.changed().await.is_err() {
+                        return;
+                    }
+                }
+            };
+            let publish =
+                Publisher::new(client.clone(), &prefix, lease.clone()).run(to_publish, table.subscribe());
+            let subscribe = async {
+                // Without the peers no record would count, not even a saved one.
+                for family in &mut peers {
+                    let _ = family.wait_for(Option::is_some).await;
+                }
+                tokio::join!(follow_peers(peers, &table), follow(&client, &prefix, &table));
+            };
+            tokio::join!(render, publish, subscribe);
+        }
+    }
+
+    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start.
+    pub(crate) async fn stop(mut self) {
+        self.tasks.shutdown().await;
+    }
+}
+
+async fn follow_peers(
+    mut peers: Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>,
+    table: &watch::Sender<Table>,
+) {
+    loop {
+        let mut subnets = BTreeSet::new();
+        for family in &mut peers {
+            let targets = family.borrow_and_update();
+            subnets.extend(targets.iter().flatten().filter(|it| it.skip.is_none()).map(|it| it.subnet));
+        }
+        table.send_modify(|table| table.set_peers(subnets));
+        // Thousands of hosts may join at once.
+        sleep(POLL).await;
+        if select_all(peers.iter_mut().map(|family| Box::pin(family.changed()))).await.0.is_err() {
+            return;
+        }
+    }
+}
+
+struct HostFiles {
+    options: NamesOptions,
+    subnet_env: FileWatch,
+    /// What it says; the first is where the server answers.
+    subnets: Vec<Subnet>,
+    follower: Follower,
+    list: watch::Sender<LocalList>,
+    /// When there was a list last.
+    listed: Instant,
+    list_trouble: Troubles,
+    resolv_conf: FileWatch,
+    resolver_trouble: Troubles,
+    listeners: [Listener; 2],
+    server: Arc<Server>,
+}
+
+impl HostFiles {
+    async fn follow(mut self) {
+        loop {
+            let has_moved = self.subnet_env.has_changed();
+            if has_moved {
+                let text = file::read(&self.subnet_env.path, false).unwrap_or_default();
+                self.subnets =
+                    Family::ALL.iter().filter_map(|family| Previous::of(*family, &text).subnet).collect();
+            }
+            if self.poll_list() || has_moved {
+                let list = self.list.borrow();
+                let containers =
+                    if let LocalList::Present(list) = &*list { &list.containers[..] } else { &[] };
+                self.server.table.send_modify(|table| table.set_local(&self.subnets, containers));
+            }
+            let address = self.subnets.first().map(|subnet| SocketAddr::new(server_address(*subnet), PORT));
+            if self.resolv_conf.has_changed() || has_moved {
+                self.read_resolvers(address);
+            }
+            // Last, because queries may have waited in them.
+            for listener in &mut self.listeners {
+                match address {
+                    Some(address) => listener.listen(address, &self.server),
+                    None => listener.close(),
+                }
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Returns whether the list has changed.
+    fn poll_list(&mut self) -> bool {
+        let list = match self.follower.poll() {
+            Ok(list) => {
+                self.listed = Instant::now();
+                self.list_trouble.set(None);
+                list.map(LocalList::Present)
+            }
+            Err(_) if self.listed.elapsed() < LIST_PATIENCE => None,
+            Err(error) => {
+                let path = self.options.containers_file.display();
+                let text = format!("this host's containers have no names, because {error} ({path})");
+                if !matches!(error, NoList::NoWriter) {
+                    self.list_trouble.set([text]);
+                } else if *self.list.borrow() != LocalList::Missing {
+                    // `cli health` sees that in the host's record.
+                    log_only(&text);
+                }
+                Some(LocalList::Missing)
+            }
+        };
+        let new = list.filter(|list| *list != *self.list.borrow());
+        new.map(|list| self.list.send_replace(list)).is_some()
+    }
+
+    fn read_resolvers(&mut self, own: Option<SocketAddr>) {
+        let path = self.resolv_conf.path.display();
+        let (text, unreadable) = match fs::read(&self.resolv_conf.path) {
+            Ok(text) => (text, None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (Vec::new(), None),
+            Err(error) => (Vec::new(), Some(format!("{path} cannot be read: {error}"))),
+        };
+        let resolvers =
+            Resolvers::parse(&text, &self.options.upstream, own, |name| if_nametoindex(name).ok());
+        let only_us =
+            resolvers.servers.is_empty().then(|| "overlayd itself is the only name server".to_owned());
+        let why = unreadable.filter(|_| self.options.upstream.is_empty()).or(only_us);
+        self.resolver_trouble.set(why.map(|why| {
+            format!("containers cannot look up names of the outside, because {why}: name another one in {path}, or with -names-upstream")
+        }));
+        if self.server.resolvers.send_replace(resolvers.clone()).servers != resolvers.servers {
+            info!("forwarding other DNS queries to {:?}", resolvers.servers);
+        }
+    }
+}
+
+/// Tells when a file was written, replaced or removed, also behind a link.
+struct FileWatch {
+    path: PathBuf,
+    /// Its inode, length and time of change, which are zeros while there is no file; `None` before the first check.
+    stamp: Option<(u64, u64, i64, i64)>,
+}
+
+impl FileWatch {
+    fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), stamp: None }
+    }
+
+    fn has_changed(&mut self) -> bool {
+        let stamp = fs::metadata(&self.path)
+            .map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+            .unwrap_or_default();
+        self.stamp.replace(stamp) != Some(stamp)
+    }
+}

@@ -1,0 +1,270 @@
+//! Publishes this host's [`records`] in the store, and follows those of all hosts.
+//!
+//! They are in the v3 keyspace also where the network is in that of v2. All keys of a host are bound to one lease, so one renewal keeps
+//! them all, no watch hears of it, and they go together when the host dies.
+
+use std::time::Duration;
+
+use store_client::ClientError;
+use store_client::v3::proto::etcdserverpb::request_op::Request;
+use store_client::v3::proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest,
+};
+use store_client::v3::proto::mvccpb::event::EventType;
+use store_client::v3::proto::mvccpb::{Event, KeyValue};
+use store_client::v3::{Client, end_of_prefix};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{debug, info};
+
+use super::records::{self, Change, HostContainers, Records};
+use super::table::Table;
+use crate::repeated_warning::Troubles;
+use crate::wire::lease::LeaseName;
+
+/// How long a host's records outlive its last renewal. The store does not count the time in which it has no leader.
+const TTL_S: i64 = 24;
+const RENEWAL: Duration = Duration::from_secs(8);
+/// After the store has not answered.
+const RETRY: Duration = Duration::from_secs(1);
+/// What one transaction takes. etcd's defaults allow 128 operations and 1.5 MiB.
+const BATCH_CHANGES: usize = 100;
+const BATCH_BYTES: usize = 512 << 10;
+
+/// The containers of all hosts that publish them.
+///
+/// # Errors
+/// When the store refuses or does not answer.
+pub async fn read(client: &Client, prefix: &str) -> Result<Vec<HostContainers>, ClientError> {
+    Ok(records::hosts(&list(client, &records::dir(prefix)).await?.0))
+}
+
+/// All records, and the store's revision.
+async fn list(client: &Client, dir: &str) -> Result<(Records, i64), ClientError> {
+    let (key, range_end) = (dir.to_owned().into(), end_of_prefix(dir.as_bytes()).into());
+    let answer = client.range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
+    let records = answer.kvs.iter().filter_map(|kv| record(dir, kv)).collect();
+    Ok((records, answer.header.map_or(0, |header| header.revision)))
+}
+
+fn record(dir: &str, kv: &KeyValue) -> Option<(String, String)> {
+    let key = std::str::from_utf8(&kv.key).ok()?.strip_prefix(dir)?;
+    Some((key.to_owned(), String::from_utf8_lossy(&kv.value).into_owned()))
+}
+
+/// Keeps the table's records equal to those in the store, for ever. While the store is away they stay as they are.
+pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>) {
+    let (dir, mut trouble) = (records::dir(prefix), Troubles::default());
+    loop {
+        let error = match list(client, &dir).await {
+            Ok((records, revision)) => {
+                trouble.set(None);
+                table.send_modify(|table| table.set_records(&records));
+                drop(records);
+                let error = watch_after(client, &dir, revision, table).await;
+                debug!("reading all names again: {error}");
+                sleep(RETRY).await;
+                continue;
+            }
+            Err(error) => error,
+        };
+        let why = if client.apis().await.is_ok_and(|apis| !apis.v3) {
+            Some("the store lacks etcd's v3 API: upgrade it, or start overlayd without -names".to_owned())
+        } else {
+            (!error.is_unavailable()).then(|| format!("the store refuses to list {dir}: {error}"))
+        };
+        let pause = if why.is_some() { RENEWAL } else { RETRY };
+        trouble.set(
+            why.map(|why| format!("the names of other hosts' containers are unknown here, because {why}")),
+        );
+        sleep(pause).await;
+    }
+}
+
+/// Applies the changes after `revision`, until the watch cannot go on.
+async fn watch_after(client: &Client, dir: &str, revision: i64, table: &watch::Sender<Table>) -> ClientError {
+    let mut watch = client.watch(WatchCreateRequest {
+        key: dir.to_owned().into(),
+        range_end: end_of_prefix(dir.as_bytes()).into(),
+        start_revision: revision + 1,
+        ..WatchCreateRequest::default()
+    });
+    let change = |event: &Event| {
+        let (key, value) = record(dir, event.kv.as_ref()?)?;
+        Some((key, (event.r#type() == EventType::Put).then_some(value)))
+    };
+    loop {
+        match watch.next().await {
+            // All at once: two containers that swap addresses never have the same one.
+            Ok(answer) => table.send_modify(|table| {
+                answer.events.iter().filter_map(change).for_each(|change| table.apply(change));
+            }),
+            Err(error) if error.is_unavailable() => {}
+            Err(error) => return error,
+        }
+    }
+}
+
+/// Writes the records of one host.
+#[derive(Debug)]
+pub struct Publisher {
+    client: Client,
+    dir: String,
+    host: LeaseName,
+    /// The store's lease that the records are bound to.
+    lease: Option<i64>,
+    /// Whether to go on with the lease of the overlayd before this one, so that no other host hears of a restart.
+    may_adopt: bool,
+    /// What the store has, if that is known.
+    stored: Option<Records>,
+}
+
+impl Publisher {
+    /// For the host whose key below `prefix/subnets` has this name.
+    pub fn new(client: Client, prefix: &str, host: LeaseName) -> Self {
+        Self { client, dir: records::dir(prefix), host, lease: None, may_adopt: true, stored: None }
+    }
+
+    /// Keeps the store equal to `wanted`, and as it is while that is `None`. `seen` has what the store tells all hosts, and so shows
+    /// changes by somebody else. Ends when the sender of `wanted` is dropped.
+    pub async fn run(mut self, mut wanted: watch::Receiver<Option<Records>>, seen: watch::Receiver<Table>) {
+        let (mut due, mut trouble) = (Instant::now(), Troubles::default());
+        loop {
+            let records = wanted.borrow_and_update().clone();
+            let mut outcome = Ok(());
+            if due <= Instant::now() {
+                due = Instant::now() + RENEWAL;
+                let seen = records::published_by(&self.host, seen.borrow().records());
+                self.stored.take_if(|stored| *stored != seen);
+                outcome = self.renew().await;
+            }
+            if outcome.is_ok() {
+                outcome = self.write(records).await;
+            }
+            match outcome {
+                Ok(()) => trouble.set(None),
+                Err(error) => {
+                    let is_refused = self.note_failure(&error);
+                    trouble.set(is_refused.then(|| self.explain(&error)));
+                    sleep(if is_refused { RENEWAL } else { RETRY }).await;
+                    due = Instant::now();
+                    continue;
+                }
+            }
+            if let Ok(Err(_)) = timeout_at(due, wanted.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn renew(&mut self) -> Result<(), ClientError> {
+        let Some(id) = self.lease else { return Ok(()) };
+        match self.client.lease_keep_alive_once(id).await {
+            Err(error) if error.is_lease_not_found() => {
+                info!("publishing this host's containers again: their records in the store have expired");
+                (self.lease, self.stored) = (None, None);
+                Ok(())
+            }
+            renewed => renewed.map(drop),
+        }
+    }
+
+    /// Reads this host's records, and sees to a lease. Records with another lease count as empty, so that they are written again.
+    async fn read(&mut self) -> Result<Records, ClientError> {
+        let key = format!("{}{}", self.dir, self.host);
+        let range = RangeRequest {
+            range_end: format!("{key}0").into(),
+            key: key.clone().into(),
+            ..RangeRequest::default()
+        };
+        let found = self.client.range(range).await?.kvs;
+        if self.lease.is_none() && self.may_adopt {
+            self.lease = found.iter().find(|kv| kv.key == key.as_bytes() && kv.lease != 0).map(|kv| kv.lease);
+            self.renew().await?;
+        }
+        if self.lease.is_none() {
+            self.may_adopt = false;
+            self.lease = Some(self.client.lease_grant(LeaseGrantRequest { ttl: TTL_S, id: 0 }).await?.id);
+        }
+        let records = found.iter().filter_map(|kv| {
+            let (key, value) = record(&self.dir, kv)?;
+            Some((key, if Some(kv.lease) == self.lease { value } else { String::new() }))
+        });
+        Ok(records::published_by(&self.host, &records.collect()))
+    }
+
+    async fn write(&mut self, wanted: Option<Records>) -> Result<(), ClientError> {
+        // After a failure it stays unknown: a write that timed out may have been made.
+        let stored = match self.stored.take() {
+            Some(stored) => stored,
+            None => self.read().await?,
+        };
+        let wanted = wanted
+            .unwrap_or_else(|| stored.clone().into_iter().filter(|(_, value)| !value.is_empty()).collect());
+        for batch in batches(records::changes(&stored, &wanted)) {
+            let success = batch.into_iter().map(|change| self.operation(change)).collect();
+            self.client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        }
+        self.stored = Some(wanted);
+        Ok(())
+    }
+
+    fn operation(&self, (key, value): Change) -> RequestOp {
+        let (key, lease) = (format!("{}{key}", self.dir).into(), self.lease.unwrap_or_default());
+        let request = match value {
+            Some(value) => {
+                Request::RequestPut(PutRequest { key, value: value.into(), lease, ..PutRequest::default() })
+            }
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+        };
+        RequestOp { request: Some(request) }
+    }
+
+    /// Returns whether it is a refusal that trying again will not end.
+    fn note_failure(&mut self, error: &ClientError) -> bool {
+        debug!("this host's containers cannot be published: {error}");
+        if error.is_unavailable() || error.is_lease_not_found() {
+            return false;
+        }
+        // The lease is that of an earlier installation of this host, with another certificate.
+        if std::mem::take(&mut self.may_adopt) && self.lease.take().is_some() {
+            self.stored = None;
+            return false;
+        }
+        true
+    }
+
+    fn explain(&self, error: &ClientError) -> String {
+        let dir = &self.dir;
+        let cure = if error.to_string().contains("a node's certificate") {
+            "; members of earlier releases do not let nodes write there: upgrade them".to_owned()
+        } else if error.is_permission_denied() {
+            format!(
+                "; if overlayd's role there is `overlay`, run: cli role grant-permission overlay readwrite {dir} --prefix"
+            )
+        } else {
+            String::new()
+        };
+        format!(
+            "other hosts do not know the names of this host's containers, because the store refuses keys below {dir}: {error}{cure}"
+        )
+    }
+}
+
+/// Divides changes into transactions, in their order.
+pub(super) fn batches(changes: Vec<Change>) -> Vec<Vec<Change>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<Change>>::new(), 0);
+    for change in changes {
+        let size = change.1.as_ref().map_or(0, String::len);
+        bytes += size;
+        match batches.last_mut() {
+            Some(batch) if batch.len() < BATCH_CHANGES && bytes <= BATCH_BYTES => batch.push(change),
+            _ => {
+                bytes = size;
+                batches.push(vec![change]);
+            }
+        }
+    }
+    batches
+}

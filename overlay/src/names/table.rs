@@ -1,0 +1,218 @@
+//! The names of all hosts' containers. No I/O.
+//!
+//! This host's containers come from its own list, so they have names while the store is away. The others come from the store's records,
+//! and count only with addresses in their host's subnets, and only while that host is a peer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::records::{self, Change, Records};
+use crate::containers::{Compose, Container, Name, NameKind};
+use crate::types::Subnet;
+use crate::wire::lease::LeaseName;
+
+/// Top-level domains that a Compose project of the same name does not hide: `github` in the project `com` would be `github.com` for all.
+const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
+
+#[derive(Debug, Default)]
+pub struct Table {
+    /// This host's subnets.
+    own: Vec<Subnet>,
+    /// This host's containers by their addresses, also those outside the overlay, with their Compose projects.
+    projects: BTreeMap<IpAddr, Option<Name>>,
+    local: Index,
+    /// All that the store has, this host's too.
+    records: Records,
+    remote: Index,
+    peers: BTreeSet<Subnet>,
+    /// Whether the other hosts' records have been read.
+    is_complete: bool,
+    /// Counts the changes of records and peers.
+    version: u64,
+}
+
+/// The addresses of a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Found {
+    /// Sorted, and at least one.
+    pub addresses: Vec<IpAddr>,
+    /// Whether it is a name such as `db.shop`, which hides a name of the outside.
+    pub is_service: bool,
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    names: BTreeMap<Name, Vec<Target>>,
+    reverse: BTreeMap<IpAddr, Vec<(Target, Name)>>,
+}
+
+/// One address of one name.
+#[derive(Debug, Clone)]
+struct Target {
+    /// The key of its container's record.
+    key: Arc<str>,
+    address: IpAddr,
+    /// Its host's subnet with that address.
+    subnet: Subnet,
+    /// Whether its container is ready, or the name is that container's own.
+    is_ready: bool,
+    is_service: bool,
+}
+
+impl Index {
+    /// Adds the addresses that the container has in `subnets`.
+    fn add(&mut self, key: &str, container: &Container, subnets: &[Subnet]) {
+        let subnet_of = |address| subnets.iter().copied().find(|subnet| subnet.contains(address));
+        let Some(container) = container.within(|address| subnet_of(address).is_some()) else { return };
+        let (key, names): (Arc<str>, _) = (key.into(), container.names());
+        let is_public =
+            |project: Name| project.labels().next_back().is_some_and(|it| PUBLIC_DOMAINS.contains(&it));
+        let compose =
+            container.compose.as_ref().filter(|compose| !compose.project_name().is_some_and(is_public));
+        let services = [compose.and_then(Compose::service_name), compose.and_then(Compose::replica_name)];
+        for (address, subnet) in container.addresses().filter_map(|it| Some((it, subnet_of(it)?))) {
+            let target = Target { key: Arc::clone(&key), address, subnet, is_ready: true, is_service: false };
+            for (name, kind) in &names {
+                let is_ready = *kind == NameKind::Own || container.health.is_ready();
+                let is_service = services.iter().flatten().any(|service| service == name);
+                let targets = self.names.entry(name.clone()).or_insert_with(|| Vec::with_capacity(1));
+                targets.push(Target { is_ready, is_service, ..target.clone() });
+            }
+            if let Some(name) = container.own_name() {
+                self.reverse.entry(address).or_insert_with(|| Vec::with_capacity(1)).push((target, name));
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &str, container: &Container) {
+        fn retain<K: Ord, V>(map: &mut BTreeMap<K, Vec<V>>, at: &K, stays: impl Fn(&V) -> bool) {
+            let Some(values) = map.get_mut(at) else { return };
+            values.retain(stays);
+            if values.is_empty() {
+                map.remove(at);
+            }
+        }
+        for name in container.names().keys() {
+            retain(&mut self.names, name, |target| *target.key != *key);
+        }
+        for address in container.addresses() {
+            retain(&mut self.reverse, &address, |(target, _)| *target.key != *key);
+        }
+    }
+}
+
+impl Table {
+    /// Replaces this host's subnets and containers.
+    pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
+        (self.own, self.local) = (subnets.to_vec(), Index::default());
+        self.projects.clear();
+        for container in containers {
+            self.local.add(container.id.as_str(), container, subnets);
+            let project = container.compose.as_ref().and_then(Compose::project_name);
+            self.projects.extend(container.addresses().map(|address| (address, project.clone())));
+        }
+    }
+
+    /// Sets the subnets of the hosts that this one sends packets to.
+    pub fn set_peers(&mut self, peers: BTreeSet<Subnet>) {
+        self.version += u64::from(self.peers != peers);
+        self.peers = peers;
+    }
+
+    /// Replaces all records.
+    pub fn set_records(&mut self, records: &Records) {
+        for change in records::changes(&self.records, records) {
+            self.apply(change);
+        }
+        self.version += u64::from(!self.is_complete);
+        self.is_complete = true;
+    }
+
+    pub fn apply(&mut self, (key, value): Change) {
+        self.version += 1;
+        if let Some((_, old)) = self.records.remove(&key).and_then(|old| records::container(&key, &old)) {
+            self.remote.remove(&key, &old);
+        }
+        let Some(value) = value else { return };
+        if let Some((lease, container)) = records::container(&key, &value) {
+            self.remote.add(&key, &container, &subnets(&lease));
+        }
+        self.records.insert(key, value);
+    }
+
+    pub fn records(&self) -> &Records {
+        &self.records
+    }
+
+    pub fn peers(&self) -> &BTreeSet<Subnet> {
+        &self.peers
+    }
+
+    /// Whether a name that is not here is known to be nowhere.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Grows whenever records or peers change.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Whether this is an address of this host's subnets.
+    pub fn is_own(&self, address: IpAddr) -> bool {
+        self.own.iter().any(|subnet| subnet.contains(address))
+    }
+
+    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all.
+    pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
+        let project = self.projects.get(&client).and_then(Option::as_ref);
+        let in_project = project.and_then(|project| self.find(&format!("{name}.{project}")));
+        in_project.filter(|found| found.is_service || !name.contains('.')).or_else(|| self.find(name))
+    }
+
+    /// Whether `client` may be a container that has only just started, to which `name` will mean a service of its project.
+    pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
+        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
+        if is_host || !self.is_own(client) || self.projects.contains_key(&client) {
+            return false;
+        }
+        // The slash follows the dot.
+        let (from, to) = (format!("{name}."), format!("{name}/"));
+        let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
+        let longer =
+            [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
+        longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
+    }
+
+    /// The name of the container with this address.
+    pub fn name_of(&self, address: IpAddr) -> Option<&Name> {
+        let local = self.local.reverse.get(&address).into_iter().flatten();
+        let remote = self.remote.reverse.get(&address).into_iter().flatten();
+        local.chain(remote.filter(|(target, _)| self.is_peer(target))).map(|(_, name)| name).min()
+    }
+
+    fn find(&self, name: &str) -> Option<Found> {
+        let local = self.local.names.get(name).into_iter().flatten();
+        let remote = self.remote.names.get(name).into_iter().flatten().filter(|target| self.is_peer(target));
+        let mut targets: Vec<&Target> = local.chain(remote).collect();
+        // Without any address a client such as nginx would exit, instead of trying again.
+        if targets.iter().any(|target| target.is_ready) {
+            targets.retain(|target| target.is_ready);
+        }
+        let mut addresses: Vec<IpAddr> = targets.iter().map(|target| target.address).collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        let is_service = targets.iter().any(|target| target.is_service);
+        (!addresses.is_empty()).then_some(Found { addresses, is_service })
+    }
+
+    fn is_peer(&self, target: &Target) -> bool {
+        self.peers.contains(&target.subnet) && !self.is_own(target.address)
+    }
+}
+
+fn subnets(lease: &LeaseName) -> Vec<Subnet> {
+    std::iter::once(lease.subnet).chain(lease.ipv6()).collect()
+}

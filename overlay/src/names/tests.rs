@@ -1,0 +1,349 @@
+//! The pure parts together: records into the table, queries out of it.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use serde_json::json;
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+
+use super::answer::{Decision, decide, is_early};
+use super::clients::Quota;
+use super::message::{Query, Transport, code};
+use super::records::{self, Records};
+use super::resolvers::Resolvers;
+use super::table::Table;
+use crate::containers::{Container, Health, List};
+use crate::wire::lease::LeaseName;
+
+const HOST: &str = "10.1.1.1";
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn container(name: &str, addresses: &[&str]) -> Container {
+    let networks = json!([{"name": "weft", "addresses": addresses}]);
+    serde_json::from_value(
+        json!({"id": format!("id-{name}"), "runtime": "docker", "name": name, "networks": networks}),
+    )
+    .unwrap()
+}
+
+fn replica(project: &str, service: &str, number: u32, address: &str) -> Container {
+    let compose =
+        serde_json::from_value(json!({"project": project, "service": service, "replica": number})).unwrap();
+    Container { compose: Some(compose), ..container(&format!("{project}-{service}-{number}"), &[address]) }
+}
+
+/// The lease of host 2 is `10.1.2.0/24` with `fd00:2::/64`.
+fn lease(host: u8) -> LeaseName {
+    LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
+}
+
+fn published(host: u8, containers: Vec<Container>) -> Records {
+    records::of_host(&lease(host), "web", Some(&List::new(containers, vec![])))
+}
+
+/// The table of host 1, whose peers are 2 and 3.
+fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
+    let subnets = |host| [lease(host).subnet, lease(host).ipv6().unwrap()];
+    let mut table = Table::default();
+    table.set_local(&subnets(1), local);
+    table.set_peers([2, 3].into_iter().flat_map(subnets).collect());
+    table.set_records(
+        &remote.into_iter().flat_map(|(host, containers)| published(host, containers)).collect(),
+    );
+    table
+}
+
+fn message(name: &str, kind: TYPE, edns: Option<u16>) -> Vec<u8> {
+    let mut packet = Packet::new_query(7);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    packet.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
+    *packet.opt_mut() = edns.map(|udp_packet_size| OPT { opt_codes: vec![], udp_packet_size, version: 0 });
+    packet.build_bytes_vec().unwrap()
+}
+
+fn query(name: &str, kind: TYPE) -> Query {
+    Query::parse(&message(name, kind, None), Transport::Udp).unwrap()
+}
+
+/// The sorted records of a reply, or its code if there are none.
+fn in_words(reply: &[u8]) -> String {
+    let packet = Packet::parse(reply).unwrap();
+    let records = packet.answers.iter().map(|record| match &record.rdata {
+        RData::A(a) => std::net::Ipv4Addr::from(a.address).to_string(),
+        RData::AAAA(a) => std::net::Ipv6Addr::from(a.address).to_string(),
+        RData::PTR(name) => name.0.to_string(),
+        other => panic!("{other:?}"),
+    });
+    let records = Vec::from_iter(records.collect::<BTreeSet<_>>());
+    if records.is_empty() { format!("{:?}", packet.rcode()) } else { records.join(" ") }
+}
+
+/// What `client` is told if the host's name servers reply with this code, or not at all.
+fn told(table: &Table, client: &str, name: &str, kind: TYPE, upstream: Option<RCODE>) -> String {
+    let query = query(name, kind);
+    match decide(&query, ip(client), table, &["corp.example".to_owned()]) {
+        Decision::Reply(reply) => in_words(&reply),
+        Decision::Forward(fallback) => {
+            format!(
+                "forwarded: {}",
+                in_words(&fallback.choose(upstream.map(|code| query.reply_with_code(code))))
+            )
+        }
+    }
+}
+
+fn a(table: &Table, client: &str, name: &str) -> String {
+    told(table, client, name, TYPE::A, Some(RCODE::NameError))
+}
+
+#[test]
+fn a_container_has_its_name_with_and_without_the_zone() {
+    let table = table(
+        &[container("web", &["10.1.1.2"])],
+        vec![(2, vec![container("My_DB", &["10.1.2.2", "fd00:2::2"])])],
+    );
+    let reversed = format!("2.{}2.0.0.0.0.0.d.f.ip6.arpa", "0.".repeat(23));
+    for (name, kind, expected) in [
+        ("my_db", TYPE::A, "10.1.2.2"),
+        ("MY_db.Weft.Internal", TYPE::A, "10.1.2.2"),
+        ("my_db", TYPE::AAAA, "fd00:2::2"),
+        ("web", TYPE::A, "10.1.1.2"),
+        ("web", TYPE::AAAA, "NoError"),
+        ("web.weft.internal", TYPE::MX, "NoError"),
+        ("weft.internal", TYPE::A, "NoError"),
+        ("gone.weft.internal", TYPE::A, "NameError"),
+        ("gone", TYPE::A, "forwarded: NameError"),
+        ("webweft.internal", TYPE::A, "forwarded: NameError"),
+        ("2.2.1.10.in-addr.arpa", TYPE::PTR, "my_db.weft.internal"),
+        (&reversed, TYPE::PTR, "my_db.weft.internal"),
+        ("9.2.1.10.in-addr.arpa", TYPE::PTR, "forwarded: NameError"),
+    ] {
+        assert_eq!(told(&table, HOST, name, kind, Some(RCODE::NameError)), expected, "{name} {kind:?}");
+    }
+}
+
+#[test]
+fn a_service_is_that_of_the_clients_project() {
+    let local = [
+        replica("shop", "web", 1, "10.1.1.2"),
+        replica("blog", "web", 1, "10.1.1.3"),
+        container("solo", &["10.1.1.4"]),
+    ];
+    let second = vec![replica("shop", "db", 1, "10.1.2.2"), replica("blog", "db", 1, "10.1.2.3")];
+    let table = table(
+        &local,
+        vec![(2, second), (3, vec![replica("shop", "db", 2, "10.1.3.2"), container("db", &["10.1.3.9"])])],
+    );
+    assert_eq!(a(&table, "10.1.1.2", "db"), "10.1.2.2 10.1.3.2");
+    assert_eq!(a(&table, "10.1.1.3", "db"), "10.1.2.3");
+    assert_eq!(a(&table, "10.1.1.4", "db"), "10.1.3.9");
+    assert_eq!(a(&table, "10.1.1.3", "db.shop"), "10.1.2.2 10.1.3.2");
+    assert_eq!(a(&table, HOST, "2.db.shop"), "10.1.3.2");
+    assert_eq!(a(&table, HOST, "shop-db-1"), "10.1.2.2");
+    for (client, name, expected) in [
+        ("10.1.1.5", "db", true),
+        ("10.1.1.5", "solo", false),
+        ("10.1.1.4", "db", false),
+        (HOST, "db", false),
+        ("172.18.0.2", "db", false),
+    ] {
+        assert_eq!(is_early(&query(name, TYPE::A), ip(client), &table), expected, "{client} {name}");
+    }
+}
+
+#[test]
+fn only_shared_names_leave_out_the_unhealthy() {
+    let sick = |container| Container { health: Health::Unhealthy, ..container };
+    let containers = vec![
+        replica("shop", "db", 1, "10.1.2.2"),
+        sick(replica("shop", "db", 2, "10.1.2.3")),
+        sick(replica("shop", "mq", 1, "10.1.2.4")),
+    ];
+    let table = table(&[], vec![(2, containers)]);
+    assert_eq!(a(&table, HOST, "db.shop"), "10.1.2.2");
+    assert_eq!(a(&table, HOST, "shop-db-2"), "10.1.2.3");
+    assert_eq!(a(&table, HOST, "mq.shop"), "10.1.2.4");
+}
+
+#[test]
+fn no_container_hides_a_site_of_the_outside() {
+    let table = table(
+        &[],
+        vec![(2, vec![container("example.org", &["10.1.2.2"]), replica("com", "example", 1, "10.1.2.3")])],
+    );
+    for (name, address) in [("example.org", "10.1.2.2"), ("example.com", "10.1.2.3")] {
+        assert_eq!(told(&table, HOST, name, TYPE::A, Some(RCODE::NoError)), "forwarded: NoError");
+        assert_eq!(a(&table, HOST, name), format!("forwarded: {address}"));
+        assert_eq!(a(&table, HOST, &format!("{name}.weft.internal")), address);
+    }
+}
+
+#[test]
+fn a_search_reaches_the_container_while_the_name_servers_fail() {
+    let table = table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]);
+    assert_eq!(told(&table, HOST, "db.corp.example", TYPE::A, Some(RCODE::NoError)), "forwarded: NoError");
+    assert_eq!(told(&table, HOST, "db.corp.example", TYPE::A, None), "forwarded: NameError");
+    assert_eq!(told(&table, HOST, "git.corp.example", TYPE::A, None), "forwarded: ServerFailure");
+    assert_eq!(told(&table, HOST, "gone", TYPE::A, None), "forwarded: NameError");
+    assert_eq!(a(&Table::default(), HOST, "db.weft.internal"), "ServerFailure");
+}
+
+#[test]
+fn only_addresses_of_a_peers_own_subnets_count() {
+    let liar =
+        vec![container("db", &["10.1.3.2", "192.0.2.1", "10.1.2.2"]), container("bank", &["10.1.1.2"])];
+    let remote = vec![
+        (1, vec![container("stale", &["10.1.1.7"])]),
+        (2, liar),
+        (4, vec![container("far", &["10.1.4.2"])]),
+    ];
+    let mut table = table(&[container("outside", &["172.18.0.2"])], remote);
+    assert_eq!(a(&table, HOST, "db"), "10.1.2.2");
+    for name in ["bank", "far", "stale", "outside"] {
+        assert_eq!(table.lookup(name, ip(HOST)), None, "{name}");
+    }
+    assert_eq!(table.name_of(ip("10.1.3.2")), None);
+    let (key, value) = published(3, vec![container("db", &["10.1.3.2"])]).pop_last().unwrap();
+    table.apply((format!("{key}x"), Some(value.clone())));
+    table.apply((key.clone(), Some(value.replace("\"db\"", "\"d\\u001bb\""))));
+    assert_eq!(table.name_of(ip("10.1.3.2")), None);
+    table.apply((key, Some(value)));
+    assert_eq!(a(&table, HOST, "db"), "10.1.2.2 10.1.3.2");
+}
+
+#[test]
+fn a_long_answer_is_cut_to_what_the_client_takes() {
+    let replicas = (2..202).map(|n| replica("shop", "db", n, &format!("10.1.2.{n}"))).collect();
+    let found = table(&[], vec![(2, replicas)]).lookup("db.shop", ip(HOST)).unwrap();
+    for (transport, edns, records) in [
+        (Transport::Udp, None, 30),
+        (Transport::Udp, Some(100), 29),
+        (Transport::Udp, Some(4096), 74),
+        (Transport::Tcp, None, 200),
+    ] {
+        let query = Query::parse(&message("db.shop", TYPE::A, edns), transport).unwrap();
+        let reply = query.reply_with_addresses(&found.addresses);
+        let packet = Packet::parse(&reply).unwrap();
+        assert!(reply.len() <= query.limit());
+        assert_eq!(
+            (packet.answers.len(), packet.has_flags(PacketFlag::TRUNCATION)),
+            (records, records < 200)
+        );
+        assert_eq!(packet.opt().is_some(), edns.is_some());
+    }
+}
+
+#[test]
+fn odd_messages_get_the_replies_that_they_should() {
+    let good = message("db", TYPE::A, None);
+    let changed = |at: usize, byte| {
+        let mut bytes = good.clone();
+        bytes[at] = byte;
+        Query::parse(&bytes, Transport::Udp)
+    };
+    let refusal = |outcome: Result<Query, Option<Vec<u8>>>| outcome.unwrap_err().map(|reply| code(&reply));
+    assert_eq!(refusal(changed(2, 0x80)), None);
+    assert_eq!(refusal(changed(2, 5 << 3)), Some(RCODE::NotImplemented));
+    assert_eq!(refusal(changed(5, 2)), Some(RCODE::FormatError));
+    assert_eq!(refusal(changed(12, 0xc0)), Some(RCODE::FormatError));
+    assert_eq!(changed(13, b'.').unwrap().name, "?b");
+    let unknown_type = changed(17, 200).unwrap();
+    let reply = unknown_type.reply_with_addresses(&[ip(HOST)]);
+    assert_eq!(reply[12..], unknown_type.bytes()[12..]);
+    assert!(unknown_type.is_answered_by(&reply, 7));
+    assert!(!unknown_type.is_answered_by(&reply, 8) && !query("db", TYPE::A).is_answered_by(&reply, 7));
+}
+
+#[test]
+fn the_hosts_name_servers_are_taken_without_ourselves() {
+    let file = b"nameserver 10.1.1.1\nnonsense\nnameserver 127.0.0.53\nnameserver fe80::1%eth0\nsearch Corp.Example. .\n";
+    let server = |text: &str| text.parse::<SocketAddr>().unwrap();
+    let parse = |file: &[u8], given: &[SocketAddr]| {
+        Resolvers::parse(file, given, Some(server("10.1.1.1:53")), |_| Some(2))
+    };
+    assert_eq!(parse(file, &[]).servers, ["127.0.0.53:53", "[fe80::1%2]:53"].map(server));
+    assert_eq!(parse(file, &[]).search, ["corp.example"]);
+    assert_eq!(parse(file, &[server("10.0.0.2:5353")]).servers, [server("10.0.0.2:5353")]);
+    assert_eq!(parse(b"", &[]).servers[0], server("127.0.0.1:53"));
+}
+
+#[test]
+fn one_client_cannot_take_the_whole_quota() {
+    let (quota, one, other) = (Quota::new(3, 2), ip("10.1.1.2"), ip("10.1.1.3"));
+    let mut permits = vec![quota.take(one).unwrap(), quota.take(one).unwrap()];
+    assert!(quota.take(one).is_none());
+    permits.push(quota.take(other).unwrap());
+    assert!(quota.take(other).is_none());
+    permits.remove(0);
+    assert!(quota.take(one).is_some());
+}
+
+#[test]
+fn a_start_is_one_change_and_a_whole_list_fits_into_transactions() {
+    let containers: Vec<_> = (0..250).map(|n| container(&format!("c{n:03}"), &["10.1.2.2"])).collect();
+    let (before, after) = (published(2, containers[1..].to_vec()), published(2, containers.clone()));
+    assert_eq!(records::changes(&before, &after).len(), 1);
+    let batches = super::store::batches(records::changes(&Records::new(), &after));
+    assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [100, 100, 51]);
+    let mut all = after.clone();
+    all.extend(records::of_host(&lease(2).subnet.into(), "a\nb", None));
+    assert_eq!(records::published_by(&lease(2), &all), after);
+    assert_eq!(records::published_by(&lease(2).subnet.into(), &all).len(), 1);
+    let hosts = records::hosts(&all);
+    assert_eq!((hosts[0].hostname.as_str(), &hosts[0].list), ("a?b", &None));
+    assert_eq!(hosts[1].list, Some(List::new(containers, vec![])));
+}
+
+fn any_containers() -> impl Strategy<Value = Vec<Container>> {
+    let one = ("[ab]", "[xy]", 1..3u32, 2..4u8, 2..5u8, any::<bool>()).prop_map(
+        |(project, service, n, host, last, is_sick)| Container {
+            health: if is_sick { Health::Unhealthy } else { Health::Healthy },
+            ..replica(&project, &service, n, &format!("10.1.{host}.{last}"))
+        },
+    );
+    prop::collection::vec(one, 0..6)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn changes_one_by_one_give_the_table_of_the_last_lists(steps in prop::collection::vec((any_containers(), any_containers()), 1..5)) {
+        let mut followed = table(&[], vec![]);
+        for (second, third) in steps {
+            let fresh = table(&[], vec![(2, second), (3, third)]);
+            for change in records::changes(followed.records(), fresh.records()) {
+                followed.apply(change);
+            }
+            for name in ["x.a", "y.a", "x.b", "y.b", "1.x.a", "a-x-1", "b-y-2"] {
+                prop_assert_eq!(followed.lookup(name, ip(HOST)), fresh.lookup(name, ip(HOST)));
+            }
+            for address in (2..5).flat_map(|last| [2, 3].map(|host| IpAddr::from([10, 1, host, last]))) {
+                prop_assert_eq!(followed.name_of(address), fresh.name_of(address));
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_query_gets_a_fitting_reply_or_none(damage in prop::collection::vec((0..48usize, any::<u8>()), 0..4), length in 0..90usize) {
+        let mut bytes = message("db.weft.internal", TYPE::A, Some(1232));
+        for (at, byte) in damage {
+            let at = at % bytes.len();
+            bytes[at] = byte;
+        }
+        bytes.truncate(length);
+        if let Ok(query) = Query::parse(&bytes, Transport::Udp) {
+            let reply = match decide(&query, ip(HOST), &table(&[container("db", &["10.1.1.2"])], vec![]), &[]) {
+                Decision::Reply(reply) => reply,
+                Decision::Forward(fallback) => fallback.choose(None),
+            };
+            prop_assert!(reply.len() <= query.limit() && query.is_answered_by(&reply, u16::from_be_bytes([bytes[0], bytes[1]])));
+        }
+    }
+}
