@@ -157,7 +157,8 @@ fn must_hold(seed: u64) -> SimReport {
     run(plan(seed, None)).unwrap_or_else(|_| {
         let again = run(Plan { trace: true, ..plan(seed, None) });
         let why = again.err().unwrap_or_else(|| "it went well the second time: the simulation has chance of its own".into());
-        panic!("{why}\nseed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- one_seed --ignored --nocapture");
+        // The seed comes first: logs cut long output.
+        panic!("seed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- one_seed --ignored --nocapture\n{why}");
     })
 }
 
@@ -176,11 +177,11 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// A seed that was probably never run before.
+/// The seed that is given, or one that was probably never run before.
 #[expect(clippy::disallowed_methods, reason = "fresh seeds come from the clock and are printed")]
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(0) << 8
+    number("WEFT_SIM_SEED").unwrap_or(u64::try_from(since.as_millis()).unwrap_or(0) << 8)
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -209,6 +210,11 @@ fn fixed_seeds_hold_and_meet_every_fault() {
     }
     let missing = missing(&report);
     assert!(missing.is_empty(), "the fixed seeds never meet {missing:?}:\n{report}");
+}
+
+#[test]
+fn watchers_find_the_last_member_among_removed_ones() {
+    must_hold(460_367_288_030_209);
 }
 
 #[test]
@@ -241,7 +247,7 @@ fn one_seed() {
 #[test]
 #[ignore = "the long form: fresh seeds for WEFT_SIM_SECONDS, ten minutes unless given"]
 fn long() {
-    let first = number("WEFT_SIM_SEED").unwrap_or_else(fresh_seed);
+    let first = fresh_seed();
     let time = Duration::from_secs(number("WEFT_SIM_SECONDS").unwrap_or(600));
     let (report, seeds) = run_for(first, time);
     println!("{seeds} seeds from {first} on:\n{report}");

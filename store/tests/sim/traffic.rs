@@ -71,7 +71,13 @@ impl World {
     }
 
     pub(crate) fn watch(&mut self, watcher: usize) {
-        let ids = self.serving();
+        let mut ids = self.serving();
+        // Removed members that never heard of it can outnumber the others. Left to chance, a watcher may pick them to the end.
+        if self.calm
+            && let Some((_, voters)) = self.leading()
+        {
+            ids.retain(|id| voters.has(*id));
+        }
         if ids.is_empty() {
             self.watch_later(watcher);
             return;
