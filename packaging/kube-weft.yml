@@ -1,0 +1,119 @@
+# overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/kubernetes.md.
+#
+# The objects have the names of flannel's, so applying this file replaces flannel node by node, and applying flannel's goes back.
+# Set Network to the cluster's pod network first.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: kube-flannel
+  labels: {pod-security.kubernetes.io/enforce: privileged}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: kube-flannel-cfg, namespace: kube-flannel}
+data:
+  net-conf.json: |
+    {"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}
+  # The addresses that pods have are recorded under the name cbr0.
+  cni-conf.json: |
+    {
+      "name": "cbr0",
+      "cniVersion": "0.3.1",
+      "plugins": [
+        {"type": "flannel", "delegate": {"hairpinMode": true, "isDefaultGateway": true}},
+        {"type": "portmap", "capabilities": {"portMappings": true}}
+      ]
+    }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: flannel, namespace: kube-flannel}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: flannel}
+rules:
+- {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+- {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: flannel}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: flannel}
+subjects:
+- {kind: ServiceAccount, name: flannel, namespace: kube-flannel}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: kube-flannel-ds, namespace: kube-flannel}
+spec:
+  selector:
+    matchLabels: {app: flannel}
+  template:
+    metadata:
+      labels: {app: flannel}
+    spec:
+      serviceAccountName: flannel
+      hostNetwork: true
+      priorityClassName: system-node-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+      - {operator: Exists, effect: NoSchedule}
+      initContainers:
+      - name: install-cni-plugin
+        image: localhost/weft:0.1.0
+        command: [cp]
+        args: [-f, /flannel, /opt/cni/bin/flannel]
+        securityContext:
+          capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
+        volumeMounts:
+        - {name: cni-plugin, mountPath: /opt/cni/bin}
+      - name: install-cni
+        image: localhost/weft:0.1.0
+        command: [/opt/bin/install-conf]
+        args: [/etc/kube-flannel/cni-conf.json, /etc/cni/net.d/10-flannel.conflist]
+        securityContext:
+          capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
+        volumeMounts:
+        - {name: cni, mountPath: /etc/cni/net.d}
+        - {name: flannel-cfg, mountPath: /etc/kube-flannel/}
+      containers:
+      - name: kube-flannel
+        image: localhost/weft:0.1.0
+        command: [/opt/bin/flanneld]
+        args: [--ip-masq, --kube-subnet-mgr, --healthz-port=8081, --saved-subnet-file=/var/lib/weft/overlay/]
+        env:
+        - name: NODE_NAME
+          valueFrom:
+            fieldRef: {fieldPath: spec.nodeName}
+        resources:
+          requests: {cpu: 100m, memory: 50Mi}
+        livenessProbe:
+          httpGet: {path: /healthz, port: 8081}
+          periodSeconds: 30
+        readinessProbe:
+          httpGet: {path: /readyz, port: 8081}
+          periodSeconds: 5
+        securityContext:
+          allowPrivilegeEscalation: false
+          # Devices, routes, packet filter; iptables and probes; the programs of the Rust data path.
+          capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, BPF]}
+        volumeMounts:
+        - {name: flannel-cfg, mountPath: /etc/kube-flannel/}
+        - {name: run, mountPath: /run/flannel}
+        - {name: xtables-lock, mountPath: /run/xtables.lock}
+        # Keeps the subnet and WireGuard's key over a reboot.
+        - {name: state, mountPath: /var/lib/weft/overlay}
+        # For the probes that `cli ping-mesh` sends as a pod would.
+        - {name: tun, mountPath: /dev/net/tun}
+        # TCP takes the shortcut only with three settings of connection tracking, and /proc/sys is read-only here.
+        - {name: sysctl, mountPath: /host/proc/sys/net}
+      volumes:
+      - {name: flannel-cfg, configMap: {name: kube-flannel-cfg}}
+      - {name: cni-plugin, hostPath: {path: /opt/cni/bin}}
+      - {name: cni, hostPath: {path: /etc/cni/net.d}}
+      - {name: run, hostPath: {path: /run/flannel}}
+      - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}
+      - {name: state, hostPath: {path: /var/lib/weft/overlay, type: DirectoryOrCreate}}
+      - {name: tun, hostPath: {path: /dev/net/tun, type: CharDevice}}
+      - {name: sysctl, hostPath: {path: /proc/sys/net}}
