@@ -107,6 +107,11 @@ impl Paths {
         self.root.join(host.name).join("flannel").join("subnet.env")
     }
 
+    /// The list of a host's containers.
+    pub(super) fn containers(&self, host: &DemoHost) -> PathBuf {
+        self.root.join(host.name).join("containers.json")
+    }
+
     /// The socket at which a host's overlayd tells of its data path.
     pub(super) fn status_socket(&self, host: &DemoHost) -> PathBuf {
         self.subnet_env(host).with_file_name("overlayd.sock")

@@ -11,11 +11,13 @@
 //! | `service` | starts the rest, and follows the host's files | |
 //! | `store` | publishes this host's records and follows all | |
 //! | `listener`, `port_holder` | opens the sockets; says who has the port instead | |
-//! | `server`, `clients`, `forward` | serves them; decides who may ask; asks the host's name servers | |
+//! | `server`, `admission`, `forward` | serves them; decides who may ask; asks the host's name servers | |
+//! | [`client`] | asks a name server | |
 //! | `saved` | keeps the table for a start without the store | |
 
 pub mod answer;
-mod clients;
+mod admission;
+pub mod client;
 mod forward;
 mod listener;
 pub mod message;

@@ -40,7 +40,7 @@ pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => {
-            warn!("other hosts' names are unknown until the store answers: {}: {error}", path.display())
+            warn!("other hosts' names are unknown until the store answers: {}: {error}", path.display());
         }
     }
 }

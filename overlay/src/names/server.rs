@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::answer::{Decision, decide, is_early};
-use super::clients::{LocalNetworks, Quota};
+use super::admission::{LocalNetworks, Quota};
 use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
 use super::resolvers::Resolvers;
@@ -100,7 +100,7 @@ impl Server {
             while tasks.try_join_next().is_some() {}
             match listener.accept().await {
                 Ok((stream, from)) => {
-                    drop(tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip())))
+                    tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip()));
                 }
                 Err(error) => {
                     debug!("no DNS connection can be accepted: {error}");

@@ -10,7 +10,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 use super::answer::{Decision, decide, is_early};
-use super::clients::Quota;
+use super::admission::Quota;
 use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;

@@ -37,7 +37,7 @@ pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
 }
 
 /// The arguments of overlayd on `host`: the tutorial's, with a client certificate of its own in place of the
-/// server's.
+/// server's, and with names.
 pub(super) fn overlayd_args(
     host: &DemoHost,
     paths: &Paths,
@@ -50,8 +50,12 @@ pub(super) fn overlayd_args(
         format!("-etcd-certfile={}", paths.certificate("overlay").display()),
         format!("-etcd-keyfile={}", paths.key("overlay").display()),
         format!("-subnet-file={}", paths.subnet_env(host).display()),
+        "-names".to_owned(),
+        format!("-containers-file={}", paths.containers(host).display()),
+        // The demo's hosts do not reach the machine's name servers.
+        "-names-resolv-conf=/dev/null".to_owned(),
     ];
-    // `auto` is overlayd's default: with it the command line stays the tutorial's.
+    // `auto` is overlayd's default.
     if datapath != Datapath::Auto {
         args.push(format!("-datapath={}", datapath.as_str()));
     }

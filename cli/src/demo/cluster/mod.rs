@@ -1,13 +1,14 @@
 //! The demo's cluster, step by step as in the tutorial: certificates, stores, network configuration, overlay,
 //! containers, and then the checks that all of it works.
 //!
-//! [`DemoCluster::run`] is the list of steps; [`setup`] holds those that build, [`checks`] those that look, and
-//! [`shortcut`] the one that measures. A step that fails quotes the logs of the programs that may have caused it.
+//! [`DemoCluster::run`] is the list of steps; [`setup`] holds those that build, [`checks`] those that look, [`names`] the
+//! one that resolves, and [`shortcut`] the one that measures. A step that fails quotes the logs of the programs that may have caused it.
 
 mod checks;
 mod command;
 pub(super) mod command_lines;
 mod daemon;
+mod names;
 mod setup;
 mod shortcut;
 
@@ -16,6 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use overlay::containers::file::Writer;
 
 use self::command_lines::shell_line;
 use self::daemon::{DemoProgram, stop_all};
@@ -34,6 +36,8 @@ pub(super) struct DemoCluster {
     progress: DemoProgress,
     stores: Vec<DemoProgram>,
     overlayds: Vec<DemoProgram>,
+    /// The hosts' lists of containers, which count while these live.
+    lists: Vec<Writer>,
     // The last field is dropped last: the programs end before their namespaces go.
     network: DemoNetwork,
 }
@@ -43,7 +47,7 @@ impl DemoCluster {
     pub(super) fn new(plan: DemoPlan, progress: &DemoProgress, network: DemoNetwork) -> Self {
         let paths = Paths::new(&plan.work_dir);
         let progress = progress.clone();
-        Self { plan, paths, progress, stores: Vec::new(), overlayds: Vec::new(), network }
+        Self { plan, paths, progress, stores: Vec::new(), overlayds: Vec::new(), lists: Vec::new(), network }
     }
 
     /// Goes through all steps; returns the containers' addresses, and a line with what was measured.
@@ -59,7 +63,11 @@ impl DemoCluster {
         let masquerade = self.find_packet_filter();
         progress.step("overlayd on every host", || self.start_overlayds(&masquerade))?;
         let bridges =
-            progress.step("a container behind docker0 on every host", || self.connect_containers())?;
+            progress.step("a container behind docker0 on every host", || {
+            let bridges = self.connect_containers()?;
+            self.list_containers(&bridges).map(|()| bridges)
+        })?;
+        progress.step("containers find each other by name", || with_logs(self.resolve_names(&bridges), &self.overlayds))?;
         progress.step("cli health", || with_logs(self.health(), &self.stores))?;
         progress.step("cli ping-mesh: every host to every other over the overlay", || {
             with_logs(self.ping_mesh(), &self.overlayds)
