@@ -16,6 +16,7 @@ mod mesh_backends;
 mod mesh_faults;
 mod mesh_pair;
 mod mirror;
+mod names;
 mod networks;
 mod node_certificates;
 mod operating_the_shortcut;

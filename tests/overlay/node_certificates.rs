@@ -1,8 +1,12 @@
 //! The rights of a node's certificate are enough for overlayd, `cli health` and `cli ping-mesh`, and reach no other host's subnet.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use overlay::containers::List;
+use overlay::containers::file::Writer;
+use overlay::names::client::DnsClient;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
@@ -24,13 +28,16 @@ fn cli(fabric: &Fabric, certs: &Path, name: &str, args: &[&str]) -> Result<Outpu
     command::run(cli.env("WEFT_KEY_FILE", certs.join(format!("{name}-key.pem"))).args(args))
 }
 
-fn flags(certs: &Path, name: &str) -> [String; 4] {
+fn flags(certs: &Path, name: &str) -> [String; 7] {
     let certs = certs.display();
     [
         format!("-etcd-endpoints={URL}"),
         format!("-etcd-cafile={certs}/ca.pem"),
         format!("-etcd-certfile={certs}/{name}.pem"),
         format!("-etcd-keyfile={certs}/{name}-key.pem"),
+        "-names".to_owned(),
+        format!("-containers-file={certs}/list.json"),
+        "-names-resolv-conf=/dev/null".to_owned(),
     ]
 }
 
@@ -55,6 +62,9 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     cli(&fabric, certs, "admin", &["kv", "put", CONFIG_KEY, CONFIG])?.ok()?;
     let mut overlay = Overlay::with_store(&fabric, store)?;
 
+    let mut list = Writer::new(&certs.join("list.json"))?;
+    list.write(&List::default())?;
+
     // The first host has its subnet from before it was limited.
     let [unlimited, a, b] = ["overlay", "a", "b"].map(|name| flags(certs, name));
     let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str))?;
@@ -65,6 +75,16 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     let mut second = overlay.node(B, &b.each_ref().map(String::as_str))?;
     let boxes = [first.container("box0")?, second.container("box1")?];
     wait_for("the first echo", SOON, || ping(&boxes[A].ns, boxes[B].address, 56))?;
+    // Both hosts read this list, and each answers with the address in its publisher's subnet.
+    let networks = serde_json::json!([{"name": "weft", "addresses": [boxes[A].address]}]);
+    let container = serde_json::json!({"id": "box0", "runtime": "docker", "networks": networks});
+    list.write(&List::new(vec![serde_json::from_value(container)?], Vec::new()))?;
+    let server = Ipv4Addr::from_bits(second.env.base.to_bits() + 1);
+    let client = boxes[B].ns.enter(|| DnsClient::new(server.into(), SOON))??;
+    wait_for("the name of the first container", SOON, || {
+        ensure!(client.lookup("box0.weft.internal")? == [boxes[A].address]);
+        Ok(())
+    })?;
     for (command, words) in
         [("health", "2 leases, no problems\nhosts: 2 of 2 report"), ("ping-mesh", "mesh is complete")]
     {

@@ -112,6 +112,16 @@ impl Dockerd {
         self.docker(&[&["exec", container], args].concat())
     }
 
+    /// The network namespace of a container, for `setns`.
+    ///
+    /// # Errors
+    /// When it does not run.
+    pub fn network_namespace(&self, container: &str) -> Result<std::fs::File> {
+        let init = self.init.context("dockerd has no process")?;
+        let pid = self.docker(&["inspect", "-f", "{{.State.Pid}}", container])?;
+        Ok(std::fs::File::open(format!("/proc/{init}/root/proc/{pid}/ns/net"))?)
+    }
+
     /// dockerd's command line, as `ps` would show it.
     ///
     /// # Errors

@@ -162,7 +162,16 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// The same with other flags.
+    /// The same without waiting: it does not get ready while the store is away.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn spawn(&mut self) -> Result<()> {
+        self.running = Some(spawn(self.host, &self.dir, &self.flags, &self.manager)?);
+        Ok(())
+    }
+
+    /// [`Self::start`] with other flags.
     ///
     /// # Errors
     /// As [`Overlay::node`].
@@ -214,6 +223,12 @@ fn start_here(
     flags: &[String],
     manager: &NotifySocket,
 ) -> Result<(Process, SubnetEnv)> {
+    let mut process = spawn(host, dir, flags, manager)?;
+    process.wait_until("READY=1", READY_LIMIT, |_| manager.ready())?;
+    Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
+}
+
+fn spawn(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<Process> {
     // Each host's wireguard-go makes a socket of the same name.
     let sockets = dir.join("wireguard");
     std::fs::create_dir_all(&sockets)?;
@@ -223,7 +238,5 @@ fn start_here(
     command.arg(programs::ours("overlayd")?).args(flags);
     let command = manager.service(command)?;
     let name = format!("overlayd-{}", host.address);
-    let mut process = Process::spawn(&name, command, &dir.join("overlayd.log"))?;
-    process.wait_until("READY=1", READY_LIMIT, |_| manager.ready())?;
-    Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
+    Process::spawn(&name, command, &dir.join("overlayd.log"))
 }

@@ -3,6 +3,7 @@
 //! `parsers_corpus.rs` use this.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay::config;
@@ -10,6 +11,10 @@ use overlay::containers::{Container, List, Runtime, engine};
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
 use overlay::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
+use overlay::names::answer::{Decision, decide};
+use overlay::names::message::{Query, Transport};
+use overlay::names::records;
+use overlay::names::table::Table;
 use overlay::netconf::NetworkConfig;
 use overlay::types::{Mtu, Subnet};
 use overlay::wire::env::{Previous, SubnetEnv, variables};
@@ -18,7 +23,7 @@ use overlay::wire::lease::{self, LeaseValue};
 use overlay::wire::vxlan;
 
 /// The readers, in the order of the first byte.
-pub(crate) const READERS: [fn(&[u8]); 12] = [
+pub(crate) const READERS: [fn(&[u8]); 14] = [
     lease_key,
     lease_value,
     network_config,
@@ -31,6 +36,8 @@ pub(crate) const READERS: [fn(&[u8]); 12] = [
     flags,
     container_list,
     engine_answer,
+    dns_query,
+    names_record,
 ];
 
 /// One input.
@@ -213,4 +220,44 @@ fn has_only_checked_text(container: &Container) {
         assert!(format!("{name}.weft.internal").len() <= 253);
         assert!(name.labels().all(|label| (1..=63).contains(&label.len()) && !label.contains('?')));
     }
+}
+
+/// A query gets a reply to its question that fits into the client's datagram, and the reply itself gets none.
+fn dns_query(data: &[u8]) {
+    let reply = match Query::parse(data, Transport::Udp) {
+        Ok(query) => {
+            let addresses: Vec<IpAddr> = (2..100).map(|last| [10, 1, 2, last].into()).collect();
+            let networks = serde_json::json!([{"name": "weft", "addresses": addresses}]);
+            let db = serde_json::json!({"id": "db", "runtime": "docker", "networks": networks});
+            let mut table = Table::default();
+            table.set_local(&[Subnet::ANY], &[serde_json::from_value(db).expect("a container")]);
+            let reply = match decide(&query, addresses[0], &table, &["corp.example".to_owned()]) {
+                Decision::Reply(reply) => reply,
+                Decision::Forward(fallback) => fallback.choose(None),
+            };
+            assert!(reply.len() <= query.limit());
+            assert!(query.is_answered_by(&reply, u16::from_be_bytes([data[0], data[1]])));
+            reply
+        }
+        Err(reply) => reply.unwrap_or_default(),
+    };
+    assert!(matches!(Query::parse(&reply, Transport::Udp), Err(None)));
+}
+
+/// A key and its value, with a space between them. Its names lead only into its host's subnets, and go with it.
+fn names_record(data: &[u8]) {
+    let Some((key, value)) = text(data).and_then(|text| text.split_once(' ')) else { return };
+    let mut table = Table::default();
+    table.apply((key.to_owned(), Some(value.to_owned())));
+    assert!(records::hosts(table.records()).len() <= 1);
+    let Some((lease, container)) = records::container(key, value) else { return };
+    let subnets: Vec<Subnet> = std::iter::once(lease.subnet).chain(lease.ipv6()).collect();
+    table.set_peers(subnets.iter().copied().collect());
+    let found = |table: &Table| -> Vec<IpAddr> {
+        let names = container.names().into_keys();
+        names.filter_map(|name| table.lookup(name.as_str(), lease.subnet.base())).flat_map(|it| it.addresses).collect()
+    };
+    assert!(found(&table).iter().all(|address| subnets.iter().any(|subnet| subnet.contains(*address))));
+    table.apply((key.to_owned(), None));
+    assert!(found(&table).is_empty() && container.addresses().all(|address| table.name_of(address).is_none()));
 }

@@ -30,6 +30,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("iptables-restore", "iptables"),
     ("iptables-save", "iptables"),
     ("mkfs.ext4", "e2fsprogs"),
+    ("musl-gcc", "musl-tools"),
     ("nft", "nftables"),
     ("nsenter", "util-linux"),
     ("openssl", "openssl"),

@@ -1,0 +1,268 @@
+//! Containers find each other by name: overlayd with lists that the test writes, and the resolvers of glibc and musl.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Result, ensure};
+use overlay::containers::file::Writer;
+use overlay::containers::{Container, List};
+use overlay::names::client::DnsClient;
+use serde_json::{Value, json};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
+use weft_tests::scene::{A, B, K, SOON};
+use weft_tests::wait::wait_for;
+use weft_tests::{command, programs};
+
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+/// Longer than records outlive their host.
+const EXPIRY: Duration = Duration::from_secs(26);
+
+/// A node with `-names`.
+struct NamedNode<'f> {
+    node: Node<'f>,
+    list: Writer,
+    resolv_conf: PathBuf,
+}
+
+impl<'f> NamedNode<'f> {
+    /// Its name server is on the fabric's router.
+    fn new(overlay: &Overlay<'f>, host: usize) -> Result<Self> {
+        let [list, resolv_conf, saved] = ["list", "resolv", "saved"].map(|name| overlay.file(&format!("{name}-{host}.env")));
+        fs::write(&resolv_conf, format!("nameserver {ROUTER}\nsearch corp.example\n"))?;
+        let flags = [
+            "-names".to_owned(),
+            format!("-containers-file={}", list.display()),
+            format!("-names-resolv-conf={}", resolv_conf.display()),
+            format!("-saved-subnet-file={}", saved.display()),
+        ];
+        let mut list = Writer::new(&list)?;
+        list.write(&List::default())?;
+        Ok(Self { node: overlay.node(host, &flags.each_ref().map(String::as_str))?, list, resolv_conf })
+    }
+
+    fn address(&self, last: u8) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.node.env.base.to_bits() + u32::from(last))
+    }
+
+    /// `name` is a container's, or `project/service/replica`.
+    fn container(&self, name: &str, last: u8) -> Result<Container> {
+        let networks = json!([{"name": "weft", "addresses": [self.address(last)]}]);
+        let mut container = json!({"id": name.replace('/', ""), "runtime": "docker", "name": name.replace('/', "-"), "networks": networks});
+        if let [project, service, replica] = name.split('/').collect::<Vec<_>>()[..] {
+            container["compose"] = json!({"project": project, "service": service, "replica": replica.parse::<u32>()?});
+        }
+        Ok(serde_json::from_value(container)?)
+    }
+
+    fn run(&mut self, containers: &[(&str, u8)]) -> Result<()> {
+        let containers = containers.iter().map(|(name, last)| self.container(name, *last)).collect::<Result<_>>()?;
+        Ok(self.list.write(&List::new(containers, Vec::new()))?)
+    }
+
+    fn client(&self, from: &Namespace, patience: Duration) -> Result<DnsClient> {
+        let server = self.address(1).into();
+        Ok(from.enter(|| DnsClient::new(server, patience))??)
+    }
+
+    /// What it answers to the host itself.
+    fn lookup(&self, name: &str) -> Result<Vec<Ipv4Addr>> {
+        Ok(self.client(&self.node.host.ns, Duration::from_secs(10))?.lookup(name)?)
+    }
+
+    fn wait_for(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+        wait_for(name, SOON, || {
+            let found = self.lookup(name)?;
+            ensure!(found == addresses, "{found:?}, not {addresses:?}");
+            Ok(())
+        })
+    }
+}
+
+/// `resolve.c`, built with each C library.
+struct Resolvers {
+    programs: [PathBuf; 2],
+    resolv_conf: PathBuf,
+}
+
+impl Resolvers {
+    /// With the `resolv.conf` that Docker gives a container of this host.
+    fn new(overlay: &Overlay<'_>, host: &NamedNode<'_>) -> Result<Self> {
+        let (source, resolv_conf) = (overlay.file("resolve.c"), overlay.file("resolv.conf"));
+        fs::write(&source, include_str!("resolve.c"))?;
+        fs::write(&resolv_conf, format!("nameserver {}\nsearch corp.example\n", host.address(1)))?;
+        let build = |compiler: &str| -> Result<PathBuf> {
+            let program = overlay.file(&format!("resolve-{compiler}"));
+            command::run(Command::new(programs::tool(compiler)?).arg(&source).arg("-o").arg(&program))?.ok()?;
+            Ok(program)
+        };
+        Ok(Self { programs: [build("cc")?, build("musl-gcc")?], resolv_conf })
+    }
+
+    /// What glibc and musl find.
+    fn resolve(&self, from: &Namespace, args: &str) -> Result<[String; 2]> {
+        // An empty /etc, so that no file of this machine counts.
+        let script = "mount -t tmpfs none /etc && cp \"$0\" /etc/resolv.conf && exec \"$@\"";
+        let [glibc, musl] = self.programs.each_ref().map(|program| -> Result<String> {
+            let mut resolve = from.command(programs::tool("unshare")?)?;
+            resolve.args(["--mount", "--propagation", "private", "sh", "-c", script]).arg(&self.resolv_conf);
+            Ok(command::run(resolve.arg(program).args(args.split(' ')))?.ok()?.trim().to_owned())
+        });
+        Ok([glibc?, musl?])
+    }
+
+    fn wait_for(&self, from: &Namespace, args: &str, expected: &impl ToString) -> Result<()> {
+        let expected = expected.to_string();
+        wait_for(args, SOON, || {
+            let found = self.resolve(from, args)?;
+            ensure!(found.iter().all(|it| *it == expected), "glibc and musl find {found:?}, not {expected}");
+            Ok(())
+        })
+    }
+}
+
+/// A dnsmasq that knows only what `args` say.
+fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Process> {
+    let mut dnsmasq = on.command(programs::tool("dnsmasq")?)?;
+    dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-hosts", "--no-resolv"]).args(args.split(' '));
+    let mut process = Process::spawn("dnsmasq", dnsmasq, &overlay.file(&format!("dnsmasq-{}.log", on.name())))?;
+    process.wait_for_log("started", SOON)?;
+    Ok(process)
+}
+
+#[test]
+fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let known = "--local=/#/ --host-record=wiki.corp.example,192.0.2.1 --host-record=example.org,192.0.2.2";
+    let mut upstream = name_server(&overlay, &fabric.outside, known)?;
+    let (mut a, mut b) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?);
+    let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
+    a.run(&[("shop/web/1", 2)])?;
+    b.run(&[("shop/db/1", 2), ("blog/db/1", 3), ("cache", 4), ("example.org", 5)])?;
+    for (args, expected) in [
+        ("cache", b.address(4).to_string()),
+        ("cache.weft.internal", b.address(4).to_string()),
+        ("db", b.address(2).to_string()),
+        ("db.blog", b.address(3).to_string()),
+        (&format!("-r {}", b.address(2)), "shop-db-1.weft.internal".to_owned()),
+        ("wiki", "192.0.2.1".to_owned()),
+        ("example.org", "192.0.2.2".to_owned()),
+        ("nobody", "unknown".to_owned()),
+    ] {
+        resolvers.wait_for(&web.ns, args, &expected)?;
+    }
+
+    // As after a reboot. The replicas do not fit into a datagram.
+    let replicas: Vec<(String, u8)> = (100..140).map(|n| (format!("shop/worker/{n}"), n)).collect();
+    let swapped = [("shop/db/1", 3), ("blog/db/1", 2)].into_iter();
+    b.run(&swapped.chain(replicas.iter().map(|(name, n)| (name.as_str(), *n))).collect::<Vec<_>>())?;
+    resolvers.wait_for(&web.ns, "db", &b.address(3))?;
+    resolvers.wait_for(&web.ns, "cache", &"unknown")?;
+    let [glibc, musl] = resolvers.resolve(&web.ns, "worker")?.map(|found| found.split(' ').count());
+    ensure!(glibc == 40 && musl >= 28, "glibc finds {glibc} replicas, musl {musl}");
+
+    // A bridge outside the overlay may ask, and another host may not.
+    let host = &fabric.hosts[A].ns;
+    let private = Namespace::new("private")?;
+    host.ip("link add br-private up type bridge")?;
+    host.ip("address add 172.18.0.1/16 dev br-private")?;
+    host.ip(&format!("link add private up master br-private type veth peer name eth0 netns {}", private.name()))?;
+    for step in ["address add 172.18.0.2/16 dev eth0", "link set eth0 up", "route add default via 172.18.0.1"] {
+        private.ip(step)?;
+    }
+    resolvers.wait_for(&private, "wiki", &"192.0.2.1")?;
+    let refusal = a.client(&fabric.hosts[B].ns, SOON)?.lookup("db.shop");
+    ensure!(refusal.as_ref().is_err_and(|error| error.to_string().contains("Refused")), "{refusal:?}");
+
+    // A firewall that drops all else, and a name server that is gone.
+    for rule in ["-P INPUT DROP", "-A INPUT -i eth0 -j ACCEPT", "-A INPUT -i lo -j ACCEPT"] {
+        host.run("iptables", &format!("--wait {rule}"))?.ok()?;
+    }
+    upstream.kill9()?;
+    resolvers.wait_for(&web.ns, "db", &b.address(3))?;
+
+    // The host gets a silent name server, and a stub that sends us what it does not know.
+    let _silent = host.enter(|| UdpSocket::bind("127.0.0.54:53"))??;
+    let stub = format!("--bind-interfaces --listen-address=127.0.0.53 --local=/corp.example/ --server={}", a.address(1));
+    let _stub = name_server(&overlay, host, &format!("{stub} --host-record=wiki.corp.example,192.0.2.3"))?;
+    fs::write(&a.resolv_conf, format!("nameserver {}\nnameserver 127.0.0.54\nnameserver 127.0.0.53\n", a.address(1)))?;
+    resolvers.wait_for(&web.ns, "wiki", &"192.0.2.3")?;
+    let looped = a.lookup("example.org");
+    ensure!(looped.as_ref().is_err_and(|error| error.to_string().contains("ServerFailure")), "{looped:?}");
+    Ok(())
+}
+
+#[test]
+fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut overlay = Overlay::new(&fabric, CONFIG)?;
+    let (mut a, mut b, mut dying) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?, NamedNode::new(&overlay, K)?);
+    b.run(&[("db", 2)])?;
+    dying.run(&[("db", 2)])?;
+    let mut both = [b.address(2), dying.address(2)];
+    both.sort_unstable();
+    a.wait_for("db", &both)?;
+    dying.node.kill9()?;
+
+    // No other host hears of a restart, and a query waits for the next process.
+    let cli = |args: &[&str]| -> Result<String> {
+        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+        Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?.ok()?.to_owned())
+    };
+    let key = format!("/coreos.com/network/names/{}-24", b.node.env.base);
+    let published = || -> Result<Value> {
+        Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"].take())
+    };
+    let before = published()?;
+    let client = b.client(&fabric.hosts[B].ns, SOON)?;
+    b.node.stop()?;
+    let waiting = thread::spawn(move || client.lookup("db"));
+    b.node.start()?;
+    let found = waiting.join().expect("it does not panic")?;
+    ensure!(found.contains(&b.address(2)), "{found:?}");
+    a.wait_for("db", &[b.address(2)])?;
+    let after = published()?;
+    ensure!(after == before, "{before}, then {after}");
+
+    // This host reboots while the store is away, which is for longer than records last.
+    overlay.store.members[0].kill9()?;
+    let away = thread::spawn(|| thread::sleep(EXPIRY));
+    a.run(&[("web", 2)])?;
+    a.wait_for("web", &[a.address(2)])?;
+    a.node.stop()?;
+    fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
+    a.node.spawn()?;
+    a.wait_for("db", &[b.address(2)])?;
+    away.join().expect("it does not panic");
+    ensure!(a.lookup("db")? == [b.address(2)]);
+    overlay.store.start()?;
+    b.wait_for("web", &[a.address(2)])?;
+    ensure!(published()? == before);
+
+    // As if it had been cut off for too long.
+    cli(&["lease", "revoke", &format!("{:x}", before[0]["lease"].as_i64().unwrap_or_default())])?;
+    b.node.process()?.wait_for_log("publishing this host's containers again", SOON)?;
+    b.run(&[("db", 3)])?;
+    a.wait_for("db", &[b.address(3)])
+}
+
+#[test]
+fn a_taken_port_is_reported_and_taken_when_it_is_free() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let mut other = name_server(&overlay, &fabric.hosts[A].ns, "--local=/#/")?;
+    let mut a = NamedNode::new(&overlay, A)?;
+    a.run(&[("db", 2)])?;
+    for protocol in ["UDP", "TCP"] {
+        let line = format!("({protocol}), because process {} (dnsmasq) has that port", other.pid());
+        a.node.process()?.wait_for_log(&line, SOON)?;
+    }
+    other.kill9()?;
+    a.wait_for("db", &[a.address(2)])
+}
