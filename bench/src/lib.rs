@@ -5,6 +5,7 @@
 //! | `store` | three Weft stores with three members of Debian's etcd, under the same load |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | how fast thousands of leases are programmed, with what the kernel itself takes for them |
+//! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
 //!
 //! Each prints a table; `--json FILE` also writes the result of every round. To run one:
@@ -18,6 +19,7 @@ mod entries;
 mod leases;
 mod load;
 mod load_v3;
+mod names;
 mod overlay;
 mod report;
 mod store;
@@ -53,6 +55,8 @@ enum Benchmark {
     Overlay(overlay::OverlayArgs),
     /// From the start of overlayd until thousands of leases are programmed (needs root).
     Leases(leases::LeasesArgs),
+    /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
+    Names(names::NamesArgs),
     /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool and redis-server).
     Datapath(datapath::DatapathBenchArgs),
 }
@@ -72,6 +76,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Store(args) => store::run(&args)?,
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
+        Benchmark::Names(args) => names::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
     };
     report.print()?;

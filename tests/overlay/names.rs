@@ -33,7 +33,8 @@ struct NamedNode<'f> {
 impl<'f> NamedNode<'f> {
     /// Its name server is on the fabric's router.
     fn new(overlay: &Overlay<'f>, host: usize) -> Result<Self> {
-        let [list, resolv_conf, saved] = ["list", "resolv", "saved"].map(|name| overlay.file(&format!("{name}-{host}.env")));
+        let [list, resolv_conf, saved] =
+            ["list", "resolv", "saved"].map(|name| overlay.file(&format!("{name}-{host}.env")));
         fs::write(&resolv_conf, format!("nameserver {ROUTER}\nsearch corp.example\n"))?;
         let flags = [
             "-names".to_owned(),
@@ -55,13 +56,15 @@ impl<'f> NamedNode<'f> {
         let networks = json!([{"name": "weft", "addresses": [self.address(last)]}]);
         let mut container = json!({"id": name.replace('/', ""), "runtime": "docker", "name": name.replace('/', "-"), "networks": networks});
         if let [project, service, replica] = name.split('/').collect::<Vec<_>>()[..] {
-            container["compose"] = json!({"project": project, "service": service, "replica": replica.parse::<u32>()?});
+            container["compose"] =
+                json!({"project": project, "service": service, "replica": replica.parse::<u32>()?});
         }
         Ok(serde_json::from_value(container)?)
     }
 
     fn run(&mut self, containers: &[(&str, u8)]) -> Result<()> {
-        let containers = containers.iter().map(|(name, last)| self.container(name, *last)).collect::<Result<_>>()?;
+        let containers =
+            containers.iter().map(|(name, last)| self.container(name, *last)).collect::<Result<_>>()?;
         Ok(self.list.write(&List::new(containers, Vec::new()))?)
     }
 
@@ -98,7 +101,8 @@ impl Resolvers {
         fs::write(&resolv_conf, format!("nameserver {}\nsearch corp.example\n", host.address(1)))?;
         let build = |compiler: &str| -> Result<PathBuf> {
             let program = overlay.file(&format!("resolve-{compiler}"));
-            command::run(Command::new(programs::tool(compiler)?).arg(&source).arg("-o").arg(&program))?.ok()?;
+            command::run(Command::new(programs::tool(compiler)?).arg(&source).arg("-o").arg(&program))?
+                .ok()?;
             Ok(program)
         };
         Ok(Self { programs: [build("cc")?, build("musl-gcc")?], resolv_conf })
@@ -130,7 +134,8 @@ impl Resolvers {
 fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Process> {
     let mut dnsmasq = on.command(programs::tool("dnsmasq")?)?;
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-hosts", "--no-resolv"]).args(args.split(' '));
-    let mut process = Process::spawn("dnsmasq", dnsmasq, &overlay.file(&format!("dnsmasq-{}.log", on.name())))?;
+    let mut process =
+        Process::spawn("dnsmasq", dnsmasq, &overlay.file(&format!("dnsmasq-{}.log", on.name())))?;
     process.wait_for_log("started", SOON)?;
     Ok(process)
 }
@@ -172,8 +177,12 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
     let private = Namespace::new("private")?;
     host.ip("link add br-private up type bridge")?;
     host.ip("address add 172.18.0.1/16 dev br-private")?;
-    host.ip(&format!("link add private up master br-private type veth peer name eth0 netns {}", private.name()))?;
-    for step in ["address add 172.18.0.2/16 dev eth0", "link set eth0 up", "route add default via 172.18.0.1"] {
+    host.ip(&format!(
+        "link add private up master br-private type veth peer name eth0 netns {}",
+        private.name()
+    ))?;
+    for step in ["address add 172.18.0.2/16 dev eth0", "link set eth0 up", "route add default via 172.18.0.1"]
+    {
         private.ip(step)?;
     }
     resolvers.wait_for(&private, "wiki", &"192.0.2.1")?;
@@ -189,9 +198,15 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
 
     // The host gets a silent name server, and a stub that sends us what it does not know.
     let _silent = host.enter(|| UdpSocket::bind("127.0.0.54:53"))??;
-    let stub = format!("--bind-interfaces --listen-address=127.0.0.53 --local=/corp.example/ --server={}", a.address(1));
+    let stub = format!(
+        "--bind-interfaces --listen-address=127.0.0.53 --local=/corp.example/ --server={}",
+        a.address(1)
+    );
     let _stub = name_server(&overlay, host, &format!("{stub} --host-record=wiki.corp.example,192.0.2.3"))?;
-    fs::write(&a.resolv_conf, format!("nameserver {}\nnameserver 127.0.0.54\nnameserver 127.0.0.53\n", a.address(1)))?;
+    fs::write(
+        &a.resolv_conf,
+        format!("nameserver {}\nnameserver 127.0.0.54\nnameserver 127.0.0.53\n", a.address(1)),
+    )?;
     resolvers.wait_for(&web.ns, "wiki", &"192.0.2.3")?;
     let looped = a.lookup("example.org");
     ensure!(looped.as_ref().is_err_and(|error| error.to_string().contains("ServerFailure")), "{looped:?}");
@@ -202,7 +217,8 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
 fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let mut overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut a, mut b, mut dying) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?, NamedNode::new(&overlay, K)?);
+    let (mut a, mut b, mut dying) =
+        (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?, NamedNode::new(&overlay, K)?);
     b.run(&[("db", 2)])?;
     dying.run(&[("db", 2)])?;
     let mut both = [b.address(2), dying.address(2)];
@@ -213,11 +229,14 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     // No other host hears of a restart, and a query waits for the next process.
     let cli = |args: &[&str]| -> Result<String> {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?.ok()?.to_owned())
+        Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?
+            .ok()?
+            .to_owned())
     };
     let key = format!("/coreos.com/network/names/{}-24", b.node.env.base);
     let published = || -> Result<Value> {
-        Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"].take())
+        Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"]
+            .take())
     };
     let before = published()?;
     let client = b.client(&fabric.hosts[B].ns, SOON)?;

@@ -33,7 +33,12 @@ impl DnsClient {
     pub fn lookup(&self, name: &str) -> io::Result<Vec<Ipv4Addr>> {
         let mut query = Packet::new_query(rand::random());
         query.set_flags(PacketFlag::RECURSION_DESIRED);
-        query.questions.push(Question::new(Name::new_unchecked(name), TYPE::A.into(), CLASS::IN.into(), false));
+        query.questions.push(Question::new(
+            Name::new_unchecked(name),
+            TYPE::A.into(),
+            CLASS::IN.into(),
+            false,
+        ));
         self.0.send(&query.build_bytes_vec().map_err(io::Error::other)?)?;
         let mut buffer = [0; 512];
         loop {
@@ -45,8 +50,10 @@ impl DnsClient {
             if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
                 return Err(io::Error::other(format!("the name server answers {:?}", reply.rcode())));
             }
-            let address = |data: &RData<'_>| if let RData::A(a) = data { Some(a.address.into()) } else { None };
-            let mut addresses: Vec<Ipv4Addr> = reply.answers.iter().filter_map(|it| address(&it.rdata)).collect();
+            let address =
+                |data: &RData<'_>| if let RData::A(a) = data { Some(a.address.into()) } else { None };
+            let mut addresses: Vec<Ipv4Addr> =
+                reply.answers.iter().filter_map(|it| address(&it.rdata)).collect();
             addresses.sort_unstable();
             return Ok(addresses);
         }

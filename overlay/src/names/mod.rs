@@ -15,8 +15,8 @@
 //! | [`client`] | asks a name server | |
 //! | `saved` | keeps the table for a start without the store | |
 
-pub mod answer;
 mod admission;
+pub mod answer;
 pub mod client;
 mod forward;
 mod listener;

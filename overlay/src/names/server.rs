@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::answer::{Decision, decide, is_early};
 use super::admission::{LocalNetworks, Quota};
+use super::answer::{Decision, decide, is_early};
 use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
 use super::resolvers::Resolvers;

@@ -9,8 +9,8 @@ use serde_json::json;
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
-use super::answer::{Decision, decide, is_early};
 use super::admission::Quota;
+use super::answer::{Decision, decide, is_early};
 use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;

@@ -255,9 +255,14 @@ fn names_record(data: &[u8]) {
     table.set_peers(subnets.iter().copied().collect());
     let found = |table: &Table| -> Vec<IpAddr> {
         let names = container.names().into_keys();
-        names.filter_map(|name| table.lookup(name.as_str(), lease.subnet.base())).flat_map(|it| it.addresses).collect()
+        names
+            .filter_map(|name| table.lookup(name.as_str(), lease.subnet.base()))
+            .flat_map(|it| it.addresses)
+            .collect()
     };
     assert!(found(&table).iter().all(|address| subnets.iter().any(|subnet| subnet.contains(*address))));
     table.apply((key.to_owned(), None));
-    assert!(found(&table).is_empty() && container.addresses().all(|address| table.name_of(address).is_none()));
+    assert!(
+        found(&table).is_empty() && container.addresses().all(|address| table.name_of(address).is_none())
+    );
 }

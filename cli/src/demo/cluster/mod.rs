@@ -62,12 +62,13 @@ impl DemoCluster {
             .step("the network configuration", || with_logs(self.write_network_config(), &self.stores))?;
         let masquerade = self.find_packet_filter();
         progress.step("overlayd on every host", || self.start_overlayds(&masquerade))?;
-        let bridges =
-            progress.step("a container behind docker0 on every host", || {
+        let bridges = progress.step("a container behind docker0 on every host", || {
             let bridges = self.connect_containers()?;
             self.list_containers(&bridges).map(|()| bridges)
         })?;
-        progress.step("containers find each other by name", || with_logs(self.resolve_names(&bridges), &self.overlayds))?;
+        progress.step("containers find each other by name", || {
+            with_logs(self.resolve_names(&bridges), &self.overlayds)
+        })?;
         progress.step("cli health", || with_logs(self.health(), &self.stores))?;
         progress.step("cli ping-mesh: every host to every other over the overlay", || {
             with_logs(self.ping_mesh(), &self.overlayds)

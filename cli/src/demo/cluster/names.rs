@@ -13,7 +13,8 @@ impl DemoCluster {
     /// Writes each host's list of containers, as `cli watch-containers` does where there is a runtime to ask.
     pub(super) fn list_containers(&mut self, bridges: &[DockerBridge]) -> Result<()> {
         for (node, bridge) in self.network.hosts.iter().zip(bridges) {
-            let (name, addresses) = (Text::lossy(node.host.container), vec![bridge.container().address.into()]);
+            let (name, addresses) =
+                (Text::lossy(node.host.container), vec![bridge.container().address.into()]);
             let container = Container {
                 id: name.clone(),
                 runtime: Runtime::Other,
@@ -24,7 +25,9 @@ impl DemoCluster {
             };
             let file = self.paths.containers(&node.host);
             let mut writer = Writer::new(&file).with_context(|| file.display().to_string())?;
-            writer.write(&List::new(vec![container], Vec::new())).with_context(|| file.display().to_string())?;
+            writer
+                .write(&List::new(vec![container], Vec::new()))
+                .with_context(|| file.display().to_string())?;
             self.lists.push(writer);
         }
         Ok(())
@@ -34,7 +37,8 @@ impl DemoCluster {
     pub(super) fn resolve_names(&self, bridges: &[DockerBridge]) -> Result<()> {
         let hosts = || self.network.hosts.iter().zip(bridges);
         for ((from, bridge), (to, target)) in hosts().zip(hosts().cycle().skip(1)) {
-            let (server, name, address) = (bridge.address.address, to.host.container, target.container().address);
+            let (server, name, address) =
+                (bridge.address.address, to.host.container, target.container().address);
             let client = from.container.run(|| DnsClient::new(server.into(), TRAFFIC_TIMEOUT))??;
             let resolve = || {
                 let found = client.lookup(name)?;

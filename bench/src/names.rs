@@ -1,0 +1,334 @@
+//! Measures the names of containers in a large cluster. One host is real: overlayd, and a container of dockerd. The others run in this
+//! process, each with overlayd's publisher, a connection to the store and a watch of its own.
+
+#![expect(clippy::disallowed_methods, reason = "measures time")]
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use clap::Args;
+use nix::sched::{CloneFlags, setns};
+use overlay::containers::file::Writer;
+use overlay::containers::{Container, List};
+use overlay::names::client::DnsClient;
+use overlay::names::records::{self, Records};
+use overlay::names::table::Table;
+use overlay::names::{Publisher, follow};
+use overlay::types::Subnet;
+use overlay::wire::lease::lease_key;
+use prost::Message as _;
+use serde_json::json;
+use store_client::v3::proto::etcdserverpb::{PutRequest, WatchCreateRequest};
+use store_client::v3::{Client, end_of_prefix};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::docker::{Dockerd, IMAGE};
+use weft_tests::fabric::{Fabric, ROUTER};
+use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
+use weft_tests::process::{Process, raise_files};
+use weft_tests::stage::Stage;
+use weft_tests::wait::wait_for;
+
+use crate::report::{BenchMachine, BenchReport, median};
+
+const PREFIX: &str = "/coreos.com/network";
+/// The real host leases above the others.
+const CONFIG: &str =
+    r#"{"Network":"10.0.0.0/8","SubnetLen":24,"SubnetMin":"10.200.0.0","Backend":{"Type":"vxlan"}}"#;
+const LIMIT: Duration = Duration::from_secs(120);
+/// Two renewals of every host.
+const IDLE: Duration = Duration::from_secs(16);
+const QUERIES: u32 = 2000;
+/// Where Docker's own DNS answers in a container.
+const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// What to measure.
+#[derive(Debug, Args)]
+pub(crate) struct NamesArgs {
+    /// Other hosts.
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
+    hosts: u32,
+    /// Containers on each.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=200))]
+    containers: u32,
+    /// How often each figure is measured; the table shows the median.
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=50))]
+    rounds: u32,
+}
+
+/// What was measured, with its value in each round.
+type Figure = (&'static str, Vec<f64>);
+
+/// What the other hosts' watches have received together.
+#[derive(Default)]
+struct Received {
+    events: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+/// The hosts in this process.
+struct OtherHosts {
+    runtime: Runtime,
+    clients: Vec<Client>,
+    lists: Vec<watch::Sender<Option<Records>>>,
+    received: Arc<Received>,
+}
+
+/// Runs the whole measurement.
+///
+/// # Errors
+/// When not root, or a name is not known within two minutes.
+pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
+    raise_files()?;
+    let fabric = Fabric::tutorial()?;
+    let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
+    store.start()?;
+    let mut overlay = Overlay::with_store(&fabric, store)?;
+    let others = fabric.outside.enter(|| OtherHosts::start(args))??;
+
+    let file = overlay.file("list.json");
+    let mut writer = Writer::new(&file)?;
+    writer.write(&List::default())?;
+    let mut node = overlay.node(0, &[])?;
+    let without_kib = node.process()?.resident_kib()?;
+    node.stop()?;
+    let begin = Instant::now();
+    node.start_with(&[
+        "-names",
+        &format!("-containers-file={}", file.display()),
+        "-names-resolv-conf=/dev/null",
+    ])?;
+    let server = IpAddr::from(nth(node.env.base, 1));
+    let client = node.host.ns.enter(|| DnsClient::new(server, LIMIT))??;
+    wait_until_known(&client, &name(args.hosts - 1, 0))?;
+    let mut figures = vec![("overlayd's start until it knows all names, ms", vec![ms(begin.elapsed())])];
+    let more_kib = node.process()?.resident_kib()?.saturating_sub(without_kib);
+    figures.push(("overlayd's memory for them, MiB", vec![f64::from(u32::try_from(more_kib)?) / 1024.0]));
+
+    others.watch();
+    figures.extend(idle(overlay.store.members[0].process()?, node.process()?)?);
+    figures.extend(starts(args, &others, &client, &node, &mut writer)?);
+    figures.extend(answers(args, &fabric, &node)?);
+    Ok(BenchReport {
+        method: vec![format!(
+            "{} other hosts with {} containers each, one member, all on this machine; medians of {} rounds, with {QUERIES} queries each",
+            args.hosts, args.containers, args.rounds
+        )],
+        machine: BenchMachine::here(),
+        columns: vec!["figure".to_owned(), "median".to_owned()],
+        rows: figures
+            .iter()
+            .map(|(what, values)| vec![(*what).to_owned(), format!("{:.1}", median(values.clone()))])
+            .collect(),
+        rounds: json!(figures),
+    })
+}
+
+impl OtherHosts {
+    /// Writes the network and their leases, and waits until all containers are published. Its threads stay in this network namespace.
+    fn start(args: &NamesArgs) -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let (mut clients, mut lists, table) = (Vec::new(), Vec::new(), watch::Sender::<Table>::default());
+        runtime.block_on(async {
+            for host in 0..args.hosts {
+                let endpoints = vec![format!("http://{ROUTER}:2379")];
+                let client = Client::new(store_client::Config { endpoints, ..Default::default() })?;
+                let [.., high, low] = host.to_be_bytes();
+                let mac = format!("02:00:00:01:{high:02x}:{low:02x}");
+                let public_ip = nth(Ipv4Addr::new(198, 18, 0, 1), host);
+                let lease =
+                    json!({"PublicIP": public_ip, "BackendType": "vxlan", "BackendData": {"VtepMAC": mac}});
+                client.put(put(lease_key(PREFIX, subnet(host)), lease.to_string())).await?;
+                let (list, wanted) = watch::channel(Some(published(host, args.containers)?));
+                runtime.spawn(
+                    Publisher::new(client.clone(), PREFIX, subnet(host).into())
+                        .run(wanted, table.subscribe()),
+                );
+                lists.push(list);
+                clients.push(client);
+            }
+            clients[0].put(put(CONFIG_KEY.to_owned(), CONFIG.to_owned())).await.map_err(anyhow::Error::from)
+        })?;
+        let (seen, client) = (table.subscribe(), clients[0].clone());
+        runtime.spawn(async move { follow(&client, PREFIX, &table).await });
+        let all = usize::try_from(args.hosts * (args.containers + 1))?;
+        wait_for("all records", LIMIT, || {
+            ensure!(seen.borrow().records().len() == all, "{} of {all}", seen.borrow().records().len());
+            Ok(())
+        })?;
+        Ok(Self { runtime, clients, lists, received: Arc::default() })
+    }
+
+    /// Has each count what overlayd's watch would bring it.
+    fn watch(&self) {
+        let dir = records::dir(PREFIX);
+        for client in &self.clients {
+            let (key, range_end) = (dir.clone().into(), end_of_prefix(dir.as_bytes()).into());
+            let mut watch =
+                client.watch(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
+            let received = Arc::clone(&self.received);
+            self.runtime.spawn(async move {
+                while let Ok(answer) = watch.next().await {
+                    received.bytes.fetch_add(answer.encoded_len(), Relaxed);
+                    received.events.fetch_add(answer.events.len(), Relaxed);
+                }
+            });
+        }
+    }
+
+    /// Waits until each has had an event. Returns the events and bytes for each, and starts to count anew.
+    fn wait_for_event(&self) -> Result<[f64; 2]> {
+        let Received { events, bytes } = &*self.received;
+        spin("an event at every host", || events.load(Relaxed) >= self.clients.len())?;
+        let hosts = f64::from(u32::try_from(self.clients.len())?);
+        let each =
+            |count: &AtomicUsize| anyhow::Ok(f64::from(u32::try_from(count.swap(0, Relaxed))?) / hosts);
+        Ok([each(events)?, each(bytes)?])
+    }
+}
+
+fn idle(store: &Process, overlayd: &Process) -> Result<[Figure; 2]> {
+    // Until all watches are open.
+    thread::sleep(IDLE / 4);
+    let before = (store.cpu_time()?, overlayd.cpu_time()?);
+    thread::sleep(IDLE);
+    let percent = |now: Duration, before| vec![now.saturating_sub(before).div_duration_f64(IDLE) * 100.0];
+    Ok([
+        ("idle: the member's share of a core, %", percent(store.cpu_time()?, before.0)),
+        ("idle: overlayd's share of a core, %", percent(overlayd.cpu_time()?, before.1)),
+    ])
+}
+
+/// One more container on the real host, and one on another.
+fn starts(
+    args: &NamesArgs,
+    others: &OtherHosts,
+    client: &DnsClient,
+    node: &Node<'_>,
+    writer: &mut Writer,
+) -> Result<Vec<Figure>> {
+    let mut figures = [
+        "a start: from the list's file to the last host, ms",
+        "a start: updates for each host",
+        "a start: bytes for each host",
+        "a start elsewhere: from its publisher to an answer here, ms",
+    ]
+    .map(|what| (what, Vec::new()));
+    let mut own = Vec::new();
+    for round in 0..args.rounds {
+        own.push(container(&format!("own-{round}"), nth(node.env.base, 100 + round))?);
+        // At any moment between two of overlayd's checks of the file.
+        thread::sleep(Duration::from_millis(200 + 37 * u64::from(round)));
+        let begin = Instant::now();
+        writer.write(&List::new(own.clone(), Vec::new()))?;
+        let [events, bytes] = others.wait_for_event()?;
+        let everywhere = ms(begin.elapsed());
+
+        let (records, begin) = (published(0, args.containers + round + 1)?, Instant::now());
+        others.lists[0].send_replace(Some(records));
+        wait_until_known(client, &name(0, args.containers + round))?;
+        for ((_, values), value) in figures.iter_mut().zip([everywhere, events, bytes, ms(begin.elapsed())]) {
+            values.push(value);
+        }
+        others.wait_for_event()?;
+    }
+    Ok(figures.into())
+}
+
+/// Queries one after the other, from a container in a network of dockerd's.
+fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Figure>> {
+    let (stage, server) = (Stage::new(fabric, Server::Weft)?, nth(node.env.base, 1));
+    let options = stage.hosts[0].file("/run/flannel/subnet.env");
+    std::fs::create_dir_all(stage.hosts[0].file("/run/flannel"))?;
+    std::fs::write(options, format!("DOCKER_NETWORK_OPTIONS=\"--bip={} --dns={server}\"\n", node.env.bip))?;
+    let dockerd = Dockerd::start(&stage.hosts[0], &stage.log("dockerd"))?;
+    dockerd.import_busybox()?;
+    dockerd.docker(&["network", "create", "--subnet=172.18.0.0/24", "bench"])?;
+    dockerd.docker(&["run", "-d", "--name=asker", "--network=bench", IMAGE, "sleep", "600"])?;
+    let namespace = dockerd.network_namespace("asker")?;
+    let connect = move || -> Result<[DnsClient; 2]> {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        Ok([DnsClient::new(server.into(), LIMIT)?, DnsClient::new(DOCKER_DNS.into(), LIMIT)?])
+    };
+    let [ours, dockers] =
+        thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
+    let remote = name(args.hosts / 2, 0);
+    let mut ways = [
+        ("an answer of overlayd, µs", &ours, remote.as_str()),
+        ("an answer of Docker's DNS for a container of its own, µs", &dockers, "asker"),
+        ("an answer of overlayd through Docker's DNS, µs", &dockers, remote.as_str()),
+    ]
+    .map(|way| (way, Vec::new()));
+    for _ in 0..args.rounds {
+        for ((_, client, name), rounds) in &mut ways {
+            let timed = |_| -> Result<f64> {
+                let begin = Instant::now();
+                ensure!(client.lookup(name)?.len() == 1, "{name} is unknown");
+                Ok(ms(begin.elapsed()) * 1e3)
+            };
+            rounds.push(median((0..QUERIES).map(timed).collect::<Result<Vec<_>>>()?));
+        }
+    }
+    Ok(ways.map(|((what, ..), rounds)| (what, rounds)).into())
+}
+
+fn wait_until_known(client: &DnsClient, name: &str) -> Result<()> {
+    let name = format!("{name}.{}", overlay::names::ZONE);
+    spin(&name, || client.lookup(&name).is_ok_and(|found| !found.is_empty()))
+}
+
+/// Waits in finer steps than `wait_for`.
+fn spin(what: &str, is_done: impl Fn() -> bool) -> Result<()> {
+    let begin = Instant::now();
+    while !is_done() {
+        ensure!(begin.elapsed() < LIMIT, "waited {LIMIT:?} for {what}");
+        weft_tests::wait::not_interrupted()?;
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+fn base(host: u32) -> Ipv4Addr {
+    nth(Ipv4Addr::new(10, 1, 0, 0), host << 8)
+}
+
+fn subnet(host: u32) -> Subnet {
+    Subnet::new(base(host).into(), 24).expect("its last byte is 0")
+}
+
+fn nth(base: Ipv4Addr, n: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(base.to_bits() + n)
+}
+
+fn name(host: u32, n: u32) -> String {
+    format!("app-{host}-{n}")
+}
+
+fn container(name: &str, address: Ipv4Addr) -> Result<Container> {
+    let (id, networks) =
+        (format!("{:012x}", address.to_bits()), json!([{"name": "weft", "addresses": [address]}]));
+    Ok(serde_json::from_value(json!({"id": id, "runtime": "docker", "name": name, "networks": networks}))?)
+}
+
+fn published(host: u32, count: u32) -> Result<Records> {
+    let containers =
+        (0..count).map(|n| container(&name(host, n), nth(base(host), 2 + n))).collect::<Result<_>>()?;
+    Ok(records::of_host(
+        &subnet(host).into(),
+        &format!("host{host}"),
+        Some(&List::new(containers, Vec::new())),
+    ))
+}
+
+fn put(key: String, value: String) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+}
+
+fn ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
