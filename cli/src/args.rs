@@ -3,7 +3,7 @@
 use clap::{Parser, Subcommand};
 
 use crate::{
-    backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, datapath, demo, docker_opts,
+    backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, containers, datapath, demo, docker_opts,
     env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3, watch_containers,
 };
 
@@ -34,6 +34,7 @@ pub(crate) enum Command {
     #[command(visible_alias = "cluster-health")]
     Health(health::HealthArgs),
     PingMesh(ping_mesh::PingMeshArgs),
+    Containers(containers::ContainersArgs),
     Cluster(cluster::ClusterArgs),
     #[command(hide = true)]
     Host(cluster::host::HostArgs),
@@ -75,6 +76,7 @@ impl Command {
         match self {
             Command::Health(args) => Some(&mut args.store),
             Command::PingMesh(args) => Some(&mut args.store),
+            Command::Containers(args) => Some(&mut args.store),
             Command::Key(command) => Some(command.store_mut()),
             Command::Member(args) if !args.is_v3() => Some(&mut args.store),
             Command::Migrate(args) => Some(&mut args.store),

@@ -8,6 +8,7 @@ mod cni_list;
 mod command_line;
 mod complete;
 mod connect;
+mod containers;
 mod datapath;
 mod demo;
 mod docker_opts;
@@ -158,6 +159,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::PingMesh(args) => {
             with_runtime(args.store.debug, ping_mesh::run(&args, &mut out, &mut err))??
         }
+        Command::Containers(args) => with_runtime(args.store.debug, containers::run(&args, &mut out))??,
         Command::Key(mut command) => {
             let mut stdin = io::stdin();
             let debug = command.store_mut().debug;

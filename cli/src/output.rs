@@ -119,15 +119,24 @@ pub(crate) fn read_json<T: DeserializeOwned>(json: &str, whole: &str) -> serde_j
 /// The lines of a table: the first column aligned left, the others right, two spaces between them. Every row has as
 /// many cells as the first. Control characters in cells are made visible, so that they have a width.
 pub(crate) fn table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
+    aligned(rows, |cell, width| format!("{cell:>width$}"))
+}
+
+/// The same with all columns aligned left.
+pub(crate) fn text_table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
+    aligned(rows, |cell, width| format!("{cell:<width$}"))
+}
+
+fn aligned(rows: &[impl AsRef<[String]>], pad: fn(&str, usize) -> String) -> Vec<String> {
     let rows: Vec<Vec<_>> =
         rows.iter().map(|row| row.as_ref().iter().map(|cell| printable(cell)).collect()).collect();
     let columns = rows.first().map_or(0, Vec::len);
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or_default()).collect();
-    let line = |row: &Vec<_>| {
+    let line = |row: &Vec<Cow<'_, str>>| {
         let first = format!("{:<1$}", row[0], widths[0]);
         let rest = row.iter().zip(&widths).skip(1);
-        let line = rest.fold(first, |line, (cell, width)| format!("{line}  {cell:>width$}"));
+        let line = rest.fold(first, |line, (cell, width)| format!("{line}  {}", pad(cell, *width)));
         line.trim_end().to_owned()
     };
     rows.iter().map(line).collect()

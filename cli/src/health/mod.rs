@@ -4,7 +4,7 @@
 //! advertises, in order, until one answers; all members are asked at the same time. [`report`] decides what the
 //! answers mean and prints them. Then [`overlay`] looks at the overlay network's keys, if there are any, [`ask`] asks the
 //! hosts that have leases, [`nodes`] and [`encryption`] judge their reports, [`certificates`] looks at what everybody uses, [`clocks`] at everybody's clock, and [`disks`] at the
-//! members' disks.
+//! members' disks. What is said of containers is from [`containers`].
 
 mod ask;
 mod certificates;
@@ -16,7 +16,7 @@ mod nodes;
 mod overlay;
 mod renewal;
 mod report;
-mod section;
+pub(crate) mod section;
 
 use std::{
     io::{self, Write},
@@ -43,6 +43,7 @@ use self::{
 };
 use crate::{
     connect::{self, StoreArgs},
+    containers,
     exit::Exit,
     output::OutputFormat,
 };
@@ -131,11 +132,12 @@ pub(crate) async fn run(
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
     let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
-    let mut nodes = None;
+    let (mut nodes, mut containers) = (None, None);
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
+        let listed = crate::hosts::of_cluster(&store, &prefix).await;
+        containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
         let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
             Ok(answers) => {
-                let listed = crate::hosts::of_cluster(&store, &prefix).await;
                 let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed);
                 uses.extend(hosts.certificates());
                 compared.extend(hosts.clocks());
@@ -152,6 +154,7 @@ pub(crate) async fn run(
     let extras = Extras {
         overlay,
         nodes,
+        containers,
         certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
         clocks: clocks::judge(compared),
         disks: disks::judge(checks.iter().filter_map(disk).collect()),
@@ -160,15 +163,20 @@ pub(crate) async fn run(
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
         OutputFormat::Simple | OutputFormat::Extended => {
             report::print_text(out, &checks, !args.as_etcdctl)?;
-            let Extras { overlay, nodes, certificates, clocks, disks } = &extras;
-            overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
-            nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
-            certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
-            clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
-            disks.iter().try_for_each(|disks| disks::print_text(out, disks))?;
+            print_extras(out, &extras)?;
         }
     }
     Ok(if report::is_healthy(&checks) { Exit::Success } else { Exit::Failure })
+}
+
+fn print_extras(out: &mut dyn Write, extras: &Extras) -> io::Result<()> {
+    let Extras { overlay, nodes, containers, certificates, clocks, disks } = extras;
+    overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
+    nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
+    containers.iter().try_for_each(|containers| containers.print(out))?;
+    certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+    clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+    disks.iter().try_for_each(|disks| disks::print_text(out, disks))
 }
 
 /// Whether this is a host of a cluster that `cli cluster` has made.

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     connect,
+    containers::findings::Findings,
     exit::Exit,
     output::{self, OutputFormat, short},
 };
@@ -33,6 +34,8 @@ pub(super) struct Extras {
     pub(super) overlay: Option<OverlayReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) nodes: Option<Nodes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) containers: Option<Findings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) certificates: Option<Certificates>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 
 /// Prints a heading that ends with the number of problems, and a line for each.
-pub(super) fn print_section(out: &mut dyn Write, heading: &str, problems: &[String]) -> io::Result<()> {
+pub(crate) fn print_section(out: &mut dyn Write, heading: &str, problems: &[String]) -> io::Result<()> {
     writeln!(out, "{heading}, {}", count(problems.len(), "problem"))?;
     problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
 }
 
 /// `no leases`, `1 lease`, `2 leases`.
-pub(super) fn count(number: usize, what: &str) -> String {
+pub(crate) fn count(number: usize, what: &str) -> String {
     match number {
         0 => format!("no {what}s"),
         1 => format!("1 {what}"),
@@ -18,7 +18,7 @@ pub(super) fn count(number: usize, what: &str) -> String {
 }
 
 /// The first names, and how many there are beside them.
-pub(super) fn several<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn several<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     const NAMED: usize = 3;
     let mut names: Vec<String> = names.into_iter().map(str::to_owned).collect();
     if names.len() > NAMED + 1 {
