@@ -232,7 +232,7 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let verify = root
         .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service weft-containers.service 2>&1")?;
     ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
-    for (unit, limit) in [("store", 25), ("overlayd", 50)] {
+    for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 25)] {
         let rate = |limit: u32| {
             root.run(&format!("systemd-analyze security --offline=yes --threshold={limit} {unit}.service"))
         };
@@ -284,6 +284,31 @@ fn docker_subnet(machine: &Machine) -> Result<String> {
     let wait = wait.first().context("ExecStartPre= in docker.conf")?;
     machine.run(&format!("timeout 60 {wait}"))?.ok()?;
     Ok(machine.run("cat /run/docker-subnet.env")?.ok()?.to_owned())
+}
+
+/// systemd starts a stopped Docker for whoever connects to its socket, also while it is still stopping.
+#[test]
+fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
+    let root = with_package(Root::prepared("debian-docker")?)?;
+    let network = network()?;
+    let machine = root.boot(&network)?;
+    let list_has = |text: &str| {
+        wait_for("the list of containers", Duration::from_secs(120), || {
+            says(&machine.run("cat /run/weft-containers/list.json")?, text)
+        })
+    };
+    let start = "dpkg -i /root/weft.deb; systemctl start docker weft-containers; docker import /root/busybox.tar busybox
+        docker run --detach --restart always --stop-timeout 1 --name db busybox sleep 9999";
+    machine.run(start)?.ok()?;
+    list_has(r#""name":"db""#)?;
+    machine.run("systemctl stop docker.service")?.ok()?;
+    list_has(r#"{"containers":[]}"#)?;
+    machine.run("systemctl restart weft-containers")?.ok()?;
+    list_has(r#"{"containers":[]}"#)?;
+    let states = machine.run("systemctl is-active docker.socket docker.service")?;
+    ensure!(states.stdout == "active\ninactive\n", "{states}");
+    machine.run("systemctl start docker")?.ok()?;
+    list_has(r#""name":"db""#)
 }
 
 /// Both services with the rights that the units leave them, over a reboot without the store.
