@@ -3,8 +3,8 @@
 use clap::{Parser, Subcommand};
 
 use crate::{
-    backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, containers, datapath, demo, docker_opts,
-    env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3, watch_containers,
+    backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, containers, datapath, demo,
+    docker_opts, env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3, watch_containers,
 };
 
 /// Weft's operator tool.

@@ -33,7 +33,8 @@ impl Findings {
             in_overlay,
             outside: entries.len() - in_overlay,
             problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
-            notes: [names_of_several_hosts(&entries), with_hosts(entries.iter().filter_map(nameless))].concat(),
+            notes: [names_of_several_hosts(&entries), with_hosts(entries.iter().filter_map(nameless))]
+                .concat(),
         }
     }
 
@@ -71,7 +72,8 @@ fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec
 /// Why containers of a host may be missing.
 fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     if host.published.is_none() {
-        let cure = if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
+        let cure =
+            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
         return vec![format!(
             "no list of containers, so they have no names: the host or its overlayd is down, or names are off there; for names, {cure}"
         )];
@@ -82,7 +84,11 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
         )];
     };
     let silent = |runtime| {
-        let what = if runtime == Runtime::Cni { "the CNI plugin's state cannot be read" } else { &format!("{runtime} does not answer") };
+        let what = if runtime == Runtime::Cni {
+            "the CNI plugin's state cannot be read"
+        } else {
+            &format!("{runtime} does not answer")
+        };
         format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there says why")
     };
     let full = (list.left_out > 0).then(|| {
@@ -94,7 +100,8 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
 
 /// The containers that other hosts cannot reach. A project with a part in the overlay is taken to keep the rest private on purpose.
 fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
-    let project = |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let project =
+        |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
     let inside = entries.iter().filter(|entry| entry.inside.is_some());
     let joined: BTreeSet<_> = inside.filter_map(|entry| Some((entry.host.subnet, project(entry)?))).collect();
     let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
@@ -119,7 +126,9 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
 /// Hosts that were installed by hand have their whole subnet on Docker's default network.
 fn cure(is_compose: bool, runtime: Runtime, is_managed: bool) -> &'static str {
     match (runtime, is_compose, is_managed) {
-        (Runtime::Cni | Runtime::Other, ..) => "make such containers anew, with addresses of the subnet that the host has now",
+        (Runtime::Cni | Runtime::Other, ..) => {
+            "make such containers anew, with addresses of the subnet that the host has now"
+        }
         (Runtime::Docker, true, false) => {
             "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (docs/names.md)"
         }
@@ -129,8 +138,12 @@ fn cure(is_compose: bool, runtime: Runtime, is_managed: bool) -> &'static str {
         (_, true, _) => {
             "add `networks: {default: {name: weft, external: true}}` to compose.yaml, and run `compose up -d` again"
         }
-        (Runtime::Docker, false, _) => "start such containers with `--network weft`, or run `docker network connect weft NAME`",
-        (Runtime::Podman, false, _) => "start such containers with `--network weft`, or run `podman network connect weft NAME`",
+        (Runtime::Docker, false, _) => {
+            "start such containers with `--network weft`, or run `docker network connect weft NAME`"
+        }
+        (Runtime::Podman, false, _) => {
+            "start such containers with `--network weft`, or run `podman network connect weft NAME`"
+        }
     }
 }
 
@@ -157,5 +170,8 @@ fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
 fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
     let inside = entry.inside.as_ref()?;
     let why = inside.name.as_ref()?.as_str().parse::<Name>().err()?;
-    Some((format!("the container {} goes by its ID, because its name is none in DNS: {why}", inside.id), entry.host))
+    Some((
+        format!("the container {} goes by its ID, because its name is none in DNS: {why}", inside.id),
+        entry.host,
+    ))
 }

@@ -36,10 +36,13 @@ pub(super) struct Entry<'a> {
 
 impl Inventory {
     pub(super) fn new(leases: &[Lease], published: Vec<HostContainers>, listed: &[hosts::Host]) -> Self {
-        let mut published: BTreeMap<Subnet, _> = published.into_iter().map(|host| (host.subnet, host)).collect();
-        let names = host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
+        let mut published: BTreeMap<Subnet, _> =
+            published.into_iter().map(|host| (host.subnet, host)).collect();
+        let names =
+            host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
         // A reservation has no backend until its host takes it.
-        let taken = leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
+        let taken =
+            leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
         let host = |lease: &Lease| {
             let address = lease.value.lost_address().unwrap_or(lease.value.public_ip);
             let name = names.get(&lease.subnet).cloned().unwrap_or_else(|| address.to_string());
@@ -69,8 +72,9 @@ impl Host {
     fn entries(&self) -> Vec<Entry<'_>> {
         let is_inside = |address| self.published.as_ref().is_some_and(|own| own.is_in_overlay(address));
         let containers = self.list().into_iter().flat_map(|list| &list.containers);
-        let mut entries: Vec<Entry<'_>> =
-            containers.map(|container| Entry { host: self, container, inside: container.within(is_inside) }).collect();
+        let mut entries: Vec<Entry<'_>> = containers
+            .map(|container| Entry { host: self, container, inside: container.within(is_inside) })
+            .collect();
         entries.sort_by_key(Entry::name);
         entries
     }

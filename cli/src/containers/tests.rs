@@ -18,7 +18,12 @@ fn container(name: &str, network: &str, address: Option<&str>, project: Option<&
 
 fn published(number: u8, list: Value) -> HostContainers {
     let hostname = Text::lossy(&format!("web{number}"));
-    HostContainers { subnet: subnet(number), ipv6: None, hostname, list: serde_json::from_value(list).unwrap() }
+    HostContainers {
+        subnet: subnet(number),
+        ipv6: None,
+        hostname,
+        list: serde_json::from_value(list).unwrap(),
+    }
 }
 
 fn inventory(listed: &[crate::hosts::Host]) -> Inventory {

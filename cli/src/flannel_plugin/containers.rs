@@ -9,6 +9,7 @@ use std::{env, fs};
 
 use overlay::containers::engine::FullId;
 use overlay::containers::{Container, Health, Network, Runtime, Text};
+use overlay::names::ENV_VARIABLE;
 use overlay::wire::env::variables;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -72,7 +73,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
 /// Names overlayd's DNS server in a result that has none, if `subnet.env` has one. That file is not root's, so it can only choose an
 /// address in the container's own subnet.
 pub(super) fn name_dns_server(result: &mut Value, delegate: &Value, subnet_env: &str) {
-    let server = variables(subnet_env).get("WEFT_DNS").and_then(|server| server.parse::<IpAddr>().ok());
+    let server = variables(subnet_env).get(ENV_VARIABLE).and_then(|server| server.parse::<IpAddr>().ok());
     let server = server.filter(|server| subnets(delegate).iter().any(|subnet| subnet.contains(*server)));
     let dns = result.as_object_mut().zip(server).and_then(|(result, server)| {
         Some((result.entry("dns").or_insert_with(|| json!({})).as_object_mut()?, server))
