@@ -10,6 +10,7 @@ mod datapath_restart;
 mod dockerd;
 mod firewall;
 mod health;
+mod kube;
 mod leases;
 mod mesh;
 mod mesh_backends;

@@ -142,6 +142,8 @@ pub struct Place {
     pub former: Option<Subnet>,
     /// Where WireGuard's private key is kept.
     pub key_file: PathBuf,
+    /// Whether packets for this host's subnet that no container takes are dropped.
+    pub has_blackhole: bool,
 }
 
 /// What a backend gets to work with.

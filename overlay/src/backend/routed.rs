@@ -62,20 +62,22 @@ struct Host {
     former: Option<Subnet>,
     vni: Vni,
     own: Option<Subnet>,
+    has_blackhole: bool,
 }
 
 impl Routed {
     pub(super) fn new(place: Place, vni: Vni, way: Way, tunnel: Option<Box<dyn DataPath>>) -> Self {
-        let Place { netlink, external, network, former, .. } = place;
+        let Place { netlink, external, network, former, has_blackhole, .. } = place;
         let status = Arc::new(DeviceStatus::of("host-gw", &external.name, external.mtu, 0, external.address));
-        let host = Host { netlink, external, network, former, vni, own: None };
+        let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
         Self { host, way, tunnel, status, is_clean: false, far: Troubles::default() }
     }
 
-    /// What keeps packets from leaving unencrypted while there is no route through the tunnel.
+    /// What keeps packets from leaving unencrypted while there is no route through the tunnel, and those for the own subnet from leaving at all.
     fn guard(&self) -> BTreeSet<OwnRoute> {
         let guard = (self.way == Way::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
-        guard.into_iter().collect()
+        let blackhole = self.host.own.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
+        guard.into_iter().chain(blackhole).collect()
     }
 }
 
@@ -251,6 +253,7 @@ impl DataPath for Routed {
             }
             let (mut routes, others) = self.host.split(self.way, peers).await?;
             self.status.set_peers(routes.len());
+            routes.extend(self.guard());
             let Some(tunnel) = &mut self.tunnel else {
                 self.far.set(others.iter().map(|(subnet, peer)| {
                     format!(

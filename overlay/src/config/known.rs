@@ -2,6 +2,8 @@
 
 use flags::{Flag, Kind, Parsed};
 
+use crate::kube::Prefix;
+
 pub(super) const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, kind, default, help }
 }
@@ -31,6 +33,43 @@ pub const FLAGS: &[Flag] = &[
     ),
     flag("etcd-username", Kind::Value, "", "user name at the store"),
     flag("etcd-password", Kind::Value, "", "password at the store"),
+    flag(
+        "kube-subnet-mgr",
+        Kind::Bool,
+        "false",
+        "take subnets from the Nodes of Kubernetes, and use no store; needs NODE_NAME, or POD_NAME and POD_NAMESPACE",
+    ),
+    flag(
+        "kubeconfig-file",
+        Kind::Value,
+        "",
+        "kubeconfig for -kube-subnet-mgr; default is the pod's service account",
+    ),
+    flag(
+        "kube-api-url",
+        Kind::Value,
+        "",
+        "URL of the Kubernetes API; default is the kubeconfig's, or the one that a pod is told",
+    ),
+    flag("kube-annotation-prefix", Kind::Value, Prefix::FLANNEL, "prefix of the Nodes' annotations"),
+    flag(
+        "net-config-path",
+        Kind::Value,
+        "/etc/kube-flannel/net-conf.json",
+        "file with the network config for -kube-subnet-mgr",
+    ),
+    flag(
+        "set-node-network-unavailable",
+        Kind::Bool,
+        "true",
+        "with -kube-subnet-mgr: set the Node's condition NetworkUnavailable to False",
+    ),
+    flag(
+        "ip-blackhole-route",
+        Kind::Bool,
+        "false",
+        "drop packets for addresses of this host's subnet that no route leads to; for containers without a bridge",
+    ),
     flag(
         "iface",
         Kind::List,
@@ -175,33 +214,10 @@ pub const FLAGS: &[Flag] = &[
 
 /// Flags of flanneld that are refused, and what to do instead. They are accepted with a value that asks for nothing
 /// ([`asks_for_nothing`]).
-pub(super) const REFUSED: &[(&str, Kind, &str)] = &[
-    ("kube-subnet-mgr", Kind::Bool, "leases are kept in the store only: remove it and use -etcd-endpoints"),
-    ("kube-api-url", Kind::Value, "leases are kept in the store only: remove it"),
-    ("kubeconfig-file", Kind::Value, "leases are kept in the store only: remove it"),
-    ("kube-annotation-prefix", Kind::Value, "leases are kept in the store only: remove it"),
-    (
-        "net-config-path",
-        Kind::Value,
-        "the network config is read from the store: write it to <etcd-prefix>/config",
-    ),
-    ("set-node-network-unavailable", Kind::Bool, "no Kubernetes node is managed: remove it"),
-    ("ip-blackhole-route", Kind::Bool, "remove it, or add the route by hand"),
-    ("vmodule", Kind::Value, "use -log-level"),
-    ("log_backtrace_at", Kind::Value, "use -log-level debug"),
-];
+pub(super) const REFUSED: &[(&str, Kind, &str)] =
+    &[("vmodule", Kind::Value, "use -log-level"), ("log_backtrace_at", Kind::Value, "use -log-level debug")];
 
-/// Whether a flag of [`REFUSED`] has the effect of being absent: a boolean that is off, an empty value, or flanneld's
-/// default, which units and charts spell out.
-pub(super) fn asks_for_nothing(parsed: &Parsed, name: &str, kind: Kind) -> bool {
-    match (kind, parsed.value(name)) {
-        (Kind::Bool, _) => !parsed.bool(name),
-        (_, None) => true,
-        (_, Some(value)) => matches!(
-            (name, value),
-            ("kube-annotation-prefix", "flannel.alpha.coreos.com")
-                | ("net-config-path", "/etc/kube-flannel/net-conf.json")
-                | ("log_backtrace_at", ":0")
-        ),
-    }
+/// Whether a flag of [`REFUSED`] has the effect of being absent: an empty value, or flanneld's default, which units and charts spell out.
+pub(super) fn asks_for_nothing(parsed: &Parsed, name: &str) -> bool {
+    parsed.value(name).is_none_or(|value| (name, value) == ("log_backtrace_at", ":0"))
 }

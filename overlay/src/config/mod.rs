@@ -19,11 +19,13 @@ use store_client::TlsFiles;
 
 mod datapath;
 mod known;
+mod kube;
 mod names;
 
 pub use datapath::DatapathOptions;
 pub use known::FLAGS;
 use known::{REFUSED, asks_for_nothing, flag};
+pub use kube::{KubeOptions, NodeName};
 pub use names::NamesOptions;
 
 use crate::iface::public_ip_flag;
@@ -34,6 +36,7 @@ pub const ENV_PREFIX: &str = "FLANNELD";
 
 /// Everything the daemon needs to know from its command line and environment.
 #[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Config {
     /// URLs of the store's members, as given.
     pub endpoints: Vec<String>,
@@ -45,6 +48,10 @@ pub struct Config {
     pub prefix: String,
     /// By which API the store is asked.
     pub etcd_api: EtcdApi,
+    /// With `-kube-subnet-mgr`; the settings for the store are unused then.
+    pub kube: Option<KubeOptions>,
+    /// Whether to keep a blackhole route for this host's subnet.
+    pub blackhole_route: bool,
     /// How the external interface is chosen.
     pub interface: InterfaceChoice,
     /// The addresses to advertise instead of the interface's own, by family.
@@ -148,6 +155,12 @@ pub enum UsageError {
     /// flanneld's words for an address that is none.
     #[error("invalid public IP address: {given} (flag {} wants an {family} address)", public_ip_flag(*family))]
     PublicIp { given: String, family: Family },
+    #[error("flag -{0} is for subnets from Kubernetes: add -kube-subnet-mgr, or remove it")]
+    OnlyForKubernetes(&'static str),
+    #[error(
+        "flag -kube-subnet-mgr needs the name of this host's Node: set the variable NODE_NAME, or in a pod POD_NAME and POD_NAMESPACE"
+    )]
+    NoNodeName,
     /// One of certificate and key without the other.
     #[error("flag -{given} needs -{missing} as well: a client certificate and its key come together")]
     TlsPair { given: &'static str, missing: &'static str },
@@ -176,22 +189,20 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if parsed.bool("version") {
         return Ok(Command::Version);
     }
-    if let Some((name, _, instead)) =
-        REFUSED.iter().find(|(name, kind, _)| !asks_for_nothing(&parsed, name, *kind))
-    {
+    if let Some((name, _, instead)) = REFUSED.iter().find(|(name, ..)| !asks_for_nothing(&parsed, name)) {
         return Err(UsageError::Refused { name, instead });
     }
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
     let command = if parsed.bool("filter-only") { Command::SetFilter } else { Command::Run };
-    check(&parsed).map(|config| command(Box::new(config)))
+    check(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
 }
 
-fn check(parsed: &Parsed) -> Result<Config, UsageError> {
+fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
     let given = text(parsed, "etcd-endpoints").split(',').map(str::trim);
     let endpoints: Vec<String> = given.filter(|s| !s.is_empty()).map(str::to_owned).collect();
-    if endpoints.is_empty() {
+    if endpoints.is_empty() && kube.is_none() {
         return Err(value(
             "etcd-endpoints",
             "",
@@ -239,6 +250,8 @@ fn check(parsed: &Parsed) -> Result<Config, UsageError> {
         }),
         prefix: text(parsed, "etcd-prefix").trim_end_matches('/').to_owned(),
         etcd_api: etcd_api(parsed)?,
+        kube,
+        blackhole_route: parsed.bool("ip-blackhole-route"),
         interface: interface(parsed)?,
         public_ip: public_ip(Family::V4)?,
         public_ipv6: public_ip(Family::V6)?,
@@ -270,6 +283,11 @@ impl Config {
             Family::V4 => self.public_ip,
             Family::V6 => self.public_ipv6,
         }
+    }
+
+    /// Where WireGuard's private key is kept. In Kubernetes that is flanneld's file, so that a Node can go back to flanneld.
+    pub fn key_file(&self) -> PathBuf {
+        if self.kube.is_some() { self.subnet_file.with_file_name("wgkey") } else { self.kept("wgkey") }
     }
 
     /// The path of a file of this network beside its `subnet.env`.

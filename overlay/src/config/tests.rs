@@ -71,6 +71,23 @@ fn every_refused_flag_says_its_name_and_what_to_do() {
 }
 
 #[test]
+fn kubernetes_needs_the_name_of_a_node() {
+    let pod = [("POD_NAME", "p"), ("POD_NAMESPACE", "n"), ("EVENT_QUEUE_DEPTH", "5000")];
+    let c = config("--ip-masq --kube-subnet-mgr --healthz-port=8081", &pod);
+    assert_eq!(c.key_file(), Path::new("/run/flannel/wgkey"));
+    let kube = c.kube.unwrap();
+    assert_eq!(kube.node, NodeName::OfPod { namespace: "n".into(), name: "p".into() });
+    assert!(kube.sets_condition && kube.net_config == Path::new("/etc/kube-flannel/net-conf.json"));
+    let kube = config("-kube-subnet-mgr", &[pod[0], pod[1], ("NODE_NAME", "a")]).kube.unwrap();
+    assert_eq!(kube.node, NodeName::Given("a".into()));
+    assert!(error("-kube-subnet-mgr").contains("set the variable NODE_NAME"));
+    assert!(error("-kube-subnet-mgr -kube-annotation-prefix=a/b/c").contains("must be a domain"));
+    assert!(!error("-kube-subnet-mgr -kube-api-url=https://me:hunter2@a").contains("hunter2"));
+    assert!(error("-kube-subnet-mgr -names").contains("names are kept in the store"));
+    assert!(error("-kubeconfig-file=/k").contains("add -kube-subnet-mgr, or remove it"));
+}
+
+#[test]
 fn a_value_that_asks_for_nothing_is_harmless() {
     let c = config(
         "-iface= -iface-regex= -iface-can-reach= -public-ip= -kube-subnet-mgr=false -kube-api-url= -kubeconfig-file= \

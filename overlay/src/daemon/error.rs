@@ -10,6 +10,8 @@ use crate::backend::claim::VniTaken;
 use crate::datapath::status::server::StatusError;
 use crate::endpoint::Endpoint;
 use crate::iface::InterfaceError;
+use crate::kube::AccessError;
+use crate::kube::own_node::NoSubnet;
 use crate::lease::{LeaseError, Loss};
 use crate::net::netlink::NetlinkError;
 use crate::networks::Reached;
@@ -44,6 +46,20 @@ pub enum DaemonError {
     /// another one.
     #[error("this host's own subnet {own} overlaps {reached}")]
     Overlap { own: Subnet, reached: Reached },
+    /// Kubernetes has given this host another subnet or address; the daemon starts over with it.
+    #[error("{0}")]
+    Reassigned(String),
+    #[error(transparent)]
+    PodCidr(#[from] NoSubnet),
+    #[error(
+        "this host's podCIDR {own} overlaps {reached}, which pods would hide: give the cluster a pod network that no host uses \
+         (--cluster-cidr of kube-controller-manager)"
+    )]
+    PodCidrInUse { own: Subnet, reached: Reached },
+    #[error("flag -kube-subnet-mgr: {0}")]
+    Kubernetes(#[from] AccessError),
+    #[error("flag -net-config-path: {}: {why}", path.display())]
+    NetConf { path: PathBuf, why: String },
     /// The kernel refused something before there was a device.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use store_client::v3::Client;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -18,18 +19,17 @@ use crate::wire::env::Previous;
 const LIMIT: Duration = Duration::from_secs(1);
 
 /// Writes `why` into the last report. Nothing happens if there is none, or the store does not answer.
-pub(super) async fn leave(config: &Config, why: String) {
-    let written = timeout(LIMIT, write(config, why)).await;
+pub(super) async fn leave(client: &Client, config: &Config, why: String) {
+    let written = timeout(LIMIT, write(client, config, why)).await;
     if written.unwrap_or_default().is_none() {
         debug!("the store has not been told why overlayd ends");
     }
 }
 
-async fn write(config: &Config, why: String) -> Option<()> {
+async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     let left = file::read(&config.subnet_file, false).ok()?;
     let subnet = Family::ALL.into_iter().find_map(|family| Previous::of(family, &left).subnet)?;
-    let client = super::network_config::client(config).ok()?;
-    let network = registry::find(&client, &config.prefix, config.etcd_api).await.ok()?;
+    let network = registry::find(client, &config.prefix, config.etcd_api).await.ok()?;
     let key = report_key(&network.prefix, subnet);
     let text = network.keys.get(&key).await.ok()?.node?.value?;
     let mut report: NodeReport = serde_json::from_str(&text).ok()?;

@@ -2,20 +2,20 @@
 
 use tracing::info;
 
+use super::DaemonError;
 use super::second_stack::{Ipv6Host, SecondStack};
+use super::source::Upkeep;
 use super::start::{Resumed, Start};
 use super::surroundings::HostWatch;
-use super::upkeep::Upkeep;
-use super::{DaemonError, saved_subnet};
 use crate::backend::claim::VniClaim;
 use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
 use crate::datapath::status::server::StatusServer;
 use crate::endpoint::Endpoint;
 use crate::file::Directory;
-use crate::lease::{Keeper, KeeperSettings};
+use crate::lease::KeeperSettings;
 use crate::networks::HostNetworks;
-use crate::twin::{self, Claim, TwinError};
-use crate::types::{Family, HostId};
+use crate::twin::Claim;
+use crate::types::{Family, HostId, VtepMac};
 use crate::wire::env::Previous;
 use crate::wire::lease::{LeaseName, LeaseValue};
 
@@ -38,7 +38,7 @@ pub(super) struct LeasedHost {
     pub(super) datapath: Box<dyn DataPath>,
     /// In a network with both families.
     pub(super) second: Option<SecondStack>,
-    pub(super) upkeep: Upkeep,
+    pub(super) upkeep: Box<dyn Upkeep>,
     pub(super) name: LeaseName,
     pub(super) id: HostId,
 }
@@ -62,7 +62,7 @@ impl Start<'_> {
         [(local, resumed), second]: [Resumed; 2],
         mac: [u8; 6],
     ) -> Result<SurveyedHost, DaemonError> {
-        let Self { config, netlink, registry, network, left, .. } = self;
+        let Self { config, netlink, leases, network, left, .. } = self;
         let (backend, family) = (&*network.backend, self.family());
         info!(network = %network.network, "using network config");
         if let Some(why) = network.networks().find_map(|network| backend.lacks(network.family())) {
@@ -71,9 +71,9 @@ impl Start<'_> {
         if Family::of(endpoint.public_ip) != family {
             (surroundings, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
-        let networks = surroundings.survey(network.network, backend, registry).await?.clone();
+        let networks = surroundings.survey(network.network, backend, &leases.endpoints()).await?.clone();
         let ipv6 = if let Some(ipv6) = network.ipv6 {
-            let mut host = Ipv6Host::find(netlink, config, ipv6, left, registry, backend, second).await?;
+            let mut host = Ipv6Host::find(netlink, config, ipv6, left, &**leases, backend, second).await?;
             host.setup.has_moved = self.has_moved;
             Some(host)
         } else {
@@ -94,9 +94,11 @@ impl Start<'_> {
             external: endpoint.external.clone(),
             network: network.network,
             former: self.previous().network.filter(|former| *former != network.network),
-            key_file: config.kept("wgkey"),
+            key_file: config.key_file(),
+            has_blackhole: config.blackhole_route,
         };
-        let setup = HostSetup { place, local, random: mac, resumed, has_moved: self.has_moved };
+        let random = leases.former_mac(family).map_or(mac, VtepMac::octets);
+        let setup = HostSetup { place, local, random, resumed, has_moved: self.has_moved };
         Ok(SurveyedHost { surroundings, endpoint, networks, setup, ipv6 })
     }
 
@@ -106,7 +108,7 @@ impl Start<'_> {
         Directory::make_for(&config.subnet_file)
             .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
         let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
-        Ok((status, VniClaim::take(self.network.backend.vni(), self.registry.prefix()).await?))
+        Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
     }
 
     /// Opens the devices and leases a subnet. `mac` becomes the hardware address that the lease names.
@@ -146,8 +148,7 @@ impl Start<'_> {
             renew_margin: self.config.renew_margin,
             seed: rand::random(),
         };
-        let mut upkeep = Upkeep::new(Keeper::new(settings), self.registry.clone());
-        let name = upkeep.acquire().await?;
+        let (name, upkeep) = self.leases.acquire(self.config, settings).await?;
         Ok(LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id })
     }
 
@@ -161,13 +162,7 @@ impl Start<'_> {
         };
         let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
         let claim = Claim { public_ip, id, previous, is_there, has_moved: self.has_moved, network };
-        let settled =
-            twin::settle(&self.registry, &self.netlink, claim, &self.config.kept("refused.json")).await;
-        if let Err(TwinError::SamePublicIp { .. } | TwinError::Neighbour { .. }) = &settled {
-            // This host has no lease, and what it knows of one may be another host's.
-            saved_subnet::forget(self.config);
-        }
-        let is_copy = settled?;
+        let is_copy = self.leases.settle(self.config, &self.netlink, claim).await?;
         // Afterwards, because another host that has the address is the better explanation.
         host.surroundings.check().await?;
         if is_copy {

@@ -1,10 +1,8 @@
 //! The main loop: renews the lease, follows the other hosts' leases, and repairs the devices. One task owns the lease,
 //! the tables of leases and the data paths, so nothing is locked.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
-
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
@@ -12,10 +10,9 @@ use tracing::{info, warn};
 
 use super::DaemonError;
 use super::saved_subnet::Saver;
+use super::source::Upkeep;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
-use super::upkeep::Upkeep;
-use crate::lease::events::{InvalidKey, LeaseEvent};
-use crate::lease::{Loss, Seen};
+use crate::lease::events::LeaseEvent;
 use crate::registry::Update;
 use crate::service_manager::tell;
 use crate::wire::lease::{Lease, LeaseName};
@@ -28,7 +25,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything the main loop owns.
 pub(super) struct MainLoop {
-    pub(super) upkeep: Upkeep,
+    pub(super) upkeep: Box<dyn Upkeep>,
+    /// The URLs of the servers that have the leases.
+    pub(super) endpoints: Vec<String>,
     /// The name of our lease.
     pub(super) own: LeaseName,
     /// One for each address family of the overlay.
@@ -54,13 +53,10 @@ impl MainLoop {
         let mut announced = false;
         let announce_by = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
-            self.saver.save(self.upkeep.keeper.held());
-            if let Some(loss) = self.upkeep.keeper.lost() {
-                if let Loss::Twin { left, .. } = loss {
-                    // If that fails it runs out.
-                    let _ = tokio::time::timeout(RECONCILE_RETRY, self.upkeep.perform(left)).await;
-                }
-                return loss.clone().into();
+            self.saver.save(self.upkeep.held());
+            if let Some(loss) = self.upkeep.loss() {
+                self.upkeep.give_up().await;
+                return loss;
             }
             tokio::select! {
                 update = self.updates.recv() => {
@@ -72,7 +68,7 @@ impl MainLoop {
                         self.handle(update);
                     }
                     // After the lease is lost nothing is changed any more; forwarding goes on, as with flannel.
-                    if self.upkeep.keeper.lost().is_some() {
+                    if self.upkeep.loss().is_some() {
                         continue;
                     }
                     // A change of somebody else's is known, but not repaired yet.
@@ -84,9 +80,9 @@ impl MainLoop {
                         Err(error) => return error,
                     }
                 }
-                outcome = self.upkeep.step() => {
-                    if let Err(error) = outcome {
-                        return error.into();
+                () = self.upkeep.step() => {
+                    if *self.ready.borrow() != self.is_ready() {
+                        self.tell_whether_ready();
                     }
                 }
                 Some(()) = self.device_changes.recv() => {
@@ -128,12 +124,12 @@ impl MainLoop {
             if change == PeerChange::None && !is_first && next.is_none() {
                 continue;
             }
-            self.upkeep.keeper.handle_skipped(stack.skipped());
+            self.upkeep.handle_skipped(stack.skipped());
             let soon = if is_unchanged && stack.surroundings.were_good_just_now() {
-                stack.program(&mut self.upkeep, true, change).await
+                stack.program(&mut *self.upkeep, true, change).await
             } else {
                 let change = if is_unchanged { change } else { PeerChange::Other };
-                stack.sync(&mut self.upkeep, self.is_listed, change).await?
+                stack.sync(&mut *self.upkeep, self.is_listed, change).await?
             };
             next = Some(earlier(next, soon));
         }
@@ -147,77 +143,49 @@ impl MainLoop {
     async fn compare(&mut self) -> Result<tokio::time::Instant, DaemonError> {
         let mut next = None;
         for stack in &mut self.stacks {
-            let registry = self.upkeep.registry.clone();
-            let store = stack.surroundings.follow_store(&registry, stack.peers());
+            let store = stack.surroundings.follow_store(&self.endpoints, stack.peers());
             if let Some(Err(moved)) = self.upkeep.during(store).await {
                 return Err(moved);
             }
-            let soon = stack.sync(&mut self.upkeep, self.is_listed, PeerChange::Other).await?;
+            let soon = stack.sync(&mut *self.upkeep, self.is_listed, PeerChange::Other).await?;
             next = Some(earlier(next, soon));
         }
         self.tell_whether_ready();
         Ok(next.unwrap_or_else(|| tokio::time::Instant::now() + RECONCILE_RETRY))
     }
 
-    fn tell_whether_ready(&self) {
-        self.ready.send_replace(self.stacks.iter().all(|stack| stack.is_ready));
+    fn is_ready(&self) -> bool {
+        self.upkeep.is_ready() && self.stacks.iter().all(|stack| stack.is_ready)
     }
 
-    /// Updates the tables of leases, and passes what concerns our own lease to the keeper.
+    fn tell_whether_ready(&self) {
+        self.ready.send_replace(self.is_ready());
+    }
+
+    /// Updates the tables of leases, once the upkeep has seen what concerns our own.
     fn handle(&mut self, update: Update) {
-        let now = Instant::now();
-        let (own, keeper) = (self.own.clone(), &mut self.upkeep.keeper);
+        let is_complete = self.upkeep.observe(&update);
         match update {
             Update::All(listing) => {
-                let held = keeper.held().map(|held| held.modified_index);
-                keeper.handle_seen(Seen::Listed { index: listing.index }, now);
                 // What is there instead of a lease does not end the one before.
-                let spoilt = listing.invalid.iter().filter_map(|invalid| invalid.name.clone());
+                let spoilt = listing.invalid.into_iter().filter_map(|invalid| invalid.name);
                 let listed: BTreeSet<LeaseName> =
                     listing.leases.iter().map(Lease::name).chain(spoilt).collect();
-                // A store that was wiped has nobody's lease. The keeper reads our key and finds it gone; until then, and after,
-                // forwarding goes on.
-                let is_wiped = held.is_some_and(|held| listing.index < held) && !listed.contains(&own);
-                if !is_wiped {
+                if is_complete {
                     self.stacks.iter_mut().for_each(|stack| stack.retain(&listed));
                 }
-                let invalid = listing.invalid.into_iter().find(|o| o.name.as_ref() == Some(&own));
-                let seen = match (listing.leases.iter().find(|l| l.name() == own), invalid) {
-                    (Some(lease), _) => Seen::Put(lease.clone()),
-                    (None, Some(InvalidKey { index, why, .. })) => Seen::Unreadable { index, why },
-                    (None, None) => Seen::Gone { index: listing.index },
-                };
-                keeper.handle_seen(seen, now);
                 for lease in listing.leases {
-                    keeper.handle_other(&lease);
                     self.stacks.iter_mut().for_each(|stack| stack.take(&lease));
                 }
                 self.is_listed = true;
             }
-            Update::One(event, index) => match event {
-                LeaseEvent::Put(lease) => {
-                    if lease.name() == own {
-                        keeper.handle_seen(Seen::Put(lease.clone()), now);
-                    }
-                    keeper.handle_other(&lease);
-                    self.stacks.iter_mut().for_each(|stack| stack.take(&lease));
-                }
-                LeaseEvent::Gone(name) => {
-                    if name == own {
-                        keeper.handle_seen(Seen::Gone { index }, now);
-                    }
-                    self.stacks.iter_mut().for_each(|stack| stack.remove(&name));
-                }
-                LeaseEvent::Invalid(InvalidKey { name, index, why, .. }) => {
-                    if name == Some(own) {
-                        keeper.handle_seen(Seen::Unreadable { index, why }, now);
-                    }
-                }
+            Update::One(event, _) => match event {
+                LeaseEvent::Put(lease) => self.stacks.iter_mut().for_each(|stack| stack.take(&lease)),
+                LeaseEvent::Gone(name) => self.stacks.iter_mut().for_each(|stack| stack.remove(&name)),
                 LeaseEvent::AllGone => {
-                    keeper.handle_seen(Seen::Gone { index }, now);
                     self.stacks.iter_mut().for_each(|stack| stack.retain(&BTreeSet::new()));
                 }
-                LeaseEvent::Unrelated => {}
+                LeaseEvent::Invalid(_) | LeaseEvent::Unrelated => {}
             },
         }
     }

@@ -29,6 +29,7 @@ mod saved_subnet;
 mod second_stack;
 mod serving;
 mod setting_up;
+mod source;
 mod stack;
 mod start;
 mod surroundings;
@@ -77,7 +78,9 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     waiting.iter().for_each(Waiting::hand_over);
     let _ = tell(&[NotifyState::Stopping], &[]);
     let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
-    last_report::leave(&config, why).await;
+    if let Ok(source) = source::open(&config) {
+        source.leave(&config, why).await;
+    }
     if let Some(names) = names {
         names.stop().await;
     }
@@ -124,6 +127,10 @@ async fn start_anew_when_moved(
         match outcome {
             Err(moved @ DaemonError::Moved(_)) => {
                 info!("{moved}: starting again, to tell the other hosts");
+                has_moved = true;
+            }
+            Err(changed @ DaemonError::Reassigned(_)) => {
+                info!("{changed}: starting again");
                 has_moved = true;
             }
             Err(moved @ DaemonError::StoreMoved { .. }) => {

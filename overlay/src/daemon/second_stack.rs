@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::DaemonError;
+use super::source::Leases;
 use super::surroundings::HostWatch;
 use crate::alloc::Range;
 use crate::backend::vxlan::rust::{HostOptions, RustVxlan};
@@ -12,8 +13,7 @@ use crate::endpoint::Endpoint;
 use crate::lease::Ipv6Settings;
 use crate::net::netlink::Netlink;
 use crate::networks::HostNetworks;
-use crate::registry::Registry;
-use crate::types::{Family, HostId, Subnet};
+use crate::types::{Family, HostId, Subnet, VtepMac};
 use crate::wire::env::Previous;
 use crate::wire::lease::{Ipv6Half, LeaseValue};
 
@@ -36,7 +36,7 @@ impl Ipv6Host {
         config: &Config,
         (network, range): (Subnet, Range),
         left: &str,
-        registry: &Registry,
+        leases: &dyn Leases,
         backend: &dyn Backend,
         (local, resumed): (HostOptions, Option<RustVxlan>),
     ) -> Result<Self, DaemonError> {
@@ -46,7 +46,7 @@ impl Ipv6Host {
             found = HostWatch::over(netlink, config, Family::V6, *other).await;
         }
         let (mut surroundings, endpoint) = found?;
-        let host = surroundings.survey(network, backend, registry).await?.clone();
+        let host = surroundings.survey(network, backend, &leases.endpoints()).await?.clone();
         surroundings.check().await?;
         let previous = Previous::of(Family::V6, left);
         let Endpoint { external, public_ip } = endpoint;
@@ -55,9 +55,11 @@ impl Ipv6Host {
             external,
             network,
             former: previous.network.filter(|former| *former != network),
-            key_file: config.kept("wgkey"),
+            key_file: config.key_file(),
+            has_blackhole: config.blackhole_route,
         };
-        let setup = HostSetup { place, local, random: rand::random(), resumed, has_moved: false };
+        let random = leases.former_mac(Family::V6).map_or_else(rand::random, VtepMac::octets);
+        let setup = HostSetup { place, local, random, resumed, has_moved: false };
         let settings = Ipv6Settings { network, range, host, previous: previous.subnet };
         Ok(Self { surroundings, public_ip, settings, setup })
     }

@@ -13,9 +13,9 @@ use super::main_loop::MainLoop;
 use super::reporter::Reporter;
 use super::saved_subnet::Saver;
 use super::setting_up::SettingUp;
+use super::source::Upkeep;
 use super::stack::Stack;
 use super::start::Start;
-use super::upkeep::Upkeep;
 use super::{DaemonError, cni};
 use crate::backend::DualStack;
 use crate::datapath::status::Source;
@@ -40,7 +40,7 @@ const UPDATES: usize = 4096;
 /// This host with its devices and rules, without peers.
 pub(super) struct Node {
     endpoint: Endpoint,
-    upkeep: Upkeep,
+    upkeep: Box<dyn Upkeep>,
     name: LeaseName,
     /// One for each family.
     stacks: Vec<Stack>,
@@ -79,6 +79,7 @@ impl Start<'_> {
             id,
             backend: network.backend.lease_type(),
             network: of,
+            shortest: self.leases.shortest_prefix(of),
             networks: HostNetworks::default(),
         };
         let setting_up = SettingUp { config, network, left };
@@ -135,11 +136,11 @@ impl Start<'_> {
         is_ready: watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
     ) -> Result<MainLoop, DaemonError> {
-        let Self { config, registry, .. } = self;
+        let Self { config, leases, .. } = self;
         let identities = self.identities(&node, bridge);
         let Node { endpoint, upkeep, name, stacks, probed, env, source } = node;
         let (updates, received) = mpsc::channel(UPDATES);
-        tasks.spawn(registry.clone().watch(updates));
+        tasks.spawn(leases.watch(updates));
 
         let mut probers = Vec::new();
         for (me, context) in identities.iter().zip(probed) {
@@ -148,9 +149,6 @@ impl Start<'_> {
             tasks.spawn(probe::watch(Arc::clone(&prober)));
             probers.push(prober);
         }
-        let (keys, prefix) = (registry.keys().clone(), registry.prefix().to_owned());
-        let (asked, is_asked) = watch::channel(0);
-        tasks.spawn(probe::serve(keys.clone(), prefix.clone(), probers, asked));
 
         let (device_changed, device_changes) = mpsc::channel(1);
         for stack in &stacks {
@@ -158,23 +156,28 @@ impl Start<'_> {
                 [stack.datapath.device(), &stack.surroundings.endpoint().external.name].map(str::to_owned);
             tasks.spawn(watch_kernel(devices, device_changed.clone()));
         }
-        let reporter = Reporter {
-            keys,
-            prefix,
-            me: identities[0].clone(),
-            ipv6: identities.get(1).cloned(),
-            netlink: Netlink::open()?.of(self.family()),
-            external: endpoint.external,
-            renew_margin: config.renew_margin,
-            certificate: config.tls.cert.clone(),
-            compare: device_changed,
-            compared: is_ready,
-        };
-        tasks.spawn(reporter.serve(is_asked));
+        if let Some((keys, prefix)) = leases.keys() {
+            let (asked, is_asked) = watch::channel(0);
+            tasks.spawn(probe::serve(keys.clone(), prefix.clone(), probers, asked));
+            let reporter = Reporter {
+                keys,
+                prefix,
+                me: identities[0].clone(),
+                ipv6: identities.get(1).cloned(),
+                netlink: Netlink::open()?.of(self.family()),
+                external: endpoint.external,
+                renew_margin: config.renew_margin,
+                certificate: config.tls.cert.clone(),
+                compare: device_changed,
+                compared: is_ready,
+            };
+            tasks.spawn(reporter.serve(is_asked));
+        }
 
         let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {
             upkeep,
+            endpoints: leases.endpoints(),
             own: name,
             stacks,
             updates: received,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{debug, info};
 
+use super::source::Upkeep;
 use super::surroundings::HostWatch;
-use super::upkeep::Upkeep;
 use super::{DaemonError, peer_log};
 use crate::backend::DataPath;
 use crate::lease::peers::{Skipped, ThisHost};
@@ -188,7 +188,7 @@ impl Stack {
     /// When the host's address has changed.
     pub(super) async fn sync(
         &mut self,
-        upkeep: &mut Upkeep,
+        upkeep: &mut dyn Upkeep,
         is_listed: bool,
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
@@ -203,7 +203,7 @@ impl Stack {
             None => return Ok(tokio::time::Instant::now()),
         };
         if !self.is_second() {
-            upkeep.keeper.handle_address(self.surroundings.has_address());
+            upkeep.handle_address(self.surroundings.has_address());
         }
         let grounds = BasisChoice::of(self.surroundings.networks(), self.own());
         if *self.grounds.borrow() != grounds {
@@ -220,7 +220,7 @@ impl Stack {
     /// Programs the peers of the table; returns when to compare again.
     pub(super) async fn program(
         &mut self,
-        upkeep: &mut Upkeep,
+        upkeep: &mut dyn Upkeep,
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {

@@ -2,17 +2,15 @@
 //! the others.
 
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use store_client::v3::Client;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::warn;
 
-use super::network_config::{client, wait_for_config};
+use super::source::{self, Connected, LeaseSource, Leases};
 use super::surroundings::HostWatch;
 use super::tunnel_filter::TunnelFilter;
 use super::{DaemonError, cni, saved_subnet};
@@ -28,7 +26,6 @@ use crate::iface::External;
 use crate::names::Names;
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
-use crate::registry::Registry;
 use crate::types::Family;
 use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
@@ -46,7 +43,7 @@ pub(super) struct Start<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
     pub(super) filter: TunnelFilter,
-    pub(super) registry: Registry,
+    pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     /// The `subnet.env` of an earlier run.
     pub(super) left: String,
@@ -67,11 +64,12 @@ pub(super) async fn start(
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
-    tasks.spawn(filter.clone().keep(config.iptables_resync, config.endpoints.clone()));
+    let source = source::open(config)?;
+    tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()));
+    let config = &source.adjust(config).await;
     let (surroundings, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, waiting, tasks).await;
 
-    let client = client(config)?;
     let saved = saved_subnet::of_before_the_reboot(config, endpoint.public_ip);
     let left = saved.as_ref().map_or_else(|| left_in(&config.subnet_file), |saved| saved.subnet_env.clone());
     protect_host_routes(&netlink, &surroundings, &left).await;
@@ -81,9 +79,8 @@ pub(super) async fn start(
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
         tasks.spawn(health.serve(is_ready.clone(), carrying, netlink.clone()));
     }
-    let (registry, network) =
-        wait_for_store(config, &netlink, &client, &surroundings, saved.as_ref()).await?;
-    let start = Start { config, netlink, filter, registry, network, left, has_moved, carries };
+    let (leases, network) = wait_for_store(config, &netlink, &*source, &surroundings, saved.as_ref()).await?;
+    let start = Start { config, netlink, filter, leases, network, left, has_moved, carries };
 
     let host = start.survey(surroundings, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;
@@ -95,8 +92,8 @@ pub(super) async fn start(
     // Dropped with everything else, and its socket with it.
     let _status = status.map(|status| status.serve(Arc::clone(&node.source)));
 
-    if let Some(names) = names {
-        tasks.spawn(node.share_names(names, client, start.registry.prefix()));
+    if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
+        tasks.spawn(node.share_names(names, client, &prefix));
     }
     let main_loop = start.serve(node, &bridge, ready, is_ready, tasks)?;
     Err(main_loop.run().await)
@@ -151,12 +148,11 @@ async fn protect_host_routes(netlink: &Netlink, surroundings: &HostWatch, left: 
 async fn wait_for_store(
     config: &Config,
     netlink: &Netlink,
-    client: &Client,
+    source: &dyn LeaseSource,
     surroundings: &HostWatch,
     saved: Option<&SavedSubnet>,
-) -> Result<(Registry, NetworkConfig), DaemonError> {
-    info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
-    let mut waiting = pin!(wait_for_config(client, config));
+) -> Result<Connected, DaemonError> {
+    let mut waiting = source.connect(config);
     if let Ok(found) = timeout(STORE_PATIENCE, &mut waiting).await {
         return found;
     }
@@ -167,7 +163,7 @@ async fn wait_for_store(
         saved_subnet::keep_rules(config, saved, surroundings, netlink, &mut meanwhile).await;
     }
     cni::restore(config);
-    let routes = surroundings.uncover(&config.endpoints).await;
+    let routes = surroundings.uncover(&source.endpoints()).await;
     let patience = if routes.is_empty() { Duration::ZERO } else { WITHOUT_ROUTES };
     if let Ok(found) = timeout(patience, &mut waiting).await {
         return found;

@@ -18,7 +18,7 @@ use crate::iface::{Interface, public_ip_flag};
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::recent_warnings::{log_lasting, withdraw};
-use crate::registry::{Registry, addresses};
+use crate::registry::addresses;
 use crate::repeated_warning::RepeatedWarning;
 use crate::types::{Family, Peer, Routing, Subnet, Vni};
 use crate::vitals;
@@ -193,7 +193,7 @@ impl HostWatch {
         &mut self,
         network: Subnet,
         backend: &dyn Backend,
-        registry: &Registry,
+        endpoints: &[String],
     ) -> Result<&HostNetworks, DaemonError> {
         (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
         let host = self.host().await?;
@@ -202,7 +202,7 @@ impl HostWatch {
             return Err(DaemonError::Moved(Box::new(endpoint)));
         }
         self.store.clear();
-        self.members = addresses(&registry.keys().endpoints()).await;
+        self.members = addresses(endpoints).await;
         for address in self.members.clone() {
             self.store.extend(self.member(&host, address).await?);
         }
@@ -244,13 +244,13 @@ impl HostWatch {
     /// It has.
     pub(super) async fn follow_store(
         &self,
-        registry: &Registry,
+        endpoints: &[String],
         peers: &BTreeMap<Subnet, Peer>,
     ) -> Result<(), DaemonError> {
         if vitals::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
             return Ok(());
         }
-        let now = addresses(&registry.keys().endpoints()).await;
+        let now = addresses(endpoints).await;
         for address in now.difference(&self.members) {
             if let Some(subnet) = peers.keys().find(|subnet| subnet.contains(*address)) {
                 return Err(DaemonError::StoreMoved { address: *address, subnet: *subnet });

@@ -3,41 +3,58 @@
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
 use std::future::{Future, pending};
-use std::pin::{Pin, pin};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::lease::{Keeper, LeaseError, LeaseRequest, Reply};
-use crate::registry::Registry;
+use futures_util::future::BoxFuture;
+
+use super::DaemonError;
+use super::source::{Acquired, Upkeep};
+use crate::lease::events::{InvalidKey, LeaseEvent, Listing};
+use crate::lease::peers::Skipped;
+use crate::lease::{Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss, Reply, Seen};
+use crate::registry::{Registry, Update};
 use crate::wire::lease::LeaseName;
 
+/// How long it may take to delete a lease that another host was faster with. If that fails it runs out.
+const GIVING_UP: Duration = Duration::from_secs(1);
+
 /// This host's lease, and where it is kept.
-pub(super) struct Upkeep {
-    pub(super) keeper: Keeper,
-    pub(super) registry: Registry,
+pub(super) struct StoreUpkeep {
+    keeper: Keeper,
+    registry: Registry,
     /// The request that the store has not answered yet, if there is one.
-    in_flight: Option<Pin<Box<dyn Future<Output = Reply> + Send>>>,
+    in_flight: Option<BoxFuture<'static, Reply>>,
 }
 
-impl Upkeep {
-    pub(super) fn new(keeper: Keeper, registry: Registry) -> Self {
+impl StoreUpkeep {
+    fn new(keeper: Keeper, registry: Registry) -> Self {
         Self { keeper, registry, in_flight: None }
     }
 
-    /// Works until there is a lease, and returns its name.
+    /// Works until there is a lease.
     ///
     /// # Errors
     /// When no subnet can be leased.
-    pub(super) async fn acquire(&mut self) -> Result<LeaseName, LeaseError> {
+    pub(super) async fn acquire(
+        settings: KeeperSettings,
+        registry: Registry,
+    ) -> Result<Acquired, LeaseError> {
+        let mut upkeep = Self::new(Keeper::new(settings), registry);
         loop {
-            if let Some(held) = self.keeper.held() {
-                return Ok(LeaseName::of(held.subnet, self.keeper.ipv6()));
+            if let Some(name) = upkeep.name() {
+                return Ok((name, Box::new(upkeep)));
             }
-            self.step().await?;
+            upkeep.advance().await?;
         }
     }
 
+    /// The name of the lease, while this host has it.
+    fn name(&self) -> Option<LeaseName> {
+        self.keeper.held().map(|held| LeaseName::of(held.subnet, self.keeper.ipv6()))
+    }
+
     /// Performs one request with what the lease says now.
-    pub(super) fn perform(&self, request: &LeaseRequest) -> impl Future<Output = Reply> + Send + 'static {
+    fn perform(&self, request: &LeaseRequest) -> impl Future<Output = Reply> + Send + 'static {
         let (registry, request) = (self.registry.clone(), request.clone());
         let (value, ipv6) = (self.keeper.value(), self.keeper.ipv6());
         async move { registry.perform(&request, &value, ipv6).await }
@@ -48,7 +65,7 @@ impl Upkeep {
     ///
     /// # Errors
     /// When no subnet can be leased.
-    pub(super) async fn step(&mut self) -> Result<(), LeaseError> {
+    async fn advance(&mut self) -> Result<(), LeaseError> {
         if self.in_flight.is_none()
             && let Some(request) = self.keeper.poll_request()
         {
@@ -67,18 +84,86 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Does `work` and keeps the lease meanwhile, so that a kernel which does not answer cannot cost the host its lease.
-    /// `None` if the lease is lost before the work is done.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let mut work = pin!(work);
-        while self.keeper.lost().is_none() {
-            tokio::select! {
-                outcome = &mut work => return Some(outcome),
-                // It fails only when there is no lease yet.
-                _ = self.step() => {}
+    /// Returns whether the leases that `listing` lacks are gone.
+    fn observe_listing(&mut self, own: &LeaseName, listing: &Listing) -> bool {
+        let (keeper, now) = (&mut self.keeper, Instant::now());
+        let is_older = keeper.held().is_some_and(|held| listing.index < held.modified_index);
+        keeper.handle_seen(Seen::Listed { index: listing.index }, now);
+        let invalid = listing.invalid.iter().find(|invalid| invalid.name.as_ref() == Some(own));
+        let seen = match (listing.leases.iter().find(|lease| lease.name() == *own), invalid) {
+            (Some(lease), _) => Seen::Put(lease.clone()),
+            (None, Some(InvalidKey { index, why, .. })) => {
+                Seen::Unreadable { index: *index, why: why.clone() }
+            }
+            (None, None) => Seen::Gone { index: listing.index },
+        };
+        // A store that was wiped has nobody's lease. The keeper reads our key and finds it gone; until then, and after, forwarding goes on.
+        let is_wiped = is_older && matches!(seen, Seen::Gone { .. });
+        keeper.handle_seen(seen, now);
+        for lease in &listing.leases {
+            keeper.handle_other(lease);
+        }
+        !is_wiped
+    }
+
+    fn observe_event(&mut self, own: &LeaseName, event: &LeaseEvent, index: u64) {
+        let (keeper, now) = (&mut self.keeper, Instant::now());
+        match event {
+            LeaseEvent::Put(lease) => {
+                if lease.name() == *own {
+                    keeper.handle_seen(Seen::Put(lease.clone()), now);
+                }
+                keeper.handle_other(lease);
+            }
+            LeaseEvent::Gone(name) if name != own => {}
+            LeaseEvent::Gone(_) | LeaseEvent::AllGone => keeper.handle_seen(Seen::Gone { index }, now),
+            LeaseEvent::Invalid(InvalidKey { name, index, why, .. }) => {
+                if name.as_ref() == Some(own) {
+                    keeper.handle_seen(Seen::Unreadable { index: *index, why: why.clone() }, now);
+                }
+            }
+            LeaseEvent::Unrelated => {}
+        }
+    }
+}
+
+impl Upkeep for StoreUpkeep {
+    fn step(&mut self) -> BoxFuture<'_, ()> {
+        // It fails only when there is no lease yet.
+        Box::pin(async { drop(self.advance().await) })
+    }
+
+    fn held(&self) -> Option<&Held> {
+        self.keeper.held()
+    }
+
+    fn loss(&self) -> Option<DaemonError> {
+        self.keeper.lost().cloned().map(DaemonError::from)
+    }
+
+    fn give_up(&mut self) -> BoxFuture<'_, ()> {
+        let Some(Loss::Twin { left, .. }) = self.keeper.lost() else { return Box::pin(async {}) };
+        let deleting = tokio::time::timeout(GIVING_UP, self.perform(left));
+        Box::pin(async { drop(deleting.await) })
+    }
+
+    fn observe(&mut self, update: &Update) -> bool {
+        let Some(own) = self.name() else { return true };
+        match update {
+            Update::All(listing) => self.observe_listing(&own, listing),
+            Update::One(event, index) => {
+                self.observe_event(&own, event, *index);
+                true
             }
         }
-        None
+    }
+
+    fn handle_skipped(&mut self, skipped: &[Skipped]) {
+        self.keeper.handle_skipped(skipped);
+    }
+
+    fn handle_address(&mut self, is_there: bool) {
+        self.keeper.handle_address(is_there);
     }
 }
 
@@ -87,13 +172,11 @@ impl Upkeep {
 mod tests {
     use std::io::{BufRead, BufReader};
     use std::net::TcpListener;
-    use std::time::Duration;
 
     use store_client::{Client, Config};
 
     use super::*;
     use crate::alloc::Range;
-    use crate::lease::KeeperSettings;
     use crate::networks::HostNetworks;
     use crate::registry::Keys;
     use crate::types::{HostId, VtepMac};
@@ -129,7 +212,7 @@ mod tests {
             keeper.handle_reply(reply, Instant::now()).unwrap();
         }
 
-        let mut upkeep = Upkeep::new(keeper, registry);
+        let upkeep: &mut dyn Upkeep = &mut StoreUpkeep::new(keeper, registry);
         tokio::select! {
             _ = upkeep.during(pending::<()>()) => panic!("the lease is lost"),
             line = first_line => {

@@ -12,6 +12,11 @@ use crate::networks::HostNetworks;
 use crate::types::{HostId, Peer, Subnet, not_of_a_host};
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
+/// The shortest prefix that a subnet from the store can have: there is room for four.
+pub fn shortest(network: Subnet) -> u8 {
+    network.len() + 2
+}
+
 /// The longest prefix that a host's subnet can have (flannel's limit for `SubnetLen`).
 fn longest(network: Subnet) -> u8 {
     network.family().bits() - 2
@@ -34,6 +39,8 @@ pub struct ThisHost {
     /// The `BackendType` of those who can send packets to it.
     pub backend: &'static str,
     pub network: Subnet,
+    /// The shortest prefix that a host's subnet can have there.
+    pub shortest: u8,
     /// What it reaches without the overlay.
     pub networks: HostNetworks,
 }
@@ -87,7 +94,7 @@ impl Judgement {
         let (ours, others): (Vec<&Lease>, Vec<&Lease>) =
             leases.into_iter().partition(|lease| lease.name() == us.name);
         let subnet = us.name.subnet;
-        let mut judgement = Self::empty(us.network, subnet.len(), us.backend);
+        let mut judgement = Self::empty(Accepted::new(us.network, us.shortest, us.backend), subnet.len());
         judgement.ours = ours.first().copied().cloned();
         let public_ip = judgement.ours.as_ref().map(|lease| lease.value.public_ip);
         judgement.accepted.insert(Claimant { subnet, public_ip, is_self: true }, us.id);
@@ -103,11 +110,11 @@ impl Judgement {
         len: u8,
         backend: &'static str,
     ) -> Verdict {
-        Self::empty(network, len, backend).judge_all(leases.into_iter().collect()).verdict
+        let accepted = Accepted::new(network, shortest(network).min(len), backend);
+        Self::empty(accepted, len).judge_all(leases.into_iter().collect()).verdict
     }
 
-    fn empty(network: Subnet, len: u8, backend: &'static str) -> Self {
-        let accepted = Accepted::new(network, backend);
+    fn empty(accepted: Accepted, len: u8) -> Self {
         Self { verdict: Verdict::default(), us: None, ours: None, len, accepted, last: None }
     }
 
@@ -191,7 +198,7 @@ impl Judgement {
 /// Whether a host could have leased `subnet` under some configuration of `network`: it lies inside, there is room for at
 /// least four of its size, and it has a few addresses.
 pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
-    network.contains_subnet(subnet) && (network.len() + 2..=longest(network)).contains(&subnet.len())
+    network.contains_subnet(subnet) && (shortest(network)..=longest(network)).contains(&subnet.len())
 }
 
 /// Orders the leases as they are accepted: first those of the length that is leased today, since another one is a mistake
@@ -225,6 +232,7 @@ impl fmt::Display for Claimant {
 #[derive(Debug, Clone)]
 struct Accepted {
     network: Subnet,
+    shortest: u8,
     backend: &'static str,
     /// By their first address; none overlaps another.
     subnets: BTreeMap<IpAddr, Claimant>,
@@ -233,9 +241,9 @@ struct Accepted {
 }
 
 impl Accepted {
-    fn new(network: Subnet, backend: &'static str) -> Self {
+    fn new(network: Subnet, shortest: u8, backend: &'static str) -> Self {
         let (subnets, ids, public_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { network, backend, subnets, ids, public_ips }
+        Self { network, shortest, backend, subnets, ids, public_ips }
     }
 
     fn insert(&mut self, holder: Claimant, id: HostId) {
@@ -270,8 +278,8 @@ impl Accepted {
         if !self.network.contains_subnet(*subnet) {
             return Err(format!("is outside the overlay network {}", self.network));
         }
-        if !is_possible(*subnet, self.network) {
-            let (network, shortest) = (self.network, self.network.len() + 2);
+        let Self { network, shortest, .. } = *self;
+        if !(shortest..=longest(network)).contains(&subnet.len()) {
             return Err(format!(
                 "is no host's subnet: those of {network} are between /{shortest} and /{}",
                 longest(network)

@@ -25,6 +25,7 @@ fn network() -> Subnet {
 /// The host 10.0.0.1.
 pub(in crate::lease) fn us() -> ThisHost {
     ThisHost {
+        shortest: 18,
         name: "172.17.1.0/24".parse::<Subnet>().unwrap().into(),
         id: HostId::Vtep(mac(1)),
         backend: VXLAN,

@@ -29,6 +29,8 @@ pub enum OwnRoute {
     Reserving { network: Subnet, device: u32 },
     /// Packets for the network that have no other route are refused, and do not leave for the host's router.
     Guard(Subnet),
+    /// Packets for this host's subnet that have no other route are dropped. A bridge's route to the same subnet comes first.
+    Blackhole(Subnet),
 }
 
 impl fmt::Display for OwnRoute {
@@ -38,6 +40,7 @@ impl fmt::Display for OwnRoute {
             Self::Here(address) => write!(f, "the address {address}"),
             Self::Reserving { network, .. } => write!(f, "the route that keeps {network} free"),
             Self::Guard(network) => write!(f, "the route that refuses packets for {network}"),
+            Self::Blackhole(subnet) => write!(f, "the blackhole route for {subnet}"),
         }
     }
 }
@@ -66,6 +69,9 @@ impl OwnRoute {
                 message
             }
             Self::Guard(network) => route(network).kind(RouteType::Unreachable).priority(u32::MAX).build(),
+            Self::Blackhole(subnet) => {
+                route(subnet).kind(RouteType::BlackHole).priority(u32::MAX - 1).build()
+            }
         }
     }
 
@@ -77,6 +83,9 @@ impl OwnRoute {
         let found = route(message)?;
         if message.header.kind == RouteType::Unreachable {
             return Some(Self::Guard(found.to));
+        }
+        if message.header.kind == RouteType::BlackHole {
+            return Some(Self::Blackhole(found.to));
         }
         let device = output_interface(message)?;
         if message.header.kind == RouteType::Local {
@@ -187,6 +196,7 @@ mod tests {
             OwnRoute::Here(subnet.base()),
             OwnRoute::Reserving { network: subnet, device: 3 },
             OwnRoute::Guard(subnet),
+            OwnRoute::Blackhole(subnet),
         ] {
             assert_eq!(OwnRoute::of(&route.message()), Some(route));
         }

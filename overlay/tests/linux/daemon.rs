@@ -524,7 +524,7 @@ fn failures_have_codes_and_name_what_is_at_fault() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"ipsec"}}"#);
     for (args, code, words) in [
         (vec!["-bogus"], 2, "flag provided but not defined: -bogus"),
-        (vec!["-kube-subnet-mgr"], 2, "-kube-subnet-mgr of flanneld is not supported"),
+        (vec!["-vmodule=x=1"], 2, "-vmodule of flanneld is not supported"),
         (vec!["-ip-masq", "true"], 2, "unexpected argument"),
         (
             vec!["-subnet-lease-renew-margin=0"],

@@ -44,7 +44,7 @@ fn local(choice: DatapathChoice, dir: &Path) -> HostOptions {
 
 fn place(netlink: Netlink, external: External, local: &HostOptions) -> Place {
     let (network, key_file) = ("10.32.0.0/16".parse().unwrap(), local.handover.with_file_name("wgkey"));
-    Place { netlink, external, network, former: None, key_file }
+    Place { netlink, external, network, former: None, key_file, has_blackhole: false }
 }
 
 fn own() -> Subnet {

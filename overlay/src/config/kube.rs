@@ -1,0 +1,81 @@
+//! The flags and variables of `-kube-subnet-mgr`.
+
+use std::path::PathBuf;
+
+use flags::Parsed;
+
+use super::{FLAGS, UsageError, text, value};
+use crate::kube::{Prefix, in_cluster_url};
+
+/// The flags that mean something only with `-kube-subnet-mgr`.
+const ONLY_WITH_IT: [&str; 4] =
+    ["kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
+
+/// How subnets are taken from Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KubeOptions {
+    pub kubeconfig: Option<PathBuf>,
+    pub api_url: Option<String>,
+    /// The API server's URL as the kubelet tells it to a pod.
+    pub in_cluster: Option<String>,
+    /// The file with the network config.
+    pub net_config: PathBuf,
+    pub prefix: Prefix,
+    /// Whether the Node's condition `NetworkUnavailable` is set to `False`.
+    pub sets_condition: bool,
+    pub node: NodeName,
+}
+
+/// Which Node is this host's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeName {
+    Given(String),
+    /// The one on which this pod runs.
+    OfPod {
+        namespace: String,
+        name: String,
+    },
+}
+
+/// `None` without `-kube-subnet-mgr`.
+pub(super) fn options(
+    parsed: &Parsed,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<KubeOptions>, UsageError> {
+    if !parsed.bool("kube-subnet-mgr") {
+        // Units and charts spell out the defaults.
+        let mut flags = FLAGS.iter().filter(|flag| ONLY_WITH_IT.contains(&flag.name));
+        let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
+        return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
+    }
+    if parsed.bool("names") {
+        let why = "names are kept in the store, which -kube-subnet-mgr does not use; pods have the DNS of Kubernetes";
+        return Err(value("names", "true", why));
+    }
+    let prefix = text(parsed, "kube-annotation-prefix");
+    let prefix = Prefix::parse(prefix).map_err(|why| value("kube-annotation-prefix", prefix, why))?;
+    let api_url = parsed.value("kube-api-url");
+    // Refused here, before the start line logs it.
+    if let Some((_, host)) = api_url.and_then(|url| url.rsplit_once('@')) {
+        return Err(value(
+            "kube-api-url",
+            &format!("...@{host}"),
+            "credentials do not go into the URL: give -kubeconfig-file",
+        ));
+    }
+    let variable = |name| env(name).filter(|value| !value.is_empty());
+    let node = match (variable("NODE_NAME"), variable("POD_NAMESPACE").zip(variable("POD_NAME"))) {
+        (Some(name), _) => NodeName::Given(name),
+        (None, Some((namespace, name))) => NodeName::OfPod { namespace, name },
+        (None, None) => return Err(UsageError::NoNodeName),
+    };
+    Ok(Some(KubeOptions {
+        kubeconfig: parsed.value("kubeconfig-file").map(PathBuf::from),
+        api_url: api_url.map(str::to_owned),
+        in_cluster: in_cluster_url(env),
+        net_config: PathBuf::from(text(parsed, "net-config-path")),
+        prefix,
+        sets_condition: parsed.bool("set-node-network-unavailable"),
+        node,
+    }))
+}
