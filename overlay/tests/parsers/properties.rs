@@ -4,26 +4,28 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use overlay::config;
 use overlay::containers::{Container, List, Runtime, engine};
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
+use overlay::kube::{Access, Families, NodeEvent, Prefix, WatchLine, annotations};
 use overlay::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
 use overlay::names::answer::{Decision, decide};
 use overlay::names::message::{Query, Transport};
 use overlay::names::records;
 use overlay::names::table::Table;
 use overlay::netconf::NetworkConfig;
-use overlay::types::{Mtu, Subnet};
+use overlay::types::{Mtu, Subnet, Vni};
 use overlay::wire::env::{Previous, SubnetEnv, variables};
 use overlay::wire::handover::Handover;
 use overlay::wire::lease::{self, LeaseValue};
 use overlay::wire::vxlan;
 
 /// The readers, in the order of the first byte.
-pub(crate) const READERS: [fn(&[u8]); 14] = [
+pub(crate) const READERS: [fn(&[u8]); 16] = [
     lease_key,
     lease_value,
     network_config,
@@ -38,6 +40,8 @@ pub(crate) const READERS: [fn(&[u8]); 14] = [
     engine_answer,
     dns_query,
     names_record,
+    node_event,
+    kubeconfig,
 ];
 
 /// One input.
@@ -265,4 +269,32 @@ fn names_record(data: &[u8]) {
     assert!(
         found(&table).is_empty() && container.addresses().all(|address| table.name_of(address).is_none())
     );
+}
+
+/// Whatever a Node announces: the lease lies in its podCIDR, and the same host is read from what we would write for it.
+fn node_event(data: &[u8]) {
+    let Ok(WatchLine::Event { event: NodeEvent::Put(mut node), version }) = WatchLine::parse(data) else { return };
+    assert!(!version.is_empty());
+    let prefix = Prefix::default();
+    // These replace the address that is written.
+    node.annotations.retain(|name, _| !name.ends_with("-overwrite"));
+    for (ipv4, ipv6) in [(true, false), (true, true), (false, true)] {
+        let families = Families { ipv4, ipv6 };
+        let Ok(Some(lease)) = annotations::lease(&node, &prefix, families) else { continue };
+        assert_eq!(node.subnet(lease.subnet.family()), Some(lease.subnet));
+        let mut written = node.clone();
+        written.annotations = annotations::of_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
+        let again = annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
+        assert_eq!((again.name(), again.value.public_ip), (lease.name(), lease.value.public_ip));
+        assert_eq!(again.value.backend_type, lease.value.backend_type);
+    }
+}
+
+/// Neither a kubeconfig that is accepted nor the error for one shows its token.
+fn kubeconfig(data: &[u8]) {
+    const SECRET: &str = "Zq7secret";
+    let Some(text) = text(data).filter(|text| !text.contains(SECRET)) else { return };
+    let text = text.replace("\n    token: ", &format!("\n    token: {SECRET}"));
+    let shown = format!("{:?}", Access::of_kubeconfig(&text, Path::new("/etc"), None));
+    assert!(!shown.contains(&format!("\"{SECRET}")), "{shown}");
 }
