@@ -239,7 +239,7 @@ impl LeaseBench<'_> {
 }
 
 /// Checks that the device has a neighbour for each route, and an FDB entry if it is a VXLAN device.
-fn is_complete(host: &Host, count: u32) -> Result<()> {
+pub(crate) fn is_complete(host: &Host, count: u32) -> Result<()> {
     let lines = |text: &str| text.lines().count();
     let routes = lines(&host.ns.ip("-4 route show dev flannel.1")?);
     let neighbours = lines(&host.ns.ip("-4 neigh show dev flannel.1 nud permanent")?);
@@ -263,11 +263,11 @@ fn lease(n: u32) -> (String, String) {
 
 /// The routes to subnets that come in a network namespace. The kernel tells of each of them as it is made, which costs those who are
 /// measured little; to say how many there are it goes through all.
-struct NewRoutes(OwnedFd);
+pub(crate) struct NewRoutes(OwnedFd);
 
 impl NewRoutes {
     /// Begins to count in this thread's namespace.
-    fn watch() -> Result<Self> {
+    pub(crate) fn watch() -> Result<Self> {
         let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC);
         let socket = socket(AddressFamily::Netlink, kind, flags, SockProtocol::NetlinkRoute)?;
         setsockopt(&socket, sockopt::RcvBufForce, &ROOM)?;
@@ -282,7 +282,7 @@ impl NewRoutes {
     }
 
     /// How many milliseconds after `since` this many more are there.
-    fn wait(&self, process: &mut Process, count: u32, since: Instant) -> Result<f64> {
+    pub(crate) fn wait(&self, process: &mut Process, count: u32, since: Instant) -> Result<f64> {
         let (mut come, mut message) = (0, [0; 4096]);
         while come < count {
             match recv(self.0.as_raw_fd(), &mut message, MsgFlags::empty()) {

@@ -6,6 +6,7 @@
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | how fast thousands of leases are programmed, with what the kernel itself takes for them |
 //! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
+//! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
 //!
 //! Each prints a table; `--json FILE` also writes the result of every round. To run one:
@@ -20,6 +21,7 @@ mod leases;
 mod load;
 mod load_v3;
 mod names;
+mod nodes;
 mod overlay;
 mod report;
 mod store;
@@ -55,6 +57,8 @@ enum Benchmark {
     Overlay(overlay::OverlayArgs),
     /// From the start of overlayd until thousands of leases are programmed (needs root).
     Leases(leases::LeasesArgs),
+    /// The same with thousands of Nodes in Kubernetes, and what their updates cost (needs root and strace).
+    Nodes(nodes::NodesArgs),
     /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
     Names(names::NamesArgs),
     /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool and redis-server).
@@ -77,6 +81,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
         Benchmark::Names(args) => names::run(&args)?,
+        Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
     };
     report.print()?;

@@ -24,6 +24,8 @@ use crate::{command, pki, prepared, programs};
 pub const PORT: u16 = 6443;
 /// How long the API server may take to start on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(300);
+/// How long it may take to make thousands of Nodes.
+const REQUESTS_LIMIT: Duration = Duration::from_secs(600);
 /// The token of a user who may do everything.
 pub const ADMIN_TOKEN: &str = "admin";
 const ACCOUNTS: &str = "/api/v1/namespaces/kube-flannel/serviceaccounts";
@@ -133,19 +135,43 @@ impl<'f> ApiServer<'f> {
     /// # Errors
     /// When the answer is no success.
     pub fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        Ok(serde_json::from_str(&self.send(method, path, &body)?)?)
+        Ok(serde_json::from_str(&self.send(method, path, &text(body))?)?)
+    }
+
+    /// Many such requests, several at a time. The answers are dropped.
+    ///
+    /// # Errors
+    /// When one is no success.
+    pub fn request_all<'a>(
+        &self,
+        requests: impl IntoIterator<Item = (&'a str, String, Value)>,
+    ) -> Result<()> {
+        let options = |(method, path, body): (&str, String, Value)| {
+            self.options(method, &path, &text(&body)) + "output = /dev/null\n"
+        };
+        let all: Vec<String> = requests.into_iter().map(options).collect();
+        self.curl(&format!("parallel\nparallel-max = 16\nfail-early\n{}", all.join("next\n"))).map(drop)
     }
 
     fn send(&self, method: &str, path: &str, body: &str) -> Result<String> {
+        self.curl(&self.options(method, path, body))
+    }
+
+    /// One request in curl's configuration, whose strings are quoted as JSON's are.
+    fn options(&self, method: &str, path: &str, body: &str) -> String {
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
+        let data = if body.is_empty() { String::new() } else { format!("data-binary = {}\n", json!(body)) };
+        format!(
+            "url = https://{ROUTER}:{PORT}{path}\nrequest = {method}\nnoproxy = *\nfail-with-body\ncacert = {}\noauth2-bearer = {ADMIN_TOKEN}\n\
+             header = \"Content-Type: application/{kind}\"\n{data}",
+            json!(self.file("ssl/ca.pem"))
+        )
+    }
+
+    fn curl(&self, options: &str) -> Result<String> {
         let mut curl = self.fabric.outside.command(programs::tool("curl")?)?;
-        curl.args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--request", method]);
-        curl.args(["--oauth2-bearer", ADMIN_TOKEN, "--cacert"]).arg(self.file("ssl/ca.pem"));
-        if !body.is_empty() {
-            curl.args(["--header", &format!("Content-Type: application/{kind}"), "--data-binary", body]);
-        }
-        Ok(command::run(curl.arg(format!("https://{ROUTER}:{PORT}{path}")))?.ok()?.to_owned())
+        curl.args(["--no-progress-meter", "--config", "-"]);
+        Ok(command::run_with(&mut curl, options.as_bytes(), REQUESTS_LIMIT)?.ok()?.to_owned())
     }
 
     /// Registers a Node, as a kubelet at this address does, with these podCIDRs.
@@ -220,6 +246,10 @@ impl<'f> ApiServer<'f> {
             account: self.file("account"),
         })
     }
+}
+
+fn text(body: &Value) -> String {
+    if body.is_null() { String::new() } else { body.to_string() }
 }
 
 /// Where overlayd runs on a host.

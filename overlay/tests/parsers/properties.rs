@@ -273,7 +273,9 @@ fn names_record(data: &[u8]) {
 
 /// Whatever a Node announces: the lease lies in its podCIDR, and the same host is read from what we would write for it.
 fn node_event(data: &[u8]) {
-    let Ok(WatchLine::Event { event: NodeEvent::Put(mut node), version }) = WatchLine::parse(data) else { return };
+    let Ok(WatchLine::Event { event: NodeEvent::Put(mut node), version }) = WatchLine::parse(data) else {
+        return;
+    };
     assert!(!version.is_empty());
     let prefix = Prefix::default();
     // These replace the address that is written.
@@ -284,7 +286,8 @@ fn node_event(data: &[u8]) {
         assert_eq!(node.subnet(lease.subnet.family()), Some(lease.subnet));
         let mut written = node.clone();
         written.annotations = annotations::of_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
-        let again = annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
+        let again =
+            annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
         assert_eq!((again.name(), again.value.public_ip), (lease.name(), lease.value.public_ip));
         assert_eq!(again.value.backend_type, lease.value.backend_type);
     }

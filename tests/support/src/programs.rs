@@ -40,6 +40,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("ss", "iproute2"),
     ("ssh-keygen", "openssh-client"),
+    ("strace", "strace"),
     ("systemd-analyze", "systemd"),
     ("systemd-nspawn", "systemd-container"),
     ("tcpdump", "tcpdump"),
