@@ -20,6 +20,7 @@ mod health;
 mod host_names;
 mod hosts;
 mod keys;
+mod kube;
 mod login;
 mod migrate;
 mod output;

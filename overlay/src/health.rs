@@ -4,7 +4,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,21 +12,16 @@ use std::time::Instant;
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::{Response, StatusCode};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::debug;
 
 use crate::datapath::status::Source;
 use crate::metrics::render;
 use crate::net::netlink::Netlink;
-use crate::repeated_warning::{RepeatedWarning, standing};
+use crate::repeated_warning::standing;
 use crate::vitals;
-
-/// Connections served at the same time; more wait.
-const CONNECTIONS: usize = 64;
 
 pub struct Health {
     listener: TcpListener,
@@ -58,42 +52,16 @@ impl Health {
         datapath: watch::Receiver<Option<Arc<dyn Source>>>,
         netlink: Netlink,
     ) {
-        let slots = Arc::new(Semaphore::new(CONNECTIONS));
-        let mut failing = RepeatedWarning::default();
-        loop {
-            let Ok(slot) = slots.clone().acquire_owned().await else { return };
-            let stream = match self.listener.accept().await {
-                Ok((stream, _)) => {
-                    failing.resolve();
-                    stream
+        let answer = move |path: String| {
+            let (is_ready, datapath, netlink) = (*ready.borrow(), datapath.borrow().clone(), netlink.clone());
+            async move {
+                match path.as_str() {
+                    "/metrics" => metrics(is_ready, datapath, &netlink).await,
+                    path => respond(path, is_ready),
                 }
-                Err(error) => {
-                    failing.warn(&format!("health server: {error}"));
-                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-                    continue;
-                }
-            };
-            let (ready, datapath, netlink) = (ready.clone(), datapath.clone(), netlink.clone());
-            tokio::spawn(async move {
-                let service = service_fn(|request: Request<hyper::body::Incoming>| {
-                    let is_ready = *ready.borrow();
-                    let (datapath, netlink) = (datapath.borrow().clone(), &netlink);
-                    async move {
-                        Ok::<_, Infallible>(match request.uri().path() {
-                            "/metrics" => metrics(is_ready, datapath, netlink).await,
-                            path => respond(path, is_ready),
-                        })
-                    }
-                });
-                let connection = hyper::server::conn::http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .serve_connection(TokioIo::new(stream), service);
-                if let Err(error) = connection.await {
-                    debug!("health connection: {error}");
-                }
-                drop(slot);
-            });
-        }
+            }
+        };
+        crate::http::serve(self.listener, "health server", answer).await;
     }
 }
 

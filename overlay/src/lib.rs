@@ -21,6 +21,7 @@
 //! | [`containers`] | the list of this host's containers, and their names |
 //! | [`names`] | publishes this host's containers, and answers DNS queries for those of all hosts |
 //! | [`node_report`] | what this node tells `cli health` |
+//! | [`exchange`] | how the requests of `cli` arrive, and how reports get back |
 //! | [`runtime`] | what makes each container runtime take a new subnet or MTU |
 //! | [`health`] | the health port, with the metrics |
 //! | [`log`] | the log on standard error |
@@ -43,8 +44,10 @@ pub mod daemon;
 pub mod datapath;
 mod diagnosis;
 pub mod endpoint;
+pub mod exchange;
 mod file;
 pub mod health;
+mod http;
 pub mod iface;
 pub mod kube;
 pub mod lease;

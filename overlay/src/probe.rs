@@ -1,5 +1,5 @@
-//! The daemon's part of `cli ping-mesh`: answers echo datagrams, and probes the other hosts when the store holds a
-//! request. [`crate::mesh`] defines the messages.
+//! The daemon's part of `cli ping-mesh`: answers echo datagrams, and probes the other hosts when `cli` asks
+//! ([`crate::exchange`]). [`crate::mesh`] defines the messages.
 //!
 //! Limits against abuse: echoes are answered on the overlay address only, to addresses of the overlay only, at most
 //! [`REPLIES_PER_S`] a second, and a reply is as long as its request. Whoever may write to the store may request
@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use socket2::{Domain, Socket, Type};
-use store_client::{ClientError, Node};
 use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -37,6 +37,7 @@ use tracing::{debug, info, warn};
 
 pub use self::watch::watch;
 pub use self::way::Prober;
+use crate::exchange::{Exchange, Request};
 use crate::masq::FirewallConfig;
 use crate::mesh::heard::Senders;
 use crate::mesh::{
@@ -45,9 +46,7 @@ use crate::mesh::{
 };
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::networks::is_overlay_device;
-use crate::node_report::request_key;
 use crate::rate_limit::RateLimit;
-use crate::registry::{Changes, Condition, Keys, is_gap};
 use crate::repeated_warning::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 
@@ -64,9 +63,6 @@ const HANDSHAKE: Duration = Duration::from_millis(300);
 /// After so long `cli` is told that the report will come.
 const SLOW: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a
-/// quorum read, which a member that hangs or is cut off cannot answer.
-const RESYNC: Duration = Duration::from_secs(30);
 
 /// This host in one address family of the overlay, as its reports name it.
 #[derive(Debug, Clone)]
@@ -181,98 +177,44 @@ pub struct ProbeContext {
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,
 }
 
-/// Performs the requests that appear in the store, until the task is aborted. A network with both families has a second prober, for IPv6.
-/// `asked` is told the index of each request for a [`crate::node_report`].
-pub async fn serve(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
+/// Performs the requests of `cli`, until the task is aborted. A network with both families has a second prober, for IPv6.
+/// `asked` is told the number of each request for a [`crate::node_report`].
+pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
         if prober.surroundings.targets.clone().wait_for(Option::is_some).await.is_err() {
             return;
         }
     }
-    let dir = mesh::requests_dir(&prefix);
-    let for_nodes = request_key(&prefix);
-    let mut watch = None;
-    // The kernel tracks connections since our first rules, and knows those from before only once something is sent there.
-    let mut patience = RETRY * 2;
+    let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
     let mut running = JoinSet::new();
-    loop {
-        let nodes = match requests(&keys, &dir, &mut watch, &mut patience).await {
-            Ok(nodes) => nodes,
-            Err(error) => {
-                debug!("Watch mesh requests: {error}");
-                watch = None;
-                if !is_gap(&error) {
-                    sleep(RETRY).await;
+    let performing = async {
+        while let Some(request) = requests.recv().await {
+            let (id, text) = match request {
+                Request::Report(number) => {
+                    asked.send_if_modified(|known| std::mem::replace(known, number) != number);
+                    continue;
                 }
-                continue;
-            }
-        };
-        for node in nodes {
-            if node.key == for_nodes {
-                asked.send_if_modified(|known| {
-                    std::mem::replace(known, node.modified_index) != node.modified_index
-                });
-                continue;
-            }
-            let (Some(id), Some(text)) = (mesh::parse_id(&node.key), node.value) else { continue };
-            if known.contains(&id) {
-                continue;
-            }
+                Request::Probes { id, .. } if known.contains(&id) => continue,
+                Request::Probes { id, text } => (id, text),
+            };
             known.push_back(id);
             if known.len() > REMEMBERED {
                 known.pop_front();
             }
             while running.try_join_next().is_some() {}
             if running.len() >= CONCURRENT {
-                log_warn(&format!(
-                    "ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"
-                ));
+                log_warn(&format!("ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"));
                 continue;
             }
-            running.spawn(carry_out(keys.clone(), prefix.clone(), probers.clone(), id, text));
+            running.spawn(carry_out(exchange.clone(), probers.clone(), id, text));
         }
-    }
-}
-
-/// The next requests: all of them where there is no watch, or if none comes within `patience`; else the one that comes next.
-async fn requests(
-    keys: &Keys,
-    dir: &str,
-    watch: &mut Option<Changes>,
-    patience: &mut Duration,
-) -> Result<Vec<Node>, ClientError> {
-    let Some(changes) = watch else {
-        let (listing, second) = tokio::join!(keys.list(dir, false), timeout(RETRY, keys.get(dir)));
-        let (nodes, index) = match listing {
-            Ok(response) => (response.node.unwrap_or_default().nodes, response.etcd_index),
-            Err(ClientError::Api { code: 100, index, .. }) => (vec![], index),
-            Err(error) => return Err(error),
-        };
-        // The watch keeps one connection to itself, and reports need another. Where the host's table of connections is full, there may be
-        // no second one, so that requests are listed again and again.
-        match second {
-            Err(_) => {}
-            Ok(Err(error)) if error.is_unavailable() => sleep(RETRY).await,
-            Ok(_) => *watch = Some(keys.watch(dir, index)),
-        }
-        return Ok(nodes);
     };
-    match timeout(std::mem::replace(patience, RESYNC), changes.next()).await {
-        Err(_) => {
-            *watch = None;
-            Ok(vec![])
-        }
-        Ok(change) => {
-            let change = change?;
-            let is_new = matches!(change.action.as_str(), "set" | "create");
-            Ok(change.node.filter(|_| is_new).into_iter().collect())
-        }
-    }
+    tokio::join!(Box::pin(exchange.receive(received)), performing);
 }
 
-async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u64, text: String) {
+async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text: String) {
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
@@ -294,8 +236,7 @@ async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u6
             if let Ok(found) = timeout(SLOW, &mut probing).await {
                 found
             } else {
-                let started = mesh::started_key(&prefix, &name, me.subnet);
-                tokio::join!(probing, write_result(&keys, &prefix, &name, &started, String::new())).0
+                tokio::join!(probing, exchange.started(id, me.subnet)).0
             }
         }
         Err(error) => {
@@ -319,27 +260,7 @@ async fn carry_out(keys: Keys, prefix: String, probers: Vec<Arc<Prober>>, id: u6
         Ok(value) => value,
         Err(error) => return warn!(id = name, "mesh report: {error}"),
     };
-    write_result(&keys, &prefix, &name, &mesh::result_key(&prefix, &name, me.subnet), value).await;
-}
-
-/// Writes a key among the results of the request called `name`.
-async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: String) {
-    // The request is deleted, and its results too: a late report would create their directory again, without a TTL.
-    let request = mesh::request_key(prefix, name);
-    let asked = keys.get(&request).await;
-    if asked.is_err_and(|error| error.is_key_not_found()) {
-        return debug!(id = name, "mesh report not written: the request is gone");
-    }
-    // Only if there is none: after a restart the daemon sees the same request again, and its first report counts.
-    match keys.put(key, value, Some(mesh::TTL_S), Condition::Absent).await {
-        Ok(_) => {}
-        Err(error) if error.api_code() == Some(105) => {
-            debug!(id = name, "mesh report exists already");
-        }
-        Err(error) => {
-            log_warn(&format!("the report for `cli ping-mesh` cannot be written to the store: {error}"));
-        }
-    }
+    exchange.result(id, me.subnet, value).await;
 }
 
 /// Probes all other hosts by one family.

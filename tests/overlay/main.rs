@@ -11,6 +11,7 @@ mod dockerd;
 mod firewall;
 mod health;
 mod kube;
+mod kube_diagnosis;
 mod leases;
 mod mesh;
 mod mesh_backends;

@@ -1,6 +1,6 @@
 //! Asks every overlayd for a report through the store. [`overlay::node_report`] defines request and report.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
 
 use overlay::{
     node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
@@ -28,6 +28,8 @@ pub(super) struct Answers {
     pub(super) fresh: BTreeMap<Subnet, (NodeReport, OffsetDateTime)>,
     /// What the other hosts have written before, or as they ended.
     pub(super) earlier: BTreeMap<Subnet, NodeReport>,
+    /// The hosts of which the caller says itself why they have sent none.
+    pub(super) explained: BTreeSet<Subnet>,
 }
 
 impl Answers {

@@ -11,6 +11,7 @@ mod certificates;
 mod clocks;
 mod disks;
 mod encryption;
+mod kube;
 mod member;
 mod nodes;
 mod overlay;
@@ -45,6 +46,7 @@ use crate::{
     connect::{self, StoreArgs},
     containers,
     exit::Exit,
+    kube::KubeArgs,
     output::OutputFormat,
 };
 
@@ -55,10 +57,11 @@ Examples:
   cli health
   cli health --endpoints https://192.168.31.63:2379,https://192.168.31.65:2379 --ca-file ca.pem
   cli health -o json
+  cli health --kubeconfig ~/.kube/config
 
 Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
 reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
-change the exit code")]
+change the exit code. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
 pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
@@ -68,6 +71,8 @@ pub(crate) struct HealthArgs {
     pub(crate) as_etcdctl: bool,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
 }
 
 /// Runs `cli health`.
@@ -83,6 +88,9 @@ pub(crate) async fn run(
     if args.store.output == OutputFormat::Extended {
         writeln!(err, "Error:  --output extended is for key commands; health has simple and json")?;
         return Ok(Exit::Usage);
+    }
+    if args.kube.is_given() {
+        return kube::run(args, out, err).await;
     }
     let store = match connect::store(&args.store) {
         Ok(store) => store,

@@ -148,7 +148,8 @@ impl<'a> Hosts<'a> {
     /// The lines about the hosts that sent no report, one for each reason.
     fn no_reports(&self) -> Vec<String> {
         let mut silent: BTreeMap<String, Vec<&Lease>> = BTreeMap::new();
-        for lease in self.leases.iter().filter(|lease| !self.answers.fresh.contains_key(&lease.subnet)) {
+        let Answers { fresh, explained, .. } = &self.answers;
+        for lease in self.leases.iter().filter(|it| !fresh.contains_key(&it.subnet) && !explained.contains(&it.subnet)) {
             let why = match self.answers.earlier_of(lease) {
                 None => "overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(),
                 Some(report) => end_in_words(report).unwrap_or_else(|| {

@@ -125,7 +125,7 @@ pub(super) async fn request_reports(
     Ok(awaited.finish())
 }
 
-fn parse_report(text: &str) -> Result<ProbeReport, String> {
+pub(super) fn parse_report(text: &str) -> Result<ProbeReport, String> {
     let report: ProbeReport = read_json(text, "")
         .map_err(|error| format!("its report cannot be read: {}", quoted(&error.to_string())))?;
     if report.version == mesh::VERSION {

@@ -11,17 +11,22 @@ const KEEPALIVE_S: u16 = 25;
 pub(super) struct StoredConfig {
     pub(super) parsed: NetworkConfig,
     json: Map<String, Value>,
-    /// The command that writes it, up to the value.
-    write: String,
+    /// The command that writes it, up to the value, if one does.
+    write: Option<String>,
     may_hold_secret: bool,
 }
 
 impl StoredConfig {
     /// `None` if it is not valid.
     pub(super) fn new(text: &str, write: String) -> Option<Self> {
+        Some(Self { write: Some(write), ..Self::in_file(text)? })
+    }
+
+    /// The same for one that people edit.
+    pub(super) fn in_file(text: &str) -> Option<Self> {
         let text = text.trim_start_matches('\u{feff}');
         let (parsed, json) = (NetworkConfig::parse(text).ok()?, serde_json::from_str(text).ok()?);
-        Some(Self { parsed, json, write, may_hold_secret: may_hold_secret(text) })
+        Some(Self { parsed, json, write: None, may_hold_secret: may_hold_secret(text) })
     }
 
     /// What makes containers send packets that arrive, given the `longest` that do.
@@ -74,11 +79,11 @@ impl StoredConfig {
         }
         config.insert("Backend".to_owned(), backend);
         let config = Value::Object(config).to_string().replace('\'', r"'\''");
-        if config.len() > MAX_TEXT || self.may_hold_secret {
+        let Some(write) = self.write.as_ref().filter(|_| config.len() <= MAX_TEXT && !self.may_hold_secret) else {
             let options = options.iter().map(|(key, value)| format!("Backend.{key} to {value}"));
             return format!("set {} in the network config", options.collect::<Vec<_>>().join(" and "));
-        }
-        format!("run: {} '{config}'", self.write)
+        };
+        format!("run: {write} '{config}'")
     }
 }
 

@@ -1,6 +1,6 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
-//! The command itself talks to the store only. [`ask`] writes a request there; each node's overlayd sends the probes
+//! The command itself talks to the store only, or by [`kube`] to Kubernetes. [`ask`] writes a request there; each node's overlayd sends the probes
 //! and writes a report back (see [`overlay::mesh`]). [`matrix`] combines leases and reports, and [`way`] finds out what is
 //! wrong between two nodes. [`problems`] and [`notes`] say it, [`cure`] and [`config`] make the commands. All of these are pure.
 
@@ -9,6 +9,7 @@ mod config;
 pub(crate) mod cure;
 #[cfg(test)]
 pub(crate) mod fixtures;
+mod kube;
 mod matrix;
 mod notes;
 mod problems;
@@ -42,6 +43,7 @@ use crate::{
     connect::{self, ConnectError, StoreArgs},
     exit::Exit,
     host_names, hosts,
+    kube::{KubeArgs, KubeError},
     output::{OutputFormat, short_error},
 };
 
@@ -53,6 +55,7 @@ Examples:
   cli ping-mesh --endpoints https://192.168.31.63:2379 --ca-file ca.pem
   cli ping-mesh --count 20 --interval-ms 50 -o json
   cli ping-mesh --watch 10
+  cli ping-mesh --kubeconfig ~/.kube/config
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
 the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
@@ -80,6 +83,8 @@ pub(crate) struct PingMeshArgs {
     watch: Option<u64>,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
 }
 
 /// The nodes' reports by their subnets; an error if a report cannot be read.
@@ -96,6 +101,10 @@ enum MeshError {
     Store { what: String, source: ClientError },
     #[error("{what}: no answer within {limit:?}; raise --total-timeout to wait longer")]
     Slow { what: String, limit: Duration },
+    #[error(transparent)]
+    Kube(#[from] KubeError),
+    #[error("there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kubeconfig` says why a Node is not")]
+    FewNodes { inside: usize, all: usize },
 }
 
 /// Runs `cli ping-mesh`.
@@ -141,7 +150,9 @@ async fn once(
                 MeshError::Arguments(_) | MeshError::Connect(ConnectError::Settings(_)) => Exit::Usage,
                 MeshError::Connect(ConnectError::Sync(_))
                 | MeshError::Store { .. }
+                | MeshError::FewNodes { .. }
                 | MeshError::Slow { .. } => Exit::Failure,
+                MeshError::Kube(error) => error.exit(),
             });
         }
     };
@@ -170,6 +181,13 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
         let text = "--output extended is for key commands; ping-mesh has simple and json";
         return Err(MeshError::Arguments(text.to_owned()));
     }
+    if args.kube.is_given() {
+        return Ok((kube::gather(args, &request).await?, String::new()));
+    }
+    gather_from_store(args, &request).await
+}
+
+async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Result<(Mesh, String), MeshError> {
     let limit = connect::total_timeout(&args.store);
     let slow = |what: String| MeshError::Slow { what, limit };
     let store = match tokio::time::timeout(limit, connect::synced_store(&args.store)).await {
@@ -194,7 +212,7 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
     if leases.len() > 1 {
         let id = mesh::format_id(rand::random());
         let answered =
-            request_reports(&keys, &prefix, &id, &request, Awaited::new(leases, &last, limit)).await;
+            request_reports(&keys, &prefix, &id, request, Awaited::new(leases, &last, limit)).await;
         // The store would remove both after their TTL, so it does not matter if this fails.
         // The request goes first: an overlayd that finds it removed writes no report.
         let cleaning = async {

@@ -1,4 +1,4 @@
-//! Tells `cli health` how this node is, when it asks through the store ([`crate::node_report`]).
+//! Tells `cli health` how this node is, when it asks ([`crate::node_report`]).
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -10,17 +10,17 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 use crate::backend::claim::is_of_another_network;
+use crate::exchange::Exchange;
 use crate::iface::External;
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
-use crate::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S, report_key};
+use crate::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S};
 use crate::probe::examine::connections;
 use crate::probe::forwarding::shut_devices;
 use crate::probe::watch::in_words;
 use crate::probe::{Identity, encryption};
 use crate::recent_warnings;
-use crate::registry::{Condition, Keys};
 use crate::repeated_warning::standing;
 use crate::runtime::Runtime;
 use crate::types::Family;
@@ -34,8 +34,7 @@ const RETRY: Duration = Duration::from_secs(60);
 
 /// What the report is made from.
 pub(super) struct Reporter {
-    pub(super) keys: Keys,
-    pub(super) prefix: String,
+    pub(super) exchange: Exchange,
     pub(super) me: Identity,
     /// The same by IPv6, in a network with both families.
     pub(super) ipv6: Option<Identity>,
@@ -53,7 +52,6 @@ pub(super) struct Reporter {
 impl Reporter {
     /// Writes a report at once, whenever `asked` changes, and from time to time, until the task is aborted.
     pub(super) async fn serve(mut self, mut asked: watch::Receiver<u64>) {
-        let key = report_key(&self.prefix, self.me.subnet);
         let mut was_refused = false;
         loop {
             self.compared.mark_unchanged();
@@ -63,19 +61,19 @@ impl Reporter {
                 Ok(value) => value,
                 Err(error) => return warn!("node report: {error}"),
             };
-            let next = match self.keys.put(&key, value, Some(REPORT_TTL_S), Condition::Always).await {
-                Ok(_) => {
+            let next = match self.exchange.report(self.me.subnet, value).await {
+                Ok(()) => {
                     was_refused = false;
                     REFRESH
                 }
                 Err(error) => {
                     if error.is_unavailable() || std::mem::replace(&mut was_refused, true) {
-                        debug!("{key} cannot be written: {error}");
+                        debug!("the report cannot be written: {error}");
                     } else {
                         warn!(
                             "the store refuses this host's reports, so `cli health` and `cli ping-mesh` cannot say how this host is: \
-                             {error}; if overlayd's role there is `overlay`, run: {}",
-                            self.grant()
+                             {error}{}",
+                            self.exchange.cure()
                         );
                     }
                     RETRY
@@ -84,15 +82,6 @@ impl Reporter {
             if let Ok(Err(_)) = tokio::time::timeout(next, asked.changed()).await {
                 return;
             }
-        }
-    }
-
-    /// The command that lets the role `overlay` write reports.
-    fn grant(&self) -> String {
-        let prefix = &self.prefix;
-        match self.keys {
-            Keys::V2(_) => format!("ETCDCTL_API=2 cli role grant overlay --path '{prefix}/*' --readwrite"),
-            Keys::V3(_) => format!("cli role grant-permission overlay readwrite {prefix}/ --prefix"),
         }
     }
 

@@ -156,23 +156,20 @@ impl Start<'_> {
                 [stack.datapath.device(), &stack.surroundings.endpoint().external.name].map(str::to_owned);
             tasks.spawn(watch_kernel(devices, device_changed.clone()));
         }
-        if let Some((keys, prefix)) = leases.keys() {
-            let (asked, is_asked) = watch::channel(0);
-            tasks.spawn(probe::serve(keys.clone(), prefix.clone(), probers, asked));
-            let reporter = Reporter {
-                keys,
-                prefix,
-                me: identities[0].clone(),
-                ipv6: identities.get(1).cloned(),
-                netlink: Netlink::open()?.of(self.family()),
-                external: endpoint.external,
-                renew_margin: config.renew_margin,
-                certificate: config.tls.cert.clone(),
-                compare: device_changed,
-                compared: is_ready,
-            };
-            tasks.spawn(reporter.serve(is_asked));
-        }
+        let (asked, is_asked) = watch::channel(0);
+        tasks.spawn(probe::serve(leases.exchange(), probers, asked));
+        let reporter = Reporter {
+            exchange: leases.exchange(),
+            me: identities[0].clone(),
+            ipv6: identities.get(1).cloned(),
+            netlink: Netlink::open()?.of(self.family()),
+            external: endpoint.external,
+            renew_margin: config.renew_margin,
+            certificate: config.tls.cert.clone(),
+            compare: device_changed,
+            compared: is_ready,
+        };
+        tasks.spawn(reporter.serve(is_asked));
 
         let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {

@@ -249,7 +249,8 @@ fn authorization(access: &Access) -> Result<Option<HeaderValue>, AccessError> {
     Ok(Some(value))
 }
 
-fn escape(text: &str) -> PercentEncode<'_> {
+/// A name or a value as a part of a URL.
+pub fn escape(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, ESCAPED)
 }
 

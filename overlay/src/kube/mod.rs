@@ -25,7 +25,7 @@ pub mod table;
 
 pub use self::access::{Access, AccessError, in_cluster_url};
 pub use self::annotations::{Families, Prefix};
-pub use self::client::{ApiError, Client, NodeWatch};
+pub use self::client::{ApiError, Client, NodeWatch, escape};
 pub use self::network::network_config;
 pub use self::node::{Node, NodeEvent, WatchLine};
 

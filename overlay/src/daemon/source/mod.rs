@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use super::DaemonError;
 use crate::config::Config;
+use crate::exchange::Exchange;
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, KeeperSettings};
 use crate::net::netlink::Netlink;
@@ -73,6 +74,9 @@ pub(super) trait Leases: Send + Sync {
 
     /// The keys and their prefix, if the source has room for more than leases.
     fn keys(&self) -> Option<(Keys, String)>;
+
+    /// How `cli` asks this host for reports.
+    fn exchange(&self) -> Exchange;
 
     /// The shortest prefix that a host's subnet can have in `network`.
     fn shortest_prefix(&self, network: Subnet) -> u8;

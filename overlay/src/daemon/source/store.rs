@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::daemon::network_config::{client, wait_for_config};
 use crate::daemon::upkeep::StoreUpkeep;
 use crate::daemon::{DaemonError, last_report, saved_subnet};
+use crate::exchange::{Exchange, StoreKeys};
 use crate::lease::{KeeperSettings, peers};
 use crate::net::netlink::Netlink;
 use crate::registry::{Keys, Registry, Update};
@@ -60,6 +61,10 @@ impl Leases for Registry {
 
     fn keys(&self) -> Option<(Keys, String)> {
         Some((Registry::keys(self).clone(), self.prefix().to_owned()))
+    }
+
+    fn exchange(&self) -> Exchange {
+        Exchange::Store(StoreKeys { keys: Registry::keys(self).clone(), prefix: self.prefix().to_owned() })
     }
 
     fn shortest_prefix(&self, network: Subnet) -> u8 {

@@ -28,6 +28,8 @@ use self::retry::Retry;
 use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
 use crate::config::{Config, KubeOptions, NodeName};
 use crate::daemon::{DaemonError, saved_subnet};
+use crate::exchange::Exchange;
+use crate::exchange::kube::Mailbox;
 use crate::kube::own_node::{Announced, Need, OwnNode};
 use crate::kube::{self, Access, ApiError, Client, Families, Node, annotations};
 use crate::lease::KeeperSettings;
@@ -140,6 +142,7 @@ impl LeaseSource for Kubernetes {
                 sets_condition: self.options.sets_condition,
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
+                mailbox: Mailbox::default(),
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
@@ -176,6 +179,8 @@ struct Cluster {
     /// This host's Node, as the watch reports it.
     node: watch::Sender<Option<Node>>,
     status: watch::Sender<Status>,
+    /// For the requests of `cli`, which may be on any Node.
+    mailbox: Mailbox,
 }
 
 /// The leases of all Nodes.
@@ -248,6 +253,10 @@ impl Leases for Nodes {
 
     fn keys(&self) -> Option<(Keys, String)> {
         None
+    }
+
+    fn exchange(&self) -> Exchange {
+        Exchange::Kube(self.cluster.mailbox.clone())
     }
 
     fn shortest_prefix(&self, network: Subnet) -> u8 {

@@ -46,6 +46,7 @@ impl Cluster {
                 (NodeTable::new(&self.own.name, &self.own.prefix, self.families), None);
             let each = |node: Node| {
                 table.insert(&node);
+                self.mailbox.look_at(&node.annotations);
                 if node.name == self.own.name {
                     own = Some(node);
                 }
@@ -123,6 +124,7 @@ impl Cluster {
                 NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),
                 NodeEvent::Bookmark => continue,
             };
+            self.mailbox.look_at(&node.annotations);
             if node.name == self.own.name {
                 self.node.send_replace(is_there.then_some(node));
             }

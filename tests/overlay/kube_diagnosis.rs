@@ -1,0 +1,77 @@
+//! `cli health` and `cli ping-mesh` with a kubeconfig alone, against a real API server. overlayd has the rights of flannel's stock manifest.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::kube::ApiServer;
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const SOON: Duration = Duration::from_secs(120);
+const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
+
+/// Waits until a command ends with this code and says all of `texts`.
+fn says(fabric: &Fabric, api: &ApiServer<'_>, name: &str, code: i32, texts: &[&str]) -> Result<Output> {
+    wait_for(&format!("cli {name} to say {texts:?}"), SOON, || {
+        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+        let out = command::run(cli.args([name, "--kubeconfig"]).arg(api.admin_kubeconfig()?))?;
+        out.exits(code)?;
+        ensure!(texts.iter().all(|text| out.stdout.contains(text) || out.stderr.contains(text)), "{out}");
+        Ok(out)
+    })
+}
+
+/// What the kubelet writes when the runtime lacks a plugin.
+fn add_pod_without_plugin(api: &ApiServer<'_>) -> Result<()> {
+    let spec = json!({"nodeName": "node-a", "serviceAccountName": "flannel", "containers": [{"name": "web", "image": "web"}]});
+    let pod = api.request("POST", PODS, &json!({"metadata": {"name": "web"}, "spec": spec}))?;
+    let event = json!({
+        "metadata": {"name": "web.1"},
+        "involvedObject": {"kind": "Pod", "namespace": "kube-flannel", "name": "web", "uid": pod["metadata"]["uid"]},
+        "reason": "FailedCreatePodSandBox",
+        "message": r#"plugin type="portmap" failed (add): failed to find plugin "portmap" in path [/opt/cni/bin]"#,
+    });
+    api.request("POST", "/api/v1/namespaces/kube-flannel/events", &event).map(drop)
+}
+
+#[test]
+fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let api = ApiServer::new(&fabric)?;
+    let says = |name, code, texts: &[&str]| says(&fabric, &api, name, code, texts);
+    says("health", 1, &["there is no ConfigMap kube-flannel-cfg"])?;
+    let config = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": NET_CONF}});
+    api.request("POST", "/api/v1/namespaces/kube-flannel/configmaps", &config)?;
+    api.add_node("node-a", HOSTS[0], &["10.244.0.0/24"])?;
+    api.add_node("node-b", HOSTS[1], &["10.244.1.0/24"])?;
+    let pods = [api.pod(0, "node-a", NET_CONF)?, api.pod(1, "node-b", NET_CONF)?];
+    for pod in &pods {
+        pod.host.ns.sysctl("net/bridge/bridge-nf-call-iptables", "1")?;
+    }
+    let mut daemons = [pods[0].start(&[])?, pods[1].start(&[])?];
+    says("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
+    says("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
+    let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
+    ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
+
+    api.add_node("far", Ipv4Addr::new(192, 168, 31, 98), &["10.9.0.0/24"])?;
+    add_pod_without_plugin(&api)?;
+    pods[1].host.ns.sysctl("net/bridge/bridge-nf-call-iptables", "0")?;
+    pods[1].host.ns.nft("add table ip kube-proxy")?;
+    let outside = "far: its podCIDR 10.9.0.0/24 is outside the network 10.244.0.0/16";
+    let plugin = "node-a: pods do not start, because the CNI plugin portmap is not in";
+    says("health", 1, &[outside, plugin, "node-b (", "bridge-nf-call-iptables is 0"])?;
+    says("ping-mesh", 1, &[outside, "mesh is broken: 2 of 3 hosts"])?;
+
+    // Its annotations and its device stay, as if flanneld had made them. The pod's event stays too.
+    daemons[1].kill9()?;
+    api.request("DELETE", "/api/v1/nodes/far", &Value::Null)?;
+    api.request("PATCH", &format!("{PODS}/web/status"), &json!({"status": {"phase": "Running"}}))?;
+    says("health", 1, &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: unseen: it runs flanneld"])?;
+    Ok(())
+}
