@@ -205,7 +205,9 @@ pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<
             }
             while running.try_join_next().is_some() {}
             if running.len() >= CONCURRENT {
-                log_warn(&format!("ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"));
+                log_warn(&format!(
+                    "ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"
+                ));
                 continue;
             }
             running.spawn(carry_out(exchange.clone(), probers.clone(), id, text));

@@ -1,6 +1,9 @@
 //! Asks every overlayd for a report through the store. [`overlay::node_report`] defines request and report.
 
-use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use overlay::{
     node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},

@@ -42,7 +42,11 @@ struct ClusterReport {
     problems: Vec<String>,
 }
 
-pub(super) async fn run(args: &HealthArgs, out: &mut (dyn Write + Send), err: &mut (dyn Write + Send)) -> io::Result<Exit> {
+pub(super) async fn run(
+    args: &HealthArgs,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> io::Result<Exit> {
     let report = match gather(args).await {
         Ok(report) => report,
         Err(error) => {
@@ -54,7 +58,11 @@ pub(super) async fn run(args: &HealthArgs, out: &mut (dyn Write + Send), err: &m
         output::print_json(out, &report)?;
     } else {
         let ClusterReport { server, network, nodes, problems } = &report.kubernetes;
-        print_section(out, &format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node")), problems)?;
+        print_section(
+            out,
+            &format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node")),
+            problems,
+        )?;
         nodes::print_text(out, &report.nodes)?;
         report.clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
     }
@@ -68,7 +76,9 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     for (subnet, fetched) in fetched? {
         let name = &cluster.members.names[&subnet];
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
-            Ok((report, read)) => drop(answers.fresh.insert(subnet, (NodeReport { hostname: name.clone(), ..report }, read))),
+            Ok((report, read)) => {
+                drop(answers.fresh.insert(subnet, (NodeReport { hostname: name.clone(), ..report }, read)))
+            }
             Err(why) => {
                 answers.explained.insert(subnet);
                 unseen.push((name.clone(), why));
@@ -82,7 +92,12 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let server = cluster.api.client.server().to_owned();
     Ok(Report {
         healthy: problems.is_empty() && nodes.problems.is_empty(),
-        kubernetes: ClusterReport { server, network: cluster.config.network, nodes: cluster.nodes.len(), problems },
+        kubernetes: ClusterReport {
+            server,
+            network: cluster.config.network,
+            nodes: cluster.nodes.len(),
+            problems,
+        },
         nodes,
         clocks,
     })
@@ -91,14 +106,17 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
 fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
     match ask::read(json) {
         Some(report) if report.subnet == subnet => Ok(report),
-        Some(report) => Err(format!("unseen: the overlayd at its address has the subnet {}, not {subnet}", report.subnet)),
+        Some(report) => {
+            Err(format!("unseen: the overlayd at its address has the subnet {}, not {subnet}", report.subnet))
+        }
         None => Err("unseen: its report cannot be read: use the same release of cli and overlayd".to_owned()),
     }
 }
 
 /// What is wrong by what the API server knows.
 async fn problems(cluster: &Cluster) -> Vec<String> {
-    let mut problems: Vec<String> = unknown_keys(&cluster.config_text).iter().map(ToString::to_string).collect();
+    let mut problems: Vec<String> =
+        unknown_keys(&cluster.config_text).iter().map(ToString::to_string).collect();
     if cluster.nodes.is_empty() {
         problems.push("no Node has joined yet".to_owned());
     }
@@ -120,5 +138,8 @@ fn lines(found: impl IntoIterator<Item = (String, String)>) -> Vec<String> {
     for (name, problem) in found {
         names.entry(problem).or_default().push(output::name(&name).into_owned());
     }
-    names.iter().map(|(problem, names)| format!("{}: {problem}", several(names.iter().map(String::as_str)))).collect()
+    names
+        .iter()
+        .map(|(problem, names)| format!("{}: {problem}", several(names.iter().map(String::as_str))))
+        .collect()
 }

@@ -149,7 +149,9 @@ impl<'a> Hosts<'a> {
     fn no_reports(&self) -> Vec<String> {
         let mut silent: BTreeMap<String, Vec<&Lease>> = BTreeMap::new();
         let Answers { fresh, explained, .. } = &self.answers;
-        for lease in self.leases.iter().filter(|it| !fresh.contains_key(&it.subnet) && !explained.contains(&it.subnet)) {
+        for lease in
+            self.leases.iter().filter(|it| !fresh.contains_key(&it.subnet) && !explained.contains(&it.subnet))
+        {
             let why = match self.answers.earlier_of(lease) {
                 None => "overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(),
                 Some(report) => end_in_words(report).unwrap_or_else(|| {

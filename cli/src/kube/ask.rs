@@ -26,15 +26,24 @@ const WORKING: Duration = Duration::from_secs(30);
 pub(crate) type Fetched = Result<(String, OffsetDateTime), String>;
 
 /// Asks all Nodes of the network for `probes`, or else for their node reports. Returns the outcomes by the Nodes' subnets.
-pub(crate) async fn ask(cluster: &Cluster, probes: Option<&ProbeRequest>) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
+pub(crate) async fn ask(
+    cluster: &Cluster,
+    probes: Option<&ProbeRequest>,
+) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
     let (api, names) = (&cluster.api, &cluster.members.names);
     // The same one each time, so that a request that was left behind is overwritten.
     let Some(carrier) = names.values().min() else { return Ok(BTreeMap::new()) };
     let id = mesh::format_id(rand::random());
-    let request = NodeRequest { id: id.clone(), probes: probes.and_then(|probes| serde_json::to_value(probes).ok()) };
+    let request =
+        NodeRequest { id: id.clone(), probes: probes.and_then(|probes| serde_json::to_value(probes).ok()) };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
     api.in_time(api.client.annotate(carrier, &annotation(serde_json::to_string(&request).ok()))).await?;
-    let asked = Asked { api, id, since: Instant::now(), duration: probes.map(ProbeRequest::duration).unwrap_or_default() };
+    let asked = Asked {
+        api,
+        id,
+        since: Instant::now(),
+        duration: probes.map(ProbeRequest::duration).unwrap_or_default(),
+    };
     let fetches: Vec<_> = names.iter().map(|(subnet, name)| asked.fetch(*subnet, name)).collect();
     let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
     // If it stays, each overlayd only answers it once more when it starts.
@@ -58,7 +67,9 @@ impl Asked<'_> {
         let forgotten = self.since + Duration::from_secs(mesh::TTL_S - 2);
         let mut end = forgotten.min(Instant::now() + self.api.limit);
         let mut why = if Instant::now() < forgotten {
-            format!("the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall is in the way")
+            format!(
+                "the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall is in the way"
+            )
         } else {
             "it was not asked, because the other Nodes have taken too long".to_owned()
         };
@@ -69,8 +80,14 @@ impl Asked<'_> {
                     end = end.max(forgotten.min(self.since + self.duration + WORKING));
                     why = format!("overlayd there has the request and has not finished: {LOOK_AT_POD}");
                 }
-                Ok(Answer::Unknown) => why = format!("overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}"),
-                Err(ApiError::Status { code: 429, .. }) => "the API server is overloaded".clone_into(&mut why),
+                Ok(Answer::Unknown) => {
+                    why = format!(
+                        "overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}"
+                    )
+                }
+                Err(ApiError::Status { code: 429, .. }) => {
+                    "the API server is overloaded".clone_into(&mut why)
+                }
                 Err(ApiError::Status { code, message, .. }) if !matches!(code, 401 | 403) => {
                     why = unreached(&message);
                     break;
@@ -90,7 +107,9 @@ impl Asked<'_> {
 /// What it means that the proxy refuses with this `message`.
 fn unreached(message: &str) -> String {
     if message.contains("connection refused") {
-        format!("it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}")
+        format!(
+            "it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}"
+        )
     } else {
         format!("the API server does not reach its TCP port {PORT}: {}", quoted(message))
     }

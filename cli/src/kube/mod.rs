@@ -57,7 +57,9 @@ pub(crate) enum KubeError {
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error("the Kubernetes API at {server} has not answered within {limit:?}; raise --total-timeout to wait longer")]
+    #[error(
+        "the Kubernetes API at {server} has not answered within {limit:?}; raise --total-timeout to wait longer"
+    )]
     Slow { server: String, limit: Duration },
     #[error(
         "there is no ConfigMap {CONFIG_MAP} with a net-conf.json in {}: apply the DaemonSet, or name overlayd's network config with --net-config-path",
@@ -90,13 +92,20 @@ impl Api {
     }
 
     /// What `read` keeps of all objects of a kind that `selector` selects.
-    async fn list<T>(&self, kind: &str, selector: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Vec<T>, KubeError> {
+    async fn list<T>(
+        &self,
+        kind: &str,
+        selector: &str,
+        read: impl Fn(&Value) -> Option<T>,
+    ) -> Result<Vec<T>, KubeError> {
         let (mut all, mut next) = (Vec::new(), String::new());
         loop {
             let (selector, page) = (kube::escape(selector), kube::escape(&next));
             let path = format!("/api/v1/{kind}?limit=500&fieldSelector={selector}&continue={page}");
             let page: Value = self.in_time(self.client.get(&path)).await?;
-            let items = page["items"].as_array().ok_or_else(|| ApiError::Unreadable(format!("it is no list of {kind}")))?;
+            let items = page["items"]
+                .as_array()
+                .ok_or_else(|| ApiError::Unreadable(format!("it is no list of {kind}")))?;
             all.extend(items.iter().filter_map(&read));
             next = text(&page["metadata"]["continue"]);
             if next.is_empty() {
@@ -109,7 +118,12 @@ impl Api {
         for namespace in NAMESPACES {
             let path = format!("/api/v1/namespaces/{namespace}/configmaps/{CONFIG_MAP}");
             match self.in_time(self.client.get::<Value>(&path)).await {
-                Ok(map) => return map["data"]["net-conf.json"].as_str().map(str::to_owned).ok_or(KubeError::NoConfig),
+                Ok(map) => {
+                    return map["data"]["net-conf.json"]
+                        .as_str()
+                        .map(str::to_owned)
+                        .ok_or(KubeError::NoConfig);
+                }
                 Err(KubeError::Api(error)) if error.code() == Some(404) => {}
                 Err(error) => return Err(error),
             }
@@ -143,10 +157,12 @@ impl Cluster {
     pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
         let api = Api { client: Client::new(Access::find(args.kubeconfig.as_deref(), None, None)?)?, limit };
         let written = match &args.net_config_path {
-            Some(path) => std::fs::read_to_string(path).map_err(|source| KubeError::File { path: path.clone(), source })?,
+            Some(path) => std::fs::read_to_string(path)
+                .map_err(|source| KubeError::File { path: path.clone(), source })?,
             None => api.network_config().await?,
         };
-        let (config, config_text) = kube::network_config(&written).map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
+        let (config, config_text) =
+            kube::network_config(&written).map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("nodes", "", ListedNode::read).await?;
         let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
         Ok(Self { api, config, config_text, nodes, members })

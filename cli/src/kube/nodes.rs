@@ -16,7 +16,8 @@ use super::{condition, text};
 use crate::{host_names::HostNames, output::quoted};
 
 /// Where to look if a Node's overlayd does not do its work.
-pub(crate) const LOOK_AT_POD: &str = "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
+pub(crate) const LOOK_AT_POD: &str =
+    "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
 
 /// A Node with what its kubelet says of it.
 #[derive(Debug)]
@@ -60,9 +61,14 @@ impl Members {
             }
         }
         let len = members.leases.iter().map(|lease| lease.subnet.len()).min().unwrap_or_default();
-        for skipped in Judgement::of_nobody(&members.leases, config.network, len, config.backend.lease_type()).skipped {
+        for skipped in
+            Judgement::of_nobody(&members.leases, config.network, len, config.backend.lease_type()).skipped
+        {
             if let Some(name) = members.names.remove(&skipped.subnet) {
-                members.outside.insert(name, format!("the other Nodes ignore it: its subnet {} {}", skipped.subnet, skipped.why));
+                members.outside.insert(
+                    name,
+                    format!("the other Nodes ignore it: its subnet {} {}", skipped.subnet, skipped.why),
+                );
             }
         }
         members.leases.retain(|lease| members.names.contains_key(&lease.subnet));
@@ -73,9 +79,13 @@ impl Members {
         config.networks().try_for_each(|network| check_pod_cidr(node, network))?;
         let lease = annotations::lease(node, prefix, Families::of(config))
             .map_err(|why| format!("the other Nodes ignore it: {}", quoted(&why)))?
-            .ok_or_else(|| format!("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}"))?;
+            .ok_or_else(|| {
+                format!("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")
+            })?;
         match self.names.get(&lease.subnet) {
-            Some(other) => Err(format!("its podCIDR {} is that of {other}: delete one of the two Nodes", lease.subnet)),
+            Some(other) => {
+                Err(format!("its podCIDR {} is that of {other}: delete one of the two Nodes", lease.subnet))
+            }
             None => Ok(lease),
         }
     }
@@ -105,10 +115,12 @@ mod tests {
     fn node(name: &str, cidr: &str, backend: Option<&str>) -> ListedNode {
         let annotations = backend.map(|backend| {
             let address = format!("192.168.0.{}", name.len());
-            let values = [("kube-subnet-manager", "true"), ("backend-type", backend), ("public-ip", address.as_str())];
+            let values =
+                [("kube-subnet-manager", "true"), ("backend-type", backend), ("public-ip", address.as_str())];
             BTreeMap::from(values.map(|(key, value)| (Prefix::default().key(key), value.to_owned())))
         });
-        let object = json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": cidr}});
+        let object =
+            json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": cidr}});
         ListedNode::read(&object).expect("a Node")
     }
 

@@ -34,9 +34,13 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
         let waits = failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
         waits.then(|| (uid, text(&pod["spec"]["nodeName"])))
     };
-    let nodes: BTreeMap<String, String> = api.list("pods", "status.phase=Pending", read).await?.into_iter().collect();
+    let nodes: BTreeMap<String, String> =
+        api.list("pods", "status.phase=Pending", read).await?.into_iter().collect();
     failures.sort_by(|a, b| a.time.cmp(&b.time));
-    Ok(failures.iter().filter_map(|failure| Some((nodes.get(&failure.pod_uid)?.clone(), in_words(&failure.message)))).collect())
+    Ok(failures
+        .iter()
+        .filter_map(|failure| Some((nodes.get(&failure.pod_uid)?.clone(), in_words(&failure.message))))
+        .collect())
 }
 
 fn in_words(message: &str) -> String {
@@ -57,7 +61,10 @@ fn in_words(message: &str) -> String {
 /// The plugin and the directories in `failed to find plugin "bridge" in path [/opt/cni/bin]`. Our own plugin writes no brackets.
 fn missing_plugin(message: &str) -> Option<(&str, &str)> {
     let (plugin, rest) = message.split_once("failed to find plugin ")?.1.split_once(" in path ")?;
-    Some((plugin.trim_matches(['"', '\\']), rest.trim_start_matches('[').split(']').next()?.split(": ").next()?))
+    Some((
+        plugin.trim_matches(['"', '\\']),
+        rest.trim_start_matches('[').split(']').next()?.split(": ").next()?,
+    ))
 }
 
 #[cfg(test)]
@@ -66,9 +73,14 @@ mod tests {
 
     #[test]
     fn a_missing_plugin_is_named_and_other_reasons_are_quoted() {
-        let of = |plugin: &str| in_words(&format!(r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#));
+        let of = |plugin: &str| {
+            in_words(&format!(r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#))
+        };
         assert!(of("bridge").contains(r#"plugin bridge is not in "/usr/lib/cni": install"#));
-        assert_eq!(missing_plugin(r#"failed to find plugin "bridge" in path /a:/b: install"#), Some(("bridge", "/a:/b")));
+        assert_eq!(
+            missing_plugin(r#"failed to find plugin "bridge" in path /a:/b: install"#),
+            Some(("bridge", "/a:/b"))
+        );
         assert!(of("flannel").contains("bin_dir"));
         assert!(of("x: run reboot").starts_with("pods do not start: \"failed"));
     }

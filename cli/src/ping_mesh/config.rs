@@ -79,7 +79,8 @@ impl StoredConfig {
         }
         config.insert("Backend".to_owned(), backend);
         let config = Value::Object(config).to_string().replace('\'', r"'\''");
-        let Some(write) = self.write.as_ref().filter(|_| config.len() <= MAX_TEXT && !self.may_hold_secret) else {
+        let Some(write) = self.write.as_ref().filter(|_| config.len() <= MAX_TEXT && !self.may_hold_secret)
+        else {
             let options = options.iter().map(|(key, value)| format!("Backend.{key} to {value}"));
             return format!("set {} in the network config", options.collect::<Vec<_>>().join(" and "));
         };

@@ -4,7 +4,9 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use overlay::mesh::ProbeRequest;
 
-use super::{MeshError, PingMeshArgs, Reports, ask::parse_report, config::StoredConfig, cure::Needs, matrix::Mesh};
+use super::{
+    MeshError, PingMeshArgs, Reports, ask::parse_report, config::StoredConfig, cure::Needs, matrix::Mesh,
+};
 use crate::{
     connect,
     kube::{Cluster, ask::ask, nodes::Members},
@@ -21,7 +23,9 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
         return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
     }
     let fetched = ask(&cluster, Some(request)).await?.into_iter();
-    let reports: Reports = fetched.map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json)))).collect();
+    let reports: Reports = fetched
+        .map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))))
+        .collect();
     let mut mesh = Mesh::named(leases, &reports, names);
     // The addresses only order the lines, and these Nodes have announced none.
     let places = (0u128..).map(|place| IpAddr::V6(Ipv6Addr::from(place)));

@@ -103,7 +103,9 @@ enum MeshError {
     Slow { what: String, limit: Duration },
     #[error(transparent)]
     Kube(#[from] KubeError),
-    #[error("there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kubeconfig` says why a Node is not")]
+    #[error(
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kubeconfig` says why a Node is not"
+    )]
     FewNodes { inside: usize, all: usize },
 }
 

@@ -58,7 +58,9 @@ pub enum Answer {
     Unknown,
     Working,
     /// With the report's JSON.
-    Done { report: String },
+    Done {
+        report: String,
+    },
 }
 
 /// The requests of the last minute with their answers. Pure.
@@ -83,10 +85,17 @@ impl Requests {
         let Ok(NodeRequest { id, probes }) = serde_json::from_str(text) else { return false };
         let Some(id) = mesh::parse_id(&id).filter(|id| !self.known.contains(id)) else { return false };
         let is_for_probes = probes.is_some();
-        let request = probes.map_or(Request::Report(id), |probes| Request::Probes { id, text: probes.to_string() });
+        let request =
+            probes.map_or(Request::Report(id), |probes| Request::Probes { id, text: probes.to_string() });
         self.known.push_front(id);
         self.known.truncate(REMEMBERED);
-        self.open.push_front(OpenRequest { id, since: now, waiting: Some(request), is_for_probes, answer: Answer::Working });
+        self.open.push_front(OpenRequest {
+            id,
+            since: now,
+            waiting: Some(request),
+            is_for_probes,
+            answer: Answer::Working,
+        });
         self.open.truncate(OPEN);
         true
     }
@@ -98,7 +107,9 @@ impl Requests {
 
     /// Answers the probes with this number; without one, all who wait for a node report.
     fn finish(&mut self, probes: Option<u64>, json: &str) {
-        for open in self.open.iter_mut().filter(|open| open.waiting.is_none() && open.answer == Answer::Working) {
+        for open in
+            self.open.iter_mut().filter(|open| open.waiting.is_none() && open.answer == Answer::Working)
+        {
             if probes == open.is_for_probes.then_some(open.id) {
                 open.answer = Answer::Done { report: json.to_owned() };
             }
@@ -206,13 +217,17 @@ mod tests {
     #[test]
     fn each_request_is_taken_once_and_gets_its_own_answer_for_a_minute() {
         let (mut requests, now) = (Requests::default(), Instant::now());
-        assert_eq!([REPORT, PROBES, REPORT, "{}", r#"{"id":"1"}"#].map(|text| requests.add(text, now)), [true, true, false, false, false]);
+        assert_eq!(
+            [REPORT, PROBES, REPORT, "{}", r#"{"id":"1"}"#].map(|text| requests.add(text, now)),
+            [true, true, false, false, false]
+        );
         requests.finish(None, "made before the request was taken");
         let probes = Request::Probes { id: 2, text: r#"{"count":3}"#.to_owned() };
         assert_eq!([(); 3].map(|()| requests.take()), [Some(Request::Report(1)), Some(probes), None]);
         requests.finish(None, "node");
         let done = |report: &str| Answer::Done { report: report.to_owned() };
-        let answers = ["/0000000000000001", "/0000000000000002", "/0000000000000003", "/"].map(|path| requests.answer(path, now));
+        let answers = ["/0000000000000001", "/0000000000000002", "/0000000000000003", "/"]
+            .map(|path| requests.answer(path, now));
         assert_eq!(answers, [done("node"), Answer::Working, Answer::Unknown, Answer::Unknown]);
         requests.finish(Some(2), "mesh");
         assert_eq!(requests.answer("/0000000000000002", now), done("mesh"));

@@ -56,7 +56,10 @@ impl StoreKeys {
     }
 
     pub(super) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
-        self.keys.put(&report_key(&self.prefix, subnet), json, Some(REPORT_TTL_S), Condition::Always).await.map(drop)
+        self.keys
+            .put(&report_key(&self.prefix, subnet), json, Some(REPORT_TTL_S), Condition::Always)
+            .await
+            .map(drop)
     }
 
     /// With the command that lets the role `overlay` write reports.
