@@ -199,7 +199,7 @@ pub static RPCS: &[Rpc] = &[
     stream("/etcdserverpb.KV/RangeStream", &[], Who::KeyUser),
     stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher).also_for_nodes(),
     unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User).also_for_nodes(),
-    stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Who::KeyUser),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Who::KeyUser).also_for_nodes(),
     unary("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], Who::KeyUser)
         .also_for_nodes(),
     unary(

@@ -117,12 +117,14 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     for args in [
         &["kv", "del", "--prefix", &key(&first)][..],
         &["lease", "revoke", &lease],
+        &["lease", "keep-alive", "--once", &lease],
         &["kv", "get", "/registry"],
     ] {
         let out = cli(&fabric, certs, "b", args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");
     }
-    // The same lease is the first host's to end.
+    // The same lease is the first host's to renew and to end.
+    cli(&fabric, certs, "a", &["lease", "keep-alive", "--once", &lease])?.ok()?;
     cli(&fabric, certs, "a", &["lease", "revoke", &lease])?.ok()?;
     overlay.store.members[0].process()?.wait_for_log(REFUSED, SOON).map(drop)
 }

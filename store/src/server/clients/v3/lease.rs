@@ -76,6 +76,7 @@ async fn renew(
     request: LeaseKeepAliveRequest,
 ) -> Result<LeaseKeepAliveResponse, GrpcStatus> {
     let id = request.id;
+    caller.check_node(|node| node.check_lease(id))?;
     // From before the renewal: a client may not see a lease alive at a revision that has ended it.
     let header = caller.header_now();
     // Writes have room beside them.
