@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use nix::time::ClockId;
 use serde_json::json;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::{command, programs};
@@ -184,6 +185,8 @@ struct StoreMeasurement {
     outcome: LoadResult,
     /// Processor time of all members for each request, including the warm-up, in microseconds.
     cpu_us: f64,
+    /// The same of the load generator.
+    generator_us: f64,
 }
 
 /// Resident memory of one member in a round.
@@ -230,7 +233,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
             rival,
             args.api.method(),
             args.sync_ms.map_or_else(
-                || "cpu is the processor time of all three members for each request".to_owned(),
+                || "cpu is the processor time of all three members for each request, load that of the load generator".to_owned(),
                 |ms| format!("each sync takes {ms} ms more; cpu says nothing, as strace takes part"),
             ),
         ],
@@ -265,18 +268,19 @@ fn one_turn(
         fill(&targets, connections).context("writing the keys")?;
         for (operation, name) in args.operations() {
             let length = Duration::from_secs(args.seconds);
-            let before = cpu_time(&mut cluster)?;
+            let (before, own_before) = (cpu_time(&mut cluster)?, own_cpu_time()?);
             let outcome = run(&targets, operation, connections, WARM_UP, length)
                 .with_context(|| format!("{name} at {connections} connections"))?;
-            let busy = cpu_time(&mut cluster)?.saturating_sub(before);
-            let cpu_us = busy.as_secs_f64() * 1e6 / (outcome.per_second * (WARM_UP + length).as_secs_f64());
+            let requests = outcome.per_second * (WARM_UP + length).as_secs_f64();
+            let us_each = |busy: Duration| busy.as_secs_f64() * 1e6 / requests;
             measured.push(StoreMeasurement {
                 round,
                 side: side.name,
                 operation: name,
                 connections,
                 outcome,
-                cpu_us,
+                cpu_us: us_each(cpu_time(&mut cluster)?.saturating_sub(before)),
+                generator_us: us_each(own_cpu_time()?.saturating_sub(own_before)),
             });
         }
     }
@@ -307,9 +311,14 @@ fn cpu_time(cluster: &mut Cluster) -> Result<Duration> {
     cluster.members.iter_mut().map(|member| member.process()?.cpu_time()).sum()
 }
 
+/// The processor time of this process, which generates the load.
+fn own_cpu_time() -> Result<Duration> {
+    Ok(ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?.into())
+}
+
 fn columns([ours, rival]: &[ComparedCluster; 2]) -> Vec<String> {
     let mut columns = vec![String::new()];
-    for what in ["/s", "p50", "p99", "cpu"] {
+    for what in ["/s", "p50", "p99", "cpu", "load"] {
         columns.extend([ours, rival].map(|side| format!("{} {what}", side.name)));
         if what == "/s" {
             columns.push("ratio".to_owned());
@@ -347,6 +356,8 @@ fn rows(
                 milliseconds(rival, |m| m.outcome.p99_us),
                 format!("{:.0} us", of(ours, |m| m.cpu_us)),
                 format!("{:.0} us", of(rival, |m| m.cpu_us)),
+                format!("{:.0} us", of(ours, |m| m.generator_us)),
+                format!("{:.0} us", of(rival, |m| m.generator_us)),
             ]);
         }
     }
@@ -370,7 +381,7 @@ fn rounds(measured: &[StoreMeasurement], resident: &[Resident]) -> serde_json::V
         json!({
             "round": m.round, "server": m.side, "operation": m.operation, "connections": m.connections,
             "per_second": m.outcome.per_second, "p50_us": m.outcome.p50_us, "p99_us": m.outcome.p99_us,
-            "cpu_us": m.cpu_us,
+            "cpu_us": m.cpu_us, "generator_us": m.generator_us,
         })
     });
     let resident = resident
