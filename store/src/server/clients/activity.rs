@@ -78,8 +78,6 @@ pub(super) struct Activity {
     /// Answers on their way.
     answers: BTreeMap<u64, Unsent>,
     next: u64,
-    /// The deadline that was seen last.
-    seen: Option<Instant>,
 }
 
 /// An answer on its way.
@@ -105,7 +103,6 @@ impl Activity {
             has_asked: false,
             answers: BTreeMap::new(),
             next: 0,
-            seen: None,
         }
     }
 
@@ -190,19 +187,6 @@ impl Activity {
         }
         let moved = self.answers.values().map(|leaving| leaving.moved).min()?;
         Some((moved + answer_time(PIECE_BYTES * self.answers.len()), Timeout::Stall))
-    }
-
-    /// [`Activity::deadline`], remembered for [`Activity::is_deadline_nearer`].
-    pub(super) fn next_deadline(&mut self) -> Option<(Instant, Timeout)> {
-        let deadline = self.deadline();
-        self.seen = deadline.map(|(by, _)| by);
-        deadline
-    }
-
-    /// Whether the deadline is earlier than the one that [`Activity::next_deadline`] last returned.
-    pub(super) fn is_deadline_nearer(&self) -> bool {
-        let seen = self.seen;
-        self.deadline().is_some_and(|(by, _)| seen.is_none_or(|seen| by < seen))
     }
 
     /// Whether there is more to come of the body of the last request (HTTP/1).
@@ -333,23 +317,6 @@ mod tests {
         activity.end_answer(first);
         assert_eq!(late(&activity, start), Some((answer_time(20 << 20), Timeout::Response)));
         activity.end_answer(second);
-    }
-
-    #[test]
-    fn a_nearer_deadline_is_noticed() {
-        let start = now();
-        let mut activity = Activity::new(start, false);
-        activity.set_http2();
-        assert!(activity.next_deadline().is_some() && !activity.is_deadline_nearer());
-        activity.begin_request();
-        assert!(activity.next_deadline().is_none() && !activity.is_deadline_nearer());
-        let answer = activity.begin_answer(start, 1);
-        assert!(activity.is_deadline_nearer());
-        assert!(activity.next_deadline().is_some() && !activity.is_deadline_nearer());
-        let next = activity.begin_answer(start + Duration::from_secs(1), 1);
-        assert!(!activity.is_deadline_nearer());
-        activity.end_answer(answer);
-        activity.end_answer(next);
     }
 
     #[test]

@@ -142,11 +142,7 @@ impl ActiveRequest {
 
     /// A response of that length is sent from now on.
     fn due(&self, bytes: usize) -> UnsentData {
-        let mut activity = self.state.activity.lock();
-        let id = activity.begin_answer(now(), bytes);
-        if activity.is_deadline_nearer() {
-            self.state.deadline_moved.notify_one();
-        }
+        let id = self.state.activity.lock().begin_answer(now(), bytes);
         UnsentData { state: Arc::clone(&self.state), id }
     }
 }

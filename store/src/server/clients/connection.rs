@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -25,6 +25,7 @@ use super::api::ApiContext;
 use super::body::{ActiveRequest, RequestBody, TrackedBody};
 use super::first_line::FirstLine;
 use super::http2::Http2Stream;
+use super::http2::tasks::{NewRequests, RequestTasks};
 use super::identity::ClientCertificate;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
 use super::route;
@@ -217,7 +218,8 @@ impl ClientConnection {
         self.slot.state.activity.lock().set_http2();
         let wide = Arc::clone(&self.api.admission.wide).try_acquire_owned().ok();
         let window = if wide.is_some() { WINDOW_BYTES.1 } else { NARROW_WINDOW_BYTES };
-        let mut builder = http2::Builder::new(TokioExecutor::new());
+        let new = NewRequests::default();
+        let mut builder = http2::Builder::new(new.clone());
         builder
             .max_concurrent_streams(MAX_STREAMS)
             .initial_stream_window_size(WINDOW_BYTES.0)
@@ -231,12 +233,15 @@ impl ClientConnection {
         });
         let mut connection =
             pin!(builder.serve_connection(TokioIo::new(stream), service_fn(self.service(None))));
-        match self.supervise(&mut connection).await {
+        let mut tasks = RequestTasks::new(new);
+        let ended = self.supervise(&mut poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx))).await;
+        match ended {
             Ok(ended) => Ok(ended?),
             // The client is told, and sends its next request on another connection: it may be about to send one.
             Err(end @ (ConnectionEnd::Stopping | ConnectionEnd::TimedOut(Timeout::Idle))) => {
                 connection.as_mut().graceful_shutdown();
-                timeout(STOPPING, connection).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
+                let rest = poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx));
+                timeout(STOPPING, rest).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
             }
             Err(end) => Err(end),
         }
@@ -290,7 +295,6 @@ impl ClientConnection {
     async fn supervise<F: Future + Unpin>(&mut self, future: &mut F) -> Result<F::Output, ConnectionEnd> {
         let state = Arc::clone(&self.slot.state);
         let mut leave = pin!(state.evicted.notified());
-        let mut deadline_moved = pin!(state.deadline_moved.notified());
         let mut stopped = pin!(self.stop.wait_for(|&stop| stop));
         let mut timer = pin!(sleep_until(Instant::from_std(now() + IDLE_TIMEOUT)));
         poll_fn(|cx| {
@@ -303,10 +307,7 @@ impl ClientConnection {
             if stopped.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(ConnectionEnd::Stopping));
             }
-            // Answers of HTTP/2 are handed over by tasks of their own.
-            while deadline_moved.as_mut().poll(cx).is_ready() {
-                deadline_moved.set(state.deadline_moved.notified());
-            }
+            // Last: only `future` moves the deadline nearer.
             poll_deadline(&state, timer.as_mut(), cx).map(|late| Err(ConnectionEnd::TimedOut(late)))
         })
         .await
@@ -317,7 +318,7 @@ impl ClientConnection {
 /// is answered at once costs nothing here.
 fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<Timeout> {
     loop {
-        let Some((by, late)) = state.activity.lock().next_deadline() else { return Poll::Pending };
+        let Some((by, late)) = state.activity.lock().deadline() else { return Poll::Pending };
         let by = Instant::from_std(by);
         if by < timer.deadline() {
             timer.as_mut().reset(by);

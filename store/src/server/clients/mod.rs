@@ -5,7 +5,7 @@
 //! | [`listen`] | accepts connections; at the limit, closes the one that was idle longest |
 //! | `connection` | speaks TLS, HTTP/1 and HTTP/2; ends connections that time out |
 //! | `first_line` | escapes what is sent unescaped |
-//! | `http2` | takes any `:authority`; finds the requests that are reset for their form |
+//! | `http2` | takes any `:authority`; finds the requests that are reset for their form; runs a connection's requests |
 //! | `route` | finds what answers a request, by the table of [`crate::access`] |
 //! | `browser` | keeps web pages out that have no business here |
 //! | `permit` | refuses what a client may not ask for, by the same table |

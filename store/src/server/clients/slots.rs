@@ -23,8 +23,6 @@ pub(super) struct ConnectionState {
     pub(super) activity: Mutex<Activity>,
     /// Notified when it must close.
     pub(super) evicted: Notify,
-    /// Notified when its deadline has moved nearer.
-    pub(super) deadline_moved: Notify,
 }
 
 /// The slots of all client connections.
@@ -93,7 +91,6 @@ impl Slots {
         let state = Arc::new(ConnectionState {
             activity: Mutex::new(activity),
             evicted: Notify::new(),
-            deadline_moved: Notify::new(),
         });
         inner.open.insert(id, Arc::clone(&state));
         Some((Slot { slots: Arc::clone(self), id, state }, gone))

@@ -9,10 +9,12 @@
 //! | [`requests`] | finds the header blocks in what the client sends |
 //! | [`hpack`] | replaces an `:authority` in them that the library would refuse |
 //! | [`resets`] | finds the protocol errors in what the library answers, for the log |
+//! | [`tasks`] | runs the requests in the connection's task |
 
 mod hpack;
 mod requests;
 mod resets;
+pub(super) mod tasks;
 
 use std::io;
 use std::pin::Pin;
