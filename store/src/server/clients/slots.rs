@@ -88,10 +88,7 @@ impl Slots {
         }
         let id = inner.next;
         inner.next += 1;
-        let state = Arc::new(ConnectionState {
-            activity: Mutex::new(activity),
-            evicted: Notify::new(),
-        });
+        let state = Arc::new(ConnectionState { activity: Mutex::new(activity), evicted: Notify::new() });
         inner.open.insert(id, Arc::clone(&state));
         Some((Slot { slots: Arc::clone(self), id, state }, gone))
     }

@@ -161,7 +161,8 @@ mod tests {
             Poll::<()>::Pending
         }));
         let waker = Waker::from(Arc::clone(&wakes));
-        let polled = RequestTasks::new(NewRequests::default()).poll_with(busy, &mut Context::from_waker(&waker));
+        let polled =
+            RequestTasks::new(NewRequests::default()).poll_with(busy, &mut Context::from_waker(&waker));
         assert_eq!((polled, wakes.0.load(SeqCst)), (Poll::Pending, 1));
     }
 }
