@@ -39,6 +39,7 @@ pub async fn remove(
         forward: false,
         docker: false,
         dns: false,
+        is_divided: false,
     };
     if let Some(firewall) = Firewall::find(nothing, Some(network), prefer_nft) {
         firewall.remove().await;

@@ -7,6 +7,7 @@
 //! | [`registry`] | reads and writes leases in the store |
 //! | [`kube`] | the same in Kubernetes' Nodes |
 //! | [`endpoint`], [`networks`] | decide which address of this host the overlay uses, and which subnets it must leave to the host |
+//! | [`slices`] | how a host's subnet is divided between docker0 and the named network `weft` |
 //! | [`lease`], [`alloc`] | decide which subnet this host leases, when it renews the lease, and which leases are peers |
 //! | [`plan`], [`masq`], [`iface`] | decide what the kernel should hold: device, routes and neighbours; packet filter rules; the interface to use |
 //! | [`net`] | reads and changes the kernel's state |
@@ -71,6 +72,7 @@ mod repeated_warning;
 pub mod runtime;
 mod service_manager;
 pub mod shortcut;
+pub mod slices;
 pub mod twin;
 pub mod types;
 mod vitals;

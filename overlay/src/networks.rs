@@ -26,10 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use crate::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE, has_size_of_slice};
 use crate::types::{Peer, Subnet};
 
-/// The bridges to which container runtimes give the host's subnet when they are restarted.
-pub const RUNTIME_BRIDGES: [&str; 3] = ["docker0", "cni0", "cbr0"];
+/// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
+pub const RUNTIME_BRIDGES: [&str; 6] = ["docker0", "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
 
 /// Whether it is one of [`RUNTIME_BRIDGES`], or that of a further network ([`crate::wire::cni`]).
 pub fn is_runtime_bridge(name: &str) -> bool {
@@ -194,9 +195,19 @@ impl HostNetworks {
     /// The subnet that this host had before `own`, if the container runtime's bridge still has it: containers are there until the runtime
     /// is restarted.
     pub fn former(&self, own: Subnet) -> Option<Subnet> {
-        let mut of_bridges = self.inside.iter().filter(|r| r.is_runtime_bridge()).map(|r| r.network);
         // Its first network, without our options, is of another size, and masqueraded by the runtime.
-        of_bridges.find(|network| network.len() == own.len() && *network != own)
+        let is_ours = |network: &Subnet| network.len() == own.len() || has_size_of_slice(*network, own.len());
+        let ours = self.of_runtime_bridges().filter(is_ours);
+        ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
+    }
+
+    /// Whether the runtimes' bridges have [slices](crate::slices) of the subnet `own`.
+    pub fn is_divided(&self, own: Subnet) -> bool {
+        self.of_runtime_bridges().any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))
+    }
+
+    fn of_runtime_bridges(&self) -> impl Iterator<Item = Subnet> {
+        self.inside.iter().filter(|r| r.is_runtime_bridge()).map(|r| r.network)
     }
 
     /// The interfaces' networks that cover the whole overlay network and more.

@@ -92,6 +92,15 @@ pub struct Containers {
     pub containers_mtu: Option<u32>,
 }
 
+impl Containers {
+    /// The bridge's network, if that is `subnet` or a [slice](crate::slices) of it.
+    pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
+        let networks = self.addresses.iter().filter_map(|address| address.parse::<Subnet>().ok());
+        let mut inside = networks.filter(|network| subnet.contains_subnet(*network));
+        inside.find(|network| *network == subnet || crate::slices::has_size_of_slice(*network, subnet.len()))
+    }
+}
+
 pub fn request_key(prefix: &str) -> String {
     format!("{}/nodes", requests_dir(prefix))
 }

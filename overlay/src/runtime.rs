@@ -2,7 +2,11 @@
 
 use crate::networks::is_runtime_bridge;
 use crate::node_report::DOCKER_BRIDGE;
+use crate::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Subnet;
+
+const RESTART_PODMANS: &str =
+    "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
 
 /// What starts a host's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +15,8 @@ pub enum Runtime {
     Docker,
     /// containerd, podman and others: they read the CNI configuration for each container.
     Cni,
+    /// podman with netavark: `cli network keep` changes its network while no container runs there.
+    Podman,
     Unknown,
 }
 
@@ -18,7 +24,8 @@ impl Runtime {
     /// The one that makes this bridge.
     pub fn of_bridge(name: &str) -> Self {
         match name {
-            DOCKER_BRIDGE => Self::Docker,
+            DOCKER_BRIDGE | NAMED_BRIDGE => Self::Docker,
+            PODMAN_BRIDGE | DNS_BRIDGE => Self::Podman,
             name if is_runtime_bridge(name) => Self::Cni,
             _ => Self::Unknown,
         }
@@ -28,6 +35,7 @@ impl Runtime {
     pub fn new_subnet(self) -> &'static str {
         match self {
             Self::Docker => "restart Docker",
+            Self::Podman => RESTART_PODMANS,
             Self::Cni => {
                 "stop all containers of the host (kubectl drain, podman stop --all) and start them again"
             }
@@ -43,6 +51,7 @@ impl Runtime {
             }
             Self::Cni => "recreate the containers, and start overlayd with -cni-conf, by which their runtime learns the MTU"
                 .to_owned(),
+            Self::Podman => RESTART_PODMANS.to_owned(),
             Self::Unknown => format!("give the container runtime the MTU {mtu}, and recreate the containers"),
         }
     }
@@ -54,6 +63,7 @@ impl Runtime {
                 format!("start dockerd with --ipv6 --fixed-cidr-v6={subnet}, as `cli docker-opts` writes it")
             }
             Self::Cni => "recreate the containers".to_owned(),
+            Self::Podman => RESTART_PODMANS.to_owned(),
             Self::Unknown => {
                 format!("give the container runtime the subnet {subnet}, and recreate the containers")
             }

@@ -5,7 +5,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Write},
-    net::IpAddr,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -205,12 +204,8 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
         );
     }
     if let Some(bridge) = &report.docker0 {
-        let fits = |address: &String| {
-            let (ip, len) = address.split_once('/').unwrap_or_default();
-            ip.parse::<IpAddr>().is_ok_and(|ip| subnet.contains(ip)) && len == subnet.len().to_string()
-        };
         // overlayd looks after the bridges of other runtimes, and complains itself.
-        if bridge.name.is_none() && !bridge.addresses.iter().any(fits) {
+        if bridge.name.is_none() && bridge.network_in(subnet).is_none() {
             let has = if bridge.addresses.is_empty() {
                 "no address".to_owned()
             } else {

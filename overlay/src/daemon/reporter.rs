@@ -23,6 +23,7 @@ use crate::probe::{Identity, encryption};
 use crate::recent_warnings;
 use crate::repeated_warning::standing;
 use crate::runtime::Runtime;
+use crate::slices::{self, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Family;
 
 /// How long the comparison of the kernel with the leases may take. After that the report has the last one's outcome.
@@ -105,12 +106,18 @@ impl Reporter {
         };
         let bridge = containers.name.as_deref().unwrap_or(DOCKER_BRIDGE);
         let found = self.netlink.of(Family::V6).containers(bridge).await?;
-        let wanted = format!("{}/{}", subnet.first_host(), subnet.len());
-        let has_it = found.is_none_or(|bridge| bridge.addresses.contains(&wanted));
+        let has_it = found.is_none_or(|bridge| bridge.network_in(subnet).is_some());
         Ok((!has_it).then(|| {
             let cure = Runtime::of_bridge(bridge).add_ipv6(subnet);
             format!("containers have no IPv6, because {bridge} has no address in {subnet}: {cure}")
         }))
+    }
+
+    /// What is wrong with the bridges of the network `weft`. `first` is the one that has the subnet's first address, or should.
+    async fn faults_of_named_networks(&self, first: Option<&Containers>) -> Result<Vec<String>, NetlinkError> {
+        let Some(first) = first else { return Ok(Vec::new()) };
+        let named = [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
+        Ok(slices::faults(self.me.subnet, self.me.mtu.get(), first, &named))
     }
 
     async fn report(&self) -> NodeReport {
@@ -120,6 +127,10 @@ impl Reporter {
             None
         });
         match self.without_ipv6(bridge.as_ref()).await {
+            Ok(found) => complaints.extend(found),
+            Err(error) => complaints.push(error.to_string()),
+        }
+        match self.faults_of_named_networks(bridge.as_ref()).await {
             Ok(found) => complaints.extend(found),
             Err(error) => complaints.push(error.to_string()),
         }

@@ -177,6 +177,7 @@ pub(super) async fn keep_rules(
             device: DeviceName::new(&surroundings.endpoint().external.name),
             uplink: None,
             basis: grounds.basis,
+            is_divided: grounds.is_divided,
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
             // These would let in from the uplink what only the tunnel may bring.

@@ -61,6 +61,7 @@ impl SettingUp<'_> {
             forward: config.forward_rules,
             docker: config.docker_forward_rules,
             dns: config.names.is_some() && us.network == network.network,
+            is_divided: false,
         };
         let (targets, known_targets) = watch::channel(None);
         let (grounds, known_grounds) = watch::channel(BasisChoice::of(surroundings.networks(), own));

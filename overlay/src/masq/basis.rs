@@ -30,6 +30,8 @@ pub struct BasisChoice {
     pub basis: Basis,
     /// A network of the host's own inside the overlay network, if there is one.
     pub inside: Option<Reached>,
+    /// Whether several bridges share the host's subnet.
+    pub is_divided: bool,
 }
 
 impl BasisChoice {
@@ -37,7 +39,8 @@ impl BasisChoice {
     pub fn of(networks: &HostNetworks, own: Subnet) -> Self {
         let inside = networks.inside_besides(own).cloned();
         let by_subnet = Basis::Subnet { former: networks.former(own) };
-        Self { basis: if inside.is_some() { by_subnet } else { Basis::Network }, inside }
+        let basis = if inside.is_some() { by_subnet } else { Basis::Network };
+        Self { basis, inside, is_divided: networks.is_divided(own) }
     }
 
     /// Says what the rules go by from now on, and why.

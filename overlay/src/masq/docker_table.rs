@@ -84,13 +84,14 @@ pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 /// The chains of our table: name, priority, and the one rule.
 fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32, String)> {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let devices: Vec<String> = wanted.entries().map(|device| format!("\"{device}\"")).collect();
-    let from_overlay = format!("iifname {{ {} }} ip saddr {network}", devices.join(", "));
+    let from = |devices: &[String]| format!("iifname {{ \"{}\" }} ip saddr {network}", devices.join("\", \""));
+    let all = devices(wanted);
+    let (entries, bridges) = all.split_at(wanted.entries().count());
+    let from_overlay = from(&all);
     let host_part =
         Subnet::containing(Ipv4Addr::UNSPECIFIED.into(), subnet.len()).map_or(ELSEWHERE, Subnet::last);
     let moved = |from: IpAddr, to: IpAddr| {
-        let from = format!("{from}/{}", subnet.len());
-        format!("{from_overlay} ip daddr {from} ip daddr set ip daddr & {host_part} ^ {to}")
+        format!("{from_overlay} ip daddr {from}/{} ip daddr set ip daddr & {host_part} ^ {to}", subnet.len())
     };
     let mut chains = vec![
         // Those of `raw` have -300.
@@ -100,16 +101,29 @@ fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32
     if let Some(Mark { value, mask }) = mark {
         let marked =
             if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
-        chains.push(("marking", -150, format!("{from_overlay} ip daddr {subnet} meta mark set {marked}")));
+        chains.push(("marking", -150, format!("{} ip daddr {subnet} meta mark set {marked}", from(entries))));
+        if !bridges.is_empty() {
+            // What stays on a bridge is left to dockerd (`--icc`).
+            let to_another = format!("ip daddr {subnet} fib daddr . iif oif missing");
+            chains.push(("bridges", -150, format!("{} {to_another} meta mark set {marked}", from(bridges))));
+        }
     }
     chains
+}
+
+/// Those that bring the overlay's packets, and then the bridges that share the subnet.
+fn devices(wanted: &FirewallConfig) -> Vec<String> {
+    let bridges = wanted.bridges().iter().map(ToString::to_string);
+    wanted.entries().map(|device| device.to_string()).chain(bridges).collect()
 }
 
 fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let marked = mark.map(|Mark { value, mask }| format!(", mark {value}/{mask}")).unwrap_or_default();
+    // A comment has at most 128 bytes.
+    let bridges = if wanted.is_divided { " and bridges" } else { "" };
     let devices: Vec<String> = wanted.entries().map(|device| device.to_string()).collect();
-    format!("from {network} to {subnet} by {}{marked}", devices.join(" and "))
+    format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "))
 }
 
 /// Whether our table, as `nft list table` prints it, is the one that is wanted.
@@ -129,7 +143,10 @@ pub fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -
 pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let of = |device: DeviceName| format!("iifname \"{device}\" ip saddr {network} ip daddr {subnet} accept");
-    let ours: Vec<String> = wanted.entries().map(of).collect();
+    let to_another = |bridge: &&str| {
+        format!("iifname \"{bridge}\" oifname != \"{bridge}\" ip saddr {network} ip daddr {subnet} accept")
+    };
+    let ours: Vec<String> = wanted.entries().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
     // Whichever device and subnet it was made for.
     let is_ours = |rule: &str| {
         lets_in(rule) && rule.contains(&format!(" ip saddr {network} ip daddr "))

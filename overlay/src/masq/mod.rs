@@ -24,9 +24,10 @@
 //! | | | `-s N -i D -j ACCEPT` |
 //! | | | `-d N -o D -j ACCEPT` |
 //! | filter DOCKER-USER, raw PREROUTING | `-s N -d S -i D -j ACCEPT` | the same |
+//! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](crate::slices) | the same |
 //! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
-//! Where packets come from hosts in the same LAN without a tunnel, the one for DOCKER-USER is there for the uplink, too. If there is no tunnel at all, D is the
+//! Where packets come from hosts in the same LAN without a tunnel, the one for `-d S -i D` is there for the uplink, too. If there is no tunnel at all, D is the
 //! uplink, where the LAN's packets are as well. So the second set has no rules for `-i D` and `-o D` then, and what containers send leaves with
 //! this host's address.
 //!
@@ -56,6 +57,7 @@
 
 use crate::names;
 use crate::networks::is_overlay_device;
+use crate::slices;
 use crate::types::{DeviceName, Subnet, Vni};
 
 pub mod basis;
@@ -93,6 +95,8 @@ pub struct FirewallConfig {
     pub docker: bool,
     /// Whether to accept DNS queries for [`crate::names`], which decides itself whom it answers.
     pub dns: bool,
+    /// Whether several bridges share the subnet, which dockerd would keep apart.
+    pub is_divided: bool,
 }
 
 impl FirewallConfig {
@@ -101,7 +105,22 @@ impl FirewallConfig {
         std::iter::once(self.device).chain(self.uplink)
     }
 
-    /// Accept what these devices bring from the overlay to our subnet, and nothing else.
+    /// The bridges that share the subnet.
+    fn bridges(&self) -> &'static [&'static str] {
+        if self.is_divided { &slices::BRIDGES } else { &[] }
+    }
+
+    /// Accept what one of them brings for another. What stays on a bridge is left to dockerd (`--icc`), where the way out `is_routed` already.
+    fn bridge_rules(&self, is_routed: bool) -> Vec<String> {
+        let Self { network, subnet, .. } = self;
+        let rule = |bridge: &&str| {
+            let elsewhere = if is_routed { format!(" ! -o {bridge}") } else { String::new() };
+            marked(*network, &format!("-s {subnet} -d {subnet} -i {bridge}{elsewhere} -j ACCEPT"))
+        };
+        self.bridges().iter().map(rule).collect()
+    }
+
+    /// Accept what the [`entries`](Self::entries) bring from the overlay to our subnet, and nothing else.
     fn entry_rules(&self) -> Vec<String> {
         let Self { network, subnet, .. } = self;
         let rule = |device: DeviceName| {
@@ -147,18 +166,21 @@ pub fn chains(
         chain("nat", "POSTROUTING", Position::BeforeMasquerade(subnet), masquerade),
         chain("filter", "FORWARD", Position::BeforeBarrier, forward),
     ];
-    let entry = |table, name, position, on: bool| ChainRules {
-        stale: Stale::Entries(networks.clone()),
-        ..chain(table, name, position, on.then(|| wanted.entry_rules()))
-    };
     let drops = dockerd_drops(filter);
+    let entry = |table, name, position| {
+        let mut rules = if drops { wanted.entry_rules() } else { Vec::new() };
+        // Every version isolates its bridges from each other.
+        rules.extend(wanted.bridge_rules(table == "filter"));
+        let stale = Stale::Entries(networks.clone());
+        ChainRules { stale, ..chain(table, name, position, wanted.docker.then_some(rules)) }
+    };
     if filter.has("DOCKER-USER") {
         let devices = wanted.entries().map(|device| device.to_string()).collect();
         let position = Position::BeforeReturn { devices, from: network, to: subnet };
-        chains.push(entry("filter", "DOCKER-USER", position, wanted.docker && drops));
+        chains.push(entry("filter", "DOCKER-USER", position));
     }
     if drops {
-        chains.push(entry("raw", "PREROUTING", Position::BeforeDropsTo(subnet), wanted.docker));
+        chains.push(entry("raw", "PREROUTING", Position::BeforeDropsTo(subnet)));
     }
     let is_ours = |rule: &&str| networks.iter().any(|network| lets_in(*network, rule));
     if wanted.dns || filter.rules("INPUT").iter().any(is_ours) {

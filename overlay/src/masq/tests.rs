@@ -32,6 +32,7 @@ pub(crate) fn wanted(subnet: &str) -> FirewallConfig {
         forward: true,
         docker: true,
         dns: false,
+        is_divided: false,
     }
 }
 

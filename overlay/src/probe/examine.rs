@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
 use super::outside::Outside;
-use super::stand_in::{self, StandIn};
+use super::stand_in::{self, StandIn, StandIns};
 use super::way::Prober;
 use super::{probe, underlay};
 use crate::diagnosis::counters::{Counts, explain, full_table};
@@ -74,8 +74,13 @@ impl Prober {
     /// Probes the way to these peers and back, and says what on this host is in it. If probes `were_lost` before, the peers do the same now,
     /// and the kernel shows what becomes of theirs.
     pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
+        self.examine_from(&self.stand_ins, peers, were_lost).await
+    }
+
+    /// The same from the bridge of these stand-ins.
+    pub(super) async fn examine_from(&self, stand_ins: &StandIns, peers: &[ProbeTarget], were_lost: bool) -> Findings {
         let _turn = self.examining.lock().await;
-        let stand_in = self.stand_ins.get(&self.me, PATIENCE * 2).await.ok();
+        let stand_in = stand_ins.get(&self.me, PATIENCE * 2).await.ok();
         let family = self.me.subnet.family();
         let (counted, saved) = (counts(family), named::legacy_counters(family).await);
         let patience = async {

@@ -28,7 +28,9 @@ use crate::mutex::lock;
 use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
+use crate::node_report::DOCKER_BRIDGE;
 use crate::rate_limit::RateLimit;
+use crate::slices::{is_named_bridge, last_gateway};
 use crate::types::{Family, Subnet};
 
 /// How long a container that has the address may take to say so.
@@ -44,9 +46,20 @@ const LEAVING: Duration = Duration::from_millis(500);
 /// Room for the longest frame.
 const FRAME_BYTES: usize = 65_536 + 18;
 
+/// At which bridge a stand-in is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Place {
+    /// The one with the subnet's last addresses, to which the other hosts send their echoes.
+    #[default]
+    Last,
+    /// docker0, where that has only a [slice](crate::slices) of the subnet.
+    First,
+}
+
 /// Where requests find the stand-in.
 #[derive(Default)]
 pub(super) struct StandIns {
+    place: Place,
     current: tokio::sync::Mutex<Weak<StandIn>>,
     /// Ends with this.
     readers: Mutex<JoinSet<()>>,
@@ -73,6 +86,10 @@ struct StandInState {
 }
 
 impl StandIns {
+    pub(super) fn at(place: Place) -> Self {
+        Self { place, ..Self::default() }
+    }
+
     /// The stand-in, which stays for `time` at least.
     ///
     /// # Errors
@@ -81,18 +98,11 @@ impl StandIns {
         let mut current = self.current.lock().await;
         let netlink = me.netlink().map_err(failed)?;
         // Looked for each time: docker may have started anew.
-        let mut chosen = choose(&netlink.bridges().await.map_err(failed)?, me.subnet, &me.bridge);
-        if matches!(chosen, Err(Unprobed::OtherAddress { .. })) {
-            let interfaces = netlink.interfaces().await.map_err(failed)?;
-            if is_of_another_network(&me.bridge, me.vni, &interfaces) {
-                chosen = Err(Unprobed::NoBridge);
-            }
-        }
-        let bridge = chosen?;
+        let (bridge, subnet) = self.place.find(me, &netlink).await?;
         if let Some(stand_in) = current.upgrade().filter(|stand_in| stand_in.stay(&bridge, time)) {
             return Ok(stand_in);
         }
-        let stand_in = Arc::new(StandIn::make(me, &netlink, bridge, time).await?);
+        let stand_in = Arc::new(StandIn::make(me, &netlink, (self.place, bridge, subnet), time).await?);
         let reader = Arc::clone(&stand_in);
         {
             let mut readers = lock(&self.readers);
@@ -105,17 +115,47 @@ impl StandIns {
     }
 }
 
+impl Place {
+    /// The bridge, and the network of which the stand-in takes the last address.
+    async fn find(self, me: &Identity, netlink: &Netlink) -> Result<(Bridge, Subnet), Unprobed> {
+        let bridges = netlink.bridges().await.map_err(failed)?;
+        let docker0 = netlink.containers(DOCKER_BRIDGE).await.map_err(failed)?;
+        let slice = docker0.and_then(|docker0| docker0.network_in(me.subnet)).filter(|it| *it != me.subnet);
+        if self == Self::First {
+            let docker0 = bridges.into_iter().find(|bridge| bridge.name == DOCKER_BRIDGE);
+            return docker0.zip(slice).ok_or(Unprobed::NoBridge);
+        }
+        match choose(&bridges, me.subnet, &me.bridge) {
+            // The network `weft` is missing, and with it the way to the last address.
+            Ok(bridge) if slice.is_some() && bridge.name == DOCKER_BRIDGE => Err(Unprobed::NoBridge),
+            Err(other @ Unprobed::OtherAddress { .. }) => {
+                let interfaces = netlink.interfaces().await.map_err(failed)?;
+                Err(if is_of_another_network(&me.bridge, me.vni, &interfaces) { Unprobed::NoBridge } else { other })
+            }
+            chosen => Ok((chosen?, me.subnet)),
+        }
+    }
+
+    fn device(self, me: &Identity) -> String {
+        match (self, me.subnet.family()) {
+            (Self::Last, _) => device(me),
+            (Self::First, Family::V4) => format!("mesh.a{}", me.vni),
+            (Self::First, Family::V6) => format!("mesh.b{}", me.vni),
+        }
+    }
+}
+
 impl StandIn {
     async fn make(
         me: &Identity,
         netlink: &Netlink,
-        bridge: Bridge,
+        (place, bridge, subnet): (Place, Bridge, Subnet),
         time: Duration,
     ) -> Result<Self, Unprobed> {
-        let station = Station::of(me.subnet).ok_or_else(|| {
+        let station = Station::of(subnet).ok_or_else(|| {
             failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
         })?;
-        let name = device(me);
+        let name = place.device(me);
         let tap = open(&name).await.map_err(failed)?;
         // It is a port, not a station of the host.
         let _ = sysctl::no_ipv6(&name);
@@ -376,7 +416,12 @@ fn choose(bridges: &[Bridge], subnet: Subnet, expected: &str) -> Result<Bridge, 
         bridge: bridge.name.clone(),
         addresses: bridge.addresses.clone(),
     });
-    Bridge::of_containers(bridges, subnet).cloned().ok_or(other.unwrap_or(Unprobed::NoBridge))
+    let is_last = |bridge: &&Bridge| {
+        is_named_bridge(&bridge.name, &bridge.addresses, subnet)
+            && last_gateway(subnet).is_some_and(|gateway| bridge.addresses.contains(&gateway))
+    };
+    let found = bridges.iter().find(is_last).or_else(|| Bridge::of_containers(bridges, subnet));
+    found.cloned().ok_or(other.unwrap_or(Unprobed::NoBridge))
 }
 
 #[cfg(test)]
@@ -399,6 +444,8 @@ mod tests {
         let (docker, other) = (bridge("docker0", [172, 18, 0, 1]), bridge("br0", [172, 17, 5, 1]));
         assert_eq!(choose(&[docker.clone(), other.clone()], subnet, "docker0"), Ok(other));
         assert_eq!(choose(&[bridge("br0", [10, 0, 0, 1])], subnet, "docker0"), Err(Unprobed::NoBridge));
+        let divided = [bridge("docker0", [172, 17, 5, 1]), bridge("weft0", [172, 17, 5, 129])];
+        assert_eq!(choose(&divided, subnet, "docker0").unwrap().name, "weft0");
         // A Docker that nobody uses, beside a runtime that has not started a container yet.
         assert_eq!(choose(slice::from_ref(&docker), subnet, "cni0"), Err(Unprobed::NoBridge));
         let addresses = docker.addresses.clone();

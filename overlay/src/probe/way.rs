@@ -12,7 +12,7 @@ use tracing::debug;
 use super::encryption::{self, Sessions};
 use super::examine::Findings;
 use super::port_test::{self, Listeners, Tester};
-use super::stand_in::{StandIn, StandIns};
+use super::stand_in::{Place, StandIn, StandIns};
 use super::watch::choose;
 use super::{Identity, ProbeContext, underlay};
 use crate::datapath::status::Source;
@@ -34,6 +34,8 @@ pub struct Prober {
     /// Tells of the shortcut.
     pub(super) status: Arc<dyn Source>,
     pub(super) stand_ins: StandIns,
+    /// For docker0, where the other one is at the bridge of the network `weft`.
+    first_stand_ins: StandIns,
     listeners: Listeners,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
@@ -55,10 +57,22 @@ impl Ports {
     }
 }
 
+/// Counts a way as lost if it is lost from the `other` bridge. Returns whether only that has lost some.
+fn take_worse(crossings: &mut BTreeMap<Subnet, Crossing>, other: &BTreeMap<Subnet, Crossing>) -> bool {
+    let mut is_worse = false;
+    for (subnet, crossing) in crossings {
+        if crossing.longest > 0 && other.get(subnet).is_some_and(|other| other.longest == 0) {
+            (crossing.longest, crossing.rtt_us, is_worse) = (0, None, true);
+        }
+    }
+    is_worse
+}
+
 impl Prober {
     pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
-        Self { me, surroundings, status, stand_ins, listeners, examining: Mutex::default() }
+        let first_stand_ins = StandIns::at(Place::First);
+        Self { me, surroundings, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
     }
 
     /// The other hosts, as far as they are known.
@@ -121,20 +135,22 @@ impl Prober {
         };
         // Also where all is well: rules may be against single containers, which the other probes do not meet.
         let some = choose(targets);
-        let (ports, mut probes, crossings, mut findings) = tokio::join!(
+        let (ports, mut probes, crossings, from_first, mut findings) = tokio::join!(
             biased;
             self.test_ports(id, &peers, &before, end, is_listening),
             echoes,
             crossings,
+            self.cross_from_first(id, &stations, time),
             self.examine(&some, false)
         );
         let bridge_mtu = stand_in.get().map(|own| own.bridge_mtu()).filter(|mtu| *mtu < self.me.mtu.get());
         drop(stand_in);
         let after = Sessions::read(&self.me);
-        let (crossings, unprobed) = match crossings {
+        let (mut crossings, unprobed) = match crossings {
             Ok(crossings) => (crossings, None),
             Err(unprobed) => (BTreeMap::new(), Some(unprobed)),
         };
+        let suspect = if take_worse(&mut crossings, &from_first) { &self.first_stand_ins } else { &self.stand_ins };
 
         let is_lost = |probe: &Probe| {
             let peer = probe.subnet.base();
@@ -155,7 +171,7 @@ impl Prober {
         if peers.first().is_some_and(|first| !fate(&first).0) {
             // The other end sees the same, and both are to look at the same time.
             sleep_until(end).await;
-            findings = self.examine(&peers, true).await;
+            findings = self.examine_from(suspect, &peers, true).await;
         }
         for probe in &mut probes {
             probe.way = Some(PathDetails {
@@ -189,6 +205,13 @@ impl Prober {
         }
         stand_in.count_heard(id, stations, &mut crossings, end.into_std()).await;
         crossings
+    }
+
+    /// Probes from docker0 as well, if the host's subnet is divided.
+    async fn cross_from_first(&self, id: u64, stations: &BTreeMap<Subnet, IpAddr>, time: Duration) -> BTreeMap<Subnet, Crossing> {
+        let Ok(stand_in) = self.first_stand_ins.get(&self.me, time + DELAY).await else { return BTreeMap::new() };
+        let full = self.me.mtu.get().min(stand_in.bridge_mtu());
+        stand_in.probe(id, full, stations, time, |to, id, length| stand_in.send_echo(to, id, length)).await
     }
 
     /// Takes part in the port test until `end`, if the backend needs one.

@@ -9,6 +9,7 @@ use super::Half;
 use crate::datapath::kernel::shortcut::Program;
 use crate::net::traffic_control::Side;
 use crate::net::wiring::Wired;
+use crate::slices::is_named_bridge;
 
 /// A container that has sent so many packets is running. Its kernel sends fewer by itself while the network is set up.
 const RUNNING: u64 = 24;
@@ -71,8 +72,11 @@ impl Places {
         let mut places = Self::default();
         let named = |name: &str| devices.iter().find(|device| device.name == name);
         let is_ours = |bridge: &&Wired| {
-            bridge.kind == "bridge"
-                && facts.halves.iter().any(|half| bridge.addresses.contains(&half.own.first_host()))
+            let has_containers_of = |half: &Half| {
+                bridge.addresses.contains(&half.own.first_host())
+                    || is_named_bridge(&bridge.name, &bridge.addresses, half.own)
+            };
+            bridge.kind == "bridge" && facts.halves.iter().any(has_containers_of)
         };
         for bridge in devices.iter().filter(is_ours) {
             places.bridges.push(bridge.index);

@@ -22,7 +22,7 @@ use super::netlink::Netlink;
 use crate::masq::basis::{Basis, BasisChoice};
 use crate::masq::iptables::{ChainRules, IptablesCall, RuleListing, fix};
 use crate::masq::nftables;
-use crate::masq::{FirewallConfig, chains};
+use crate::masq::{FirewallConfig, chains, dockerd_drops};
 use crate::networks::is_overlay_device;
 use crate::recent_warnings::log_lasting;
 use crate::repeated_warning::{RepeatedWarning, log_info, should_log};
@@ -119,7 +119,7 @@ impl Firewall {
         loop {
             let begin = Instant::now();
             if self.follow(&grounds.borrow_and_update()) {
-                were_right = false;
+                (were_right, look_at) = (false, begin);
             }
             let checked = self.check(were_right).await;
             // Several changes, to keep the order, where one rule was removed.
@@ -166,7 +166,8 @@ impl Firewall {
         if (before == Basis::Network) != (grounds.basis == Basis::Network) {
             log_info(&grounds.explain(&self.wanted));
         }
-        before != grounds.basis
+        let was_divided = std::mem::replace(&mut self.wanted.is_divided, grounds.is_divided);
+        before != grounds.basis || was_divided != grounds.is_divided
     }
 
     /// Puts the rules right once; returns how many changes that took. Each is logged, unless they `were_right` before.
@@ -329,7 +330,7 @@ async fn check_iptables(
             Err(error) => failure = failure.or(Some(error)),
         }
     }
-    if lets_in && should_log("dockerd drops") {
+    if lets_in && dockerd_drops(&filter) && should_log("dockerd drops") {
         info!(
             "dockerd drops packets that come from outside its bridges: added a rule that accepts those that {} brings from {} \
              to {} (to leave it out, give -docker-forward-rules=false)",
