@@ -46,6 +46,9 @@ pub(crate) enum Command {
     #[command(flatten)]
     V3(v3::CliCommand),
     DockerOpts(docker_opts::DockerOptsArgs),
+    /// The network `weft` of this host, which Compose projects and podman's containers join
+    #[command(subcommand)]
+    Network(crate::network::NetworkCommand),
     EnvFile(env_file::EnvFileArgs),
     GiveKeys(give_keys::GiveKeysArgs),
     CniList(cni_list::CniListArgs),

@@ -23,6 +23,7 @@ mod keys;
 mod kube;
 mod login;
 mod migrate;
+mod network;
 mod output;
 mod own_cluster;
 mod ping_mesh;
@@ -177,6 +178,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::Host(args) => with_runtime(false, cluster::host::run(&args))??,
         Command::WatchContainers(args) => match with_runtime(false, watch_containers::run(&args))?? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
+        Command::Network(command) => with_runtime(false, network::run(&command, &mut out))??,
         Command::EnvFile(args) => env_file::run(&args)?,
         Command::GiveKeys(args) => give_keys::run(&args)?,
         Command::CniList(args) => cni_list::run(&args)?,

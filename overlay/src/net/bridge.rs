@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
-use rtnetlink::LinkUnspec;
+use rtnetlink::{LinkBridge, LinkUnspec};
 
 use super::decode::{interface, link_state, local_address};
 use super::host::kind;
@@ -90,6 +90,25 @@ impl Netlink {
             .filter_map(|message| self.address(message))
             .map(|(ip, len)| format!("{ip}/{len}"));
         Ok(Some(Containers { name: None, addresses: addresses.collect(), containers_mtu }))
+    }
+
+    /// Makes a bridge for no containers that has the first address of `subnet`, in place of one with another address.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub async fn keep_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
+        let address = subnet.first_host();
+        match self.bridges().await?.iter().find(|bridge| bridge.name == name) {
+            Some(bridge) if bridge.addresses == [address] => return Ok(()),
+            Some(_) => self.delete_link(name).await?,
+            None => {}
+        }
+        let bridge = LinkBridge::new(name).up().build();
+        self.handle.link().add(bridge).execute().await.map_err(failed(format!("{name}: make it")))?;
+        let gone = || NetlinkError::Other { what: name.to_owned(), why: "it has gone".to_owned() };
+        let index = self.link(name).await?.ok_or_else(gone)?.index;
+        let adding = self.handle.address().add(index, address, subnet.len());
+        adding.execute().await.map_err(failed(format!("{name}: give it {address}")))
     }
 
     /// Makes the device `name` a port of the bridge, with this hardware address, and brings it up. Returns the bridge

@@ -4,7 +4,7 @@
 mod docker;
 mod inspect;
 mod reach;
-mod run;
+pub(crate) mod run;
 mod store;
 mod unpack;
 

@@ -2,15 +2,15 @@
 
 use std::{process::Stdio, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
-use crate::cluster::protocol::wire::Output;
+use crate::cluster::protocol::{checked::last_line, wire::Output};
 
 /// How long a program may take that only tells something.
-pub(super) const LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs a program to its end, without input.
-pub(super) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
+pub(crate) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
     let (program, arguments) = command.split_first().context("no program")?;
     let child = tokio::process::Command::new(program.as_ref())
         .args(arguments.iter().map(AsRef::<str>::as_ref))
@@ -29,7 +29,14 @@ pub(super) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Resu
 }
 
 /// What a program prints, if it succeeds.
-pub(super) async fn said(command: &[&str]) -> Option<String> {
+pub(crate) async fn said(command: &[&str]) -> Option<String> {
     let output = output(command, LIMIT).await.ok()?;
     (output.code == Some(0)).then_some(output.stdout)
+}
+
+/// The same. If it fails, its last line is the error.
+pub(crate) async fn stdout(command: &[&str], limit: Duration) -> Result<String> {
+    let ended = output(command, limit).await?;
+    ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
+    Ok(ended.stdout)
 }
