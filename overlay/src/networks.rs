@@ -203,7 +203,8 @@ impl HostNetworks {
 
     /// Whether the runtimes' bridges have [slices](crate::slices) of the subnet `own`.
     pub fn is_divided(&self, own: Subnet) -> bool {
-        self.of_runtime_bridges().any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))
+        self.of_runtime_bridges()
+            .any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))
     }
 
     fn of_runtime_bridges(&self) -> impl Iterator<Item = Subnet> {

@@ -5,8 +5,7 @@ use crate::node_report::DOCKER_BRIDGE;
 use crate::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Subnet;
 
-const RESTART_PODMANS: &str =
-    "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
+const RESTART_PODMANS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
 
 /// What starts a host's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -117,7 +117,9 @@ pub fn faults(subnet: Subnet, mtu: u16, first: &Containers, named: &[Option<Cont
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
     if first.name.is_none() && first_network != subnet && named[0].is_none() {
-        found.push(format!("docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}"));
+        found.push(format!(
+            "docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}"
+        ));
     }
     for (name, bridge) in [NAMED_BRIDGE, PODMAN_BRIDGE].into_iter().zip(named) {
         let Some(bridge) = bridge else { continue };
@@ -170,15 +172,26 @@ mod tests {
 
     #[test]
     fn a_named_network_that_is_missing_or_outdated_is_a_fault() {
-        let bridge = |address: &str, mtu| Containers { name: None, addresses: vec![address.to_owned()], containers_mtu: Some(mtu) };
-        let found = |first, named| faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named).join("\n");
+        let bridge = |address: &str, mtu| Containers {
+            name: None,
+            addresses: vec![address.to_owned()],
+            containers_mtu: Some(mtu),
+        };
+        let found = |first, named| {
+            faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named).join("\n")
+        };
         let right = || Some(bridge("10.1.9.129/25", 1450));
         assert_eq!(found("10.1.9.1/24", [None, None]), "");
         assert_eq!(found("10.1.9.1/25", [right(), None]), "");
         assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no network weft"));
-        assert!(found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]).ends_with("restart Docker"));
+        assert!(
+            found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]).ends_with("restart Docker")
+        );
         let moved = found("10.1.9.1/26", [right(), Some(bridge("10.1.8.65/26", 1450))]);
-        assert!(moved.starts_with("weft1 has no address") && moved.contains("podman's containers"), "{moved}");
+        assert!(
+            moved.starts_with("weft1 has no address") && moved.contains("podman's containers"),
+            "{moved}"
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use anyhow::Result;
 use overlay::types::Subnet;
 
 use super::{
-    planning::{checks::InspectedHost, docker, ports::Sent},
+    planning::{checks::InspectedHost, docker, names, ports::Sent},
     protocol::{
         store_wire::{StoreChange, StoreState},
         wire::{Firewall, Output},
@@ -52,6 +52,8 @@ pub(crate) enum Operation<'a> {
     /// Sees that overlayd uses the host's address.
     VerifyTunnel,
     Docker(&'a docker::Work),
+    /// Starts the services for names and the network `weft`, and sees that both work.
+    Names(&'a names::Work),
     /// Stops the member, and gives its data another name.
     PutDataAside,
     /// Makes the data of a store's only member from a backup on this machine, beside the present data. `bump` raises its revision.

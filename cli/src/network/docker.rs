@@ -29,7 +29,9 @@ const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) fn process() -> Option<PathBuf> {
     let network = fs::read_link("/proc/self/ns/net").ok()?;
     let mut processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
-    processes.find(|process| is_dockerd(process) && fs::read_link(process.join("ns/net")).is_ok_and(|its| its == network))
+    processes.find(|process| {
+        is_dockerd(process) && fs::read_link(process.join("ns/net")).is_ok_and(|its| its == network)
+    })
 }
 
 pub(super) fn is_dockerd(process: &Path) -> bool {
@@ -44,7 +46,8 @@ async fn docker(arguments: &[impl AsRef<str>]) -> Result<String> {
 /// The network of this name, with its ID.
 async fn network(name: &str) -> Result<Option<(String, Network)>> {
     let all = docker(&["network", "ls", "--no-trunc", "--format={{.ID}} {{.Name}}"]).await?;
-    let Some((id, _)) = all.lines().filter_map(|line| line.split_once(' ')).find(|(_, its)| *its == name) else {
+    let Some((id, _)) = all.lines().filter_map(|line| line.split_once(' ')).find(|(_, its)| *its == name)
+    else {
         return Ok(None);
     };
     let printed = docker(&["network", "inspect", "--format={{json .}}", id]).await?;
@@ -53,7 +56,8 @@ async fn network(name: &str) -> Result<Option<(String, Network)>> {
 
 /// What is wanted, and what there is.
 async fn compare(layout: &Layout) -> Result<(Wanted, Option<(String, Network)>)> {
-    let (_, default) = network("bridge").await?.context("Docker has no default network: remove its setting \"bridge\"")?;
+    let (_, default) =
+        network("bridge").await?.context("Docker has no default network: remove its setting \"bridge\"")?;
     let found = network(NAME).await?;
     ensure!(
         found.as_ref().is_none_or(|(_, found)| found.is_ours()),
@@ -67,7 +71,12 @@ pub(super) async fn check(layout: &Layout) -> Result<Wanted> {
     ensure!(process().is_some(), "it does not run: see `systemctl status docker`");
     match compare(layout).await? {
         (wanted, Some((_, found))) if wanted.is(&found) => {
-            ensure!(wanted.mtu <= layout.mtu, "it has an MTU of {} and the overlay has {}: restart Docker, without an \"mtu\" of its own", wanted.mtu, layout.mtu);
+            ensure!(
+                wanted.mtu <= layout.mtu,
+                "it has an MTU of {} and the overlay has {}: restart Docker, without an \"mtu\" of its own",
+                wanted.mtu,
+                layout.mtu
+            );
             Ok(wanted)
         }
         (_, Some(_)) => bail!("the network {NAME} is out of date: see `systemctl status weft-network`"),
@@ -114,7 +123,11 @@ pub(super) async fn apply(layout: &Layout) -> Result<()> {
         }
         docker(&wanted.create()).await?;
         let subnets: Vec<String> = wanted.slices.iter().map(|slice| slice.subnet.to_string()).collect();
-        say(format_args!("Docker: made the network {NAME} with {}, MTU {}", subnets.join(" and "), wanted.mtu));
+        say(format_args!(
+            "Docker: made the network {NAME} with {}, MTU {}",
+            subnets.join(" and "),
+            wanted.mtu
+        ));
     }
     for member in &leaving {
         let _ = disconnect(member).await;
@@ -124,7 +137,10 @@ pub(super) async fn apply(layout: &Layout) -> Result<()> {
         match docker(&member.connect(&wanted)).await {
             Ok(_) => say(format_args!("Docker: moved {container} to the new network {NAME}")),
             Err(error) if process().is_none() => return Err(error),
-            Err(error) => say(format_args!("Docker: {container} was not moved to the new network {NAME}, so recreate it: {}", with_causes(&error))),
+            Err(error) => say(format_args!(
+                "Docker: {container} was not moved to the new network {NAME}, so recreate it: {}",
+                with_causes(&error)
+            )),
         }
     }
     if !moving.is_empty() {

@@ -47,7 +47,8 @@ impl Network {
     }
 
     pub(super) fn subnets(&self) -> Vec<Subnet> {
-        let mut all: Vec<Subnet> = self.ipam.config.iter().flatten().filter_map(|pool| pool.subnet.parse().ok()).collect();
+        let mut all: Vec<Subnet> =
+            self.ipam.config.iter().flatten().filter_map(|pool| pool.subnet.parse().ok()).collect();
         all.sort_unstable();
         all
     }
@@ -77,7 +78,9 @@ impl Wanted {
         let has = |slice: Option<Subnet>| slice.is_some_and(|slice| found.contains(&slice));
         if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !found.contains(slice)) {
             let found = found.first().map_or("no address".to_owned(), Subnet::to_string);
-            bail!("docker0 has {found} instead of {slice}: run `systemctl restart docker`, and the network {NAME} follows");
+            bail!(
+                "docker0 has {found} instead of {slice}: run `systemctl restart docker`, and the network {NAME} follows"
+            );
         }
         let families = layout.families().filter(|family| has(family.slices.docker0));
         let binding = default.option(BINDING_OPTION).and_then(|address| address.parse::<IpAddr>().ok());
@@ -119,8 +122,7 @@ impl Wanted {
 }
 
 /// Makes `docker inspect` print a [`Member`].
-pub(super) const MEMBER_FORMAT: &str =
-    r#"--format={"id":{{json .Id}},"name":{{json .Name}},"endpoint":{{json (index .NetworkSettings.Networks "weft")}}}"#;
+pub(super) const MEMBER_FORMAT: &str = r#"--format={"id":{{json .Id}},"name":{{json .Name}},"endpoint":{{json (index .NetworkSettings.Networks "weft")}}}"#;
 
 /// A container in the network, running or not.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -158,7 +160,9 @@ impl Member {
     pub(super) fn connect(&self, wanted: &Wanted) -> Vec<String> {
         let mut words = vec!["network".to_owned(), "connect".to_owned()];
         words.extend(self.endpoint.aliases.iter().flatten().map(|alias| format!("--alias={alias}")));
-        for (option, address) in self.endpoint.fixed.iter().flat_map(|it| [("ip", &it.ipv4), ("ip6", &it.ipv6)]) {
+        for (option, address) in
+            self.endpoint.fixed.iter().flat_map(|it| [("ip", &it.ipv4), ("ip6", &it.ipv6)])
+        {
             let address = address.parse().ok().and_then(|address| wanted.same_place(address));
             words.extend(address.map(|address| format!("--{option}={address}")));
         }
@@ -181,14 +185,19 @@ mod tests {
     }
 
     fn wanted(default: &Network) -> Result<Wanted> {
-        Wanted::new(&layout("WEFT_NETWORK=docker", "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00::1/64"), default)
+        Wanted::new(
+            &layout("WEFT_NETWORK=docker", "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00::1/64"),
+            default,
+        )
     }
 
     #[test]
     fn the_network_changes_only_when_docker0_has() {
         let beside = wanted(&network("10.1.9.1/25", "1400")).unwrap();
         assert!(beside.is(&network("10.1.9.128/25", "1400")), "without IPv6, and with Docker's own MTU");
-        assert!(!beside.is(&network("10.1.9.128/25", "1450")) && !beside.is(&network("10.1.8.128/25", "1400")));
+        assert!(
+            !beside.is(&network("10.1.9.128/25", "1450")) && !beside.is(&network("10.1.8.128/25", "1400"))
+        );
         for outdated in ["10.1.9.0/24", "10.1.8.0/25"] {
             assert!(wanted(&network(outdated, "1450")).unwrap_err().to_string().contains("restart docker"));
         }
@@ -196,8 +205,10 @@ mod tests {
 
     #[test]
     fn a_container_keeps_its_aliases_and_its_place() {
-        let endpoint = json!({"NetworkID": "old", "Aliases": ["--db"], "IPAMConfig": {"IPv4Address": "10.1.8.200"}});
-        let member: Member = serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
+        let endpoint =
+            json!({"NetworkID": "old", "Aliases": ["--db"], "IPAMConfig": {"IPv4Address": "10.1.8.200"}});
+        let member: Member =
+            serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
         let words = member.connect(&wanted(&network("10.1.9.0/25", "1450")).unwrap());
         assert_eq!(words.join(" "), "network connect --alias=--db --ip=10.1.9.200 weft 1f");
         assert!(member.is_left_behind("new") && !member.is_left_behind("old"));

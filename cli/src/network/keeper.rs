@@ -72,12 +72,16 @@ pub(super) async fn keep(netlink: &Netlink) {
                 // Going through all processes is not cheap.
                 let search = || (look % 4 == 0).then(docker::process).flatten();
                 dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
-                if dockerd.is_some() && of_docker.is_due(Signs { process: dockerd.clone(), ..signs }, retries) {
+                if dockerd.is_some() && of_docker.is_due(Signs { process: dockerd.clone(), ..signs }, retries)
+                {
                     of_docker.note("Docker", docker::apply(&layout).await);
                 }
             }
             if layout.settings.network.podman {
-                let signs = Signs { file: fs::read(podman::FILE).ok(), ..Signs::new(layout, &[PODMAN_BRIDGE, DNS_BRIDGE]) };
+                let signs = Signs {
+                    file: fs::read(podman::FILE).ok(),
+                    ..Signs::new(layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
+                };
                 if of_podman.is_due(signs, retries) || retries && podman::lacks_rules().await {
                     of_podman.note("podman", podman::apply(&layout, netlink).await);
                 }

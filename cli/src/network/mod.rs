@@ -69,7 +69,10 @@ pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result
 fn read_layout() -> Result<Layout> {
     let text = match fs::read_to_string(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            anyhow::bail!("this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see docs/compose.md", settings::FILE)
+            anyhow::bail!(
+                "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see docs/compose.md",
+                settings::FILE
+            )
         }
         read => read.context(settings::FILE)?,
     };
@@ -82,20 +85,25 @@ fn docker_variables() -> Result<String> {
     let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
     let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
     if layout.settings.names.docker && own.get("dns").is_some() {
-        say(format_args!("{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"));
+        say(format_args!(
+            "{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"
+        ));
         layout.settings.names.docker = false;
     }
     Ok(layout.docker_variables())
 }
 
-/// For each runtime that is to have the network: its addresses, or what is wrong.
-pub(crate) async fn check() -> Result<Vec<(&'static str, Result<Vec<Slice>>)>> {
-    check_layout(&read_layout()?).await
+/// A runtime, and the addresses of its network or what is wrong with that.
+type Checked = (&'static str, Result<Vec<Slice>>);
+
+/// Checks the networks, but not that of a Docker that is stopped or not installed yet.
+pub(crate) async fn check_running() -> Result<Vec<Checked>> {
+    check(&read_layout()?, docker::process().is_some()).await
 }
 
-async fn check_layout(layout: &Layout) -> Result<Vec<(&'static str, Result<Vec<Slice>>)>> {
+async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
     let mut found = Vec::new();
-    if layout.settings.network.docker {
+    if layout.settings.network.docker && asks_docker {
         found.push(("Docker", docker::check(layout).await.map(|wanted| wanted.slices)));
     }
     if layout.settings.network.podman {
@@ -106,12 +114,16 @@ async fn check_layout(layout: &Layout) -> Result<Vec<(&'static str, Result<Vec<S
 
 async fn show(layout: &Layout, out: &mut dyn Write) -> Result<Exit> {
     let mut exit = Exit::Success;
-    for (runtime, found) in check_layout(layout).await? {
+    for (runtime, found) in check(layout, true).await? {
         match found {
             Ok(slices) => {
                 for slice in slices {
                     let ([first, last], [from, to]) = (slice.automatic_range(), slice.fixed_range());
-                    writeln!(out, "{runtime}: {NAME} has {}: automatic addresses {first} to {last}, fixed ones {from} to {to}", slice.subnet)?;
+                    writeln!(
+                        out,
+                        "{runtime}: {NAME} has {}: automatic addresses {first} to {last}, fixed ones {from} to {to}",
+                        slice.subnet
+                    )?;
                 }
             }
             Err(error) => {

@@ -95,10 +95,16 @@ async fn is_due(layout: &Layout, netlink: &Netlink) -> Result<bool> {
 
 /// Fails unless podman has the network as it should be.
 pub(super) async fn check(layout: &Layout, netlink: &Netlink) -> Result<()> {
-    ensure!(!is_due(layout, netlink).await?, "the network {NAME} is missing or out of date: see `systemctl status weft-network`");
+    ensure!(
+        !is_due(layout, netlink).await?,
+        "the network {NAME} is missing or out of date: see `systemctl status weft-network`"
+    );
     let inspect = ["podman", "network", "inspect", "--format={{.ID}}", NAME];
     let id = stdout(&inspect, LIMIT).await.with_context(|| format!("it does not read {FILE}"))?;
-    ensure!(id.trim() == ID, "it does not read {FILE}: remove network_config_dir and network_backend from containers.conf");
+    ensure!(
+        id.trim() == ID,
+        "it does not read {FILE}: remove network_config_dir and network_backend from containers.conf"
+    );
     Ok(())
 }
 
@@ -136,7 +142,9 @@ async fn remove_dns_bridge(netlink: &Netlink) -> Result<()> {
 pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
     if read().is_ok_and(|found| found.is_some()) {
         let filter = format!("--filter=network={NAME}");
-        for id in said(&["podman", "ps", "--quiet", filter.as_str()]).await.unwrap_or_default().split_whitespace() {
+        for id in
+            said(&["podman", "ps", "--quiet", filter.as_str()]).await.unwrap_or_default().split_whitespace()
+        {
             stdout(&["podman", "stop", id], 6 * LIMIT).await.context("podman stop")?;
         }
         fs::remove_file(FILE).context(FILE)?;

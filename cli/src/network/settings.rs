@@ -83,7 +83,8 @@ impl Layout {
         };
         let [ipv4, ipv6] = [Family::V4, Family::V6].map(|family| Previous::of(family, subnet_env).subnet);
         let mtu = variables(subnet_env).get("FLANNEL_MTU").and_then(|mtu| mtu.parse().ok());
-        let (ipv4, mtu) = ipv4.zip(mtu).context("this host has no IPv4 subnet: see `journalctl -u overlayd`")?;
+        let (ipv4, mtu) =
+            ipv4.zip(mtu).context("this host has no IPv4 subnet: see `journalctl -u overlayd`")?;
         Ok(Self { settings, ipv4: divided(ipv4)?, ipv6: ipv6.map(divided).transpose()?, mtu })
     }
 
@@ -142,7 +143,10 @@ pub(super) mod tests {
             "FLANNEL_SUBNET=10.1.9.1/25\nDOCKER_IPV6=--ipv6 --fixed-cidr-v6=fd00:0:0:9::/65\nDOCKER_DNS=--dns=10.1.9.1\n"
         );
         assert_eq!(layout("WEFT_NETWORK=podman", subnets).docker_variables(), "");
-        let small = Layout::new(Settings::parse("WEFT_NETWORK=docker").unwrap(), "FLANNEL_SUBNET=10.1.9.1/29\nFLANNEL_MTU=1450");
+        let small = Layout::new(
+            Settings::parse("WEFT_NETWORK=docker").unwrap(),
+            "FLANNEL_SUBNET=10.1.9.1/29\nFLANNEL_MTU=1450",
+        );
         assert!(small.unwrap_err().to_string().contains("too small"));
     }
 }

@@ -114,9 +114,13 @@ impl Reporter {
     }
 
     /// What is wrong with the bridges of the network `weft`. `first` is the one that has the subnet's first address, or should.
-    async fn faults_of_named_networks(&self, first: Option<&Containers>) -> Result<Vec<String>, NetlinkError> {
+    async fn faults_of_named_networks(
+        &self,
+        first: Option<&Containers>,
+    ) -> Result<Vec<String>, NetlinkError> {
         let Some(first) = first else { return Ok(Vec::new()) };
-        let named = [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
+        let named =
+            [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
         Ok(slices::faults(self.me.subnet, self.me.mtu.get(), first, &named))
     }
 

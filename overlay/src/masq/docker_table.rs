@@ -84,7 +84,8 @@ pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 /// The chains of our table: name, priority, and the one rule.
 fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32, String)> {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let from = |devices: &[String]| format!("iifname {{ \"{}\" }} ip saddr {network}", devices.join("\", \""));
+    let from =
+        |devices: &[String]| format!("iifname {{ \"{}\" }} ip saddr {network}", devices.join("\", \""));
     let all = devices(wanted);
     let (entries, bridges) = all.split_at(wanted.entries().count());
     let from_overlay = from(&all);

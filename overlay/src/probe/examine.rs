@@ -78,7 +78,12 @@ impl Prober {
     }
 
     /// The same from the bridge of these stand-ins.
-    pub(super) async fn examine_from(&self, stand_ins: &StandIns, peers: &[ProbeTarget], were_lost: bool) -> Findings {
+    pub(super) async fn examine_from(
+        &self,
+        stand_ins: &StandIns,
+        peers: &[ProbeTarget],
+        were_lost: bool,
+    ) -> Findings {
         let _turn = self.examining.lock().await;
         let stand_in = stand_ins.get(&self.me, PATIENCE * 2).await.ok();
         let family = self.me.subnet.family();

@@ -130,7 +130,11 @@ impl Place {
             Ok(bridge) if slice.is_some() && bridge.name == DOCKER_BRIDGE => Err(Unprobed::NoBridge),
             Err(other @ Unprobed::OtherAddress { .. }) => {
                 let interfaces = netlink.interfaces().await.map_err(failed)?;
-                Err(if is_of_another_network(&me.bridge, me.vni, &interfaces) { Unprobed::NoBridge } else { other })
+                Err(if is_of_another_network(&me.bridge, me.vni, &interfaces) {
+                    Unprobed::NoBridge
+                } else {
+                    other
+                })
             }
             chosen => Ok((chosen?, me.subnet)),
         }

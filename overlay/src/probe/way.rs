@@ -150,7 +150,8 @@ impl Prober {
             Ok(crossings) => (crossings, None),
             Err(unprobed) => (BTreeMap::new(), Some(unprobed)),
         };
-        let suspect = if take_worse(&mut crossings, &from_first) { &self.first_stand_ins } else { &self.stand_ins };
+        let suspect =
+            if take_worse(&mut crossings, &from_first) { &self.first_stand_ins } else { &self.stand_ins };
 
         let is_lost = |probe: &Probe| {
             let peer = probe.subnet.base();
@@ -208,8 +209,15 @@ impl Prober {
     }
 
     /// Probes from docker0 as well, if the host's subnet is divided.
-    async fn cross_from_first(&self, id: u64, stations: &BTreeMap<Subnet, IpAddr>, time: Duration) -> BTreeMap<Subnet, Crossing> {
-        let Ok(stand_in) = self.first_stand_ins.get(&self.me, time + DELAY).await else { return BTreeMap::new() };
+    async fn cross_from_first(
+        &self,
+        id: u64,
+        stations: &BTreeMap<Subnet, IpAddr>,
+        time: Duration,
+    ) -> BTreeMap<Subnet, Crossing> {
+        let Ok(stand_in) = self.first_stand_ins.get(&self.me, time + DELAY).await else {
+            return BTreeMap::new();
+        };
         let full = self.me.mtu.get().min(stand_in.bridge_mtu());
         stand_in.probe(id, full, stations, time, |to, id, length| stand_in.send_echo(to, id, length)).await
     }

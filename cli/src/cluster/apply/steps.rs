@@ -11,6 +11,7 @@ use crate::{
         planning::{
             checks::{Finding, InspectedHost},
             layout::Layout,
+            names,
             plan::newest_crl,
             ports,
             target::Target,
@@ -324,10 +325,17 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Gives Docker the host's subnet, on one host after the other. A host on which that fails can still reach the store.
-    pub(crate) async fn configure_docker(&mut self) {
-        for target in &self.targets {
-            if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
+    /// Gives the runtimes the host's subnet and names, on one host after the other. A host on which that fails can still reach the store.
+    pub(crate) async fn configure_runtimes(&mut self) {
+        for target @ Target { work, machine, .. } in &self.targets {
+            let configure = async {
+                target.apply(self.remote, Operation::Docker(&work.docker)).await?;
+                if work.names.is_due() || work.docker.restart && names::present(machine).is_some() {
+                    target.apply(self.remote, Operation::Names(&work.names)).await?;
+                }
+                anyhow::Ok(())
+            };
+            if let Err(error) = configure.await {
                 self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
                 self.unfinished.insert(target.host.name.clone());
             }
@@ -391,13 +399,14 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
 /// The files that say where the store is, and which hosts there are, with their modes. What operators have set there stays.
 pub(crate) fn settings(
-    Target { host, machine, .. }: &Target,
+    Target { host, machine, work, .. }: &Target,
     all: &[Host],
 ) -> Vec<(&'static str, u32, String)> {
     let overlayd =
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../packaging/overlayd.env"));
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
     variables.extend(tunnel::settings(host, &machine.facts));
+    variables.extend(work.names.serve.then(|| (names::SERVE, true.to_string())));
     let [name, file] = files::CNI_CONF;
     if machine.facts.docker.is_none()
         && machine.facts.has_other_runtime

@@ -9,7 +9,7 @@ use crate::{
         planning::{
             checks,
             layout::{Status, Wishes},
-            obstacles,
+            names, obstacles,
             plan::{self, VERSION},
         },
         remote::Remote,
@@ -32,6 +32,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
                 !session.args.ignores("rights") && plan::is_unlimited(&layout, target)
             }));
             found.extend(obstacles::leftovers(&layout));
+            if !session.args.ignores("names") {
+                found.extend(names::missing(&layout.targets));
+            }
         }
     }
     let mut cluster = Cluster::new(session.remote, session.screen, &layout);

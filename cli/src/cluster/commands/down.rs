@@ -12,9 +12,8 @@ use crate::{
         args::ConsentArgs,
         planning::{
             checks::Finding,
-            docker,
             layout::{Layout, Wishes},
-            plan::running_docker,
+            plan,
             recognize::{Machine, is_at},
             target::Target,
         },
@@ -39,7 +38,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
     let targets = targets(&layout);
     if !targets.is_empty() {
-        let stops_containers = targets.iter().filter_map(running_docker).any(|it| !it.containers.is_empty());
+        let stops_containers = targets.iter().any(plan::has_containers);
         if let Some(exit) = session.confirm(consent, &in_words(&targets), stops_containers)? {
             return Ok(exit);
         }
@@ -117,9 +116,7 @@ fn in_words(targets: &[Target]) -> String {
         names.join(", ")
     );
     for target in targets {
-        if let Some(docker) = running_docker(target) {
-            text += &docker::release_in_words(&target.host.name, docker);
-        }
+        text += &plan::release_in_words(&target.host.name, target);
     }
     text
 }

@@ -173,13 +173,14 @@ async fn pack(
     }
     let [name, file] = files::CNI_CONF;
     let runtimes = format!(
-        "command -v dockerd || ! {{ command -v containerd || command -v podman; }} || grep ^{name}= {env} ||
+        "command -v dockerd || ! {{ command -v containerd || podman info | grep 'networkBackend: cni'; }} || grep ^{name}= {env} ||
             echo {name}={file} >>{env}",
         env = files::OVERLAYD_ENV
     );
     to.shell(&runtimes, STEP).await?;
+    to.ask::<()>(Request::SetUpNames).await?;
     to.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
-    to.ask::<()>(Request::ConfigureDocker { restart: false }).await?;
+    to.ask::<()>(Request::ConfigureDocker { restart: false, settings: None }).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
     to.ask::<()>(Request::Tell { text: done.to_owned() }).await
 }

@@ -13,6 +13,7 @@ use crate::{
         planning::{
             checks::{self, Finding},
             layout::{Departure, Layout, Status, Wishes},
+            names::{self, Scope},
             obstacles,
             plan::{self, VERSION},
             recognize::is_at,
@@ -49,10 +50,18 @@ pub(crate) async fn run<R: Remote>(
         may_open: args.open_ports,
         stops_store: false,
     };
+    let scope = if session.args.ignores("names") {
+        Scope::Nowhere
+    } else if (args.consent.yes || departure.is_some()) && !args.consent.restart_docker {
+        // Scripts that add or remove a host go on working.
+        Scope::WithoutStops
+    } else {
+        Scope::Everywhere
+    };
     let mut may_restart = true;
     loop {
         let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
-        let mut plan = match plan(session, layout, asked, departure, may_restart).await? {
+        let mut plan = match plan(session, layout, asked, departure, may_restart, scope).await? {
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
         };
@@ -83,9 +92,11 @@ async fn plan<R: Remote>(
     asked: &NetworkArgs,
     departure: Option<Departure<'_>>,
     may_restart: bool,
+    scope: Scope,
 ) -> Result<Result<Plan, Exit>> {
-    plan::assign_work(&mut layout, !session.args.ignores("rights"));
+    plan::assign_work(&mut layout, !session.args.ignores("rights"), scope);
     let mut found = std::mem::take(&mut layout.findings);
+    found.extend(names::postponed(&layout.targets, scope));
     let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
     if !session.has_problems(&mut found) {
         found.extend(unable(&layout, asked));
@@ -258,7 +269,7 @@ async fn apply<R: Remote>(
         cluster.change_store(StoreChange::Network { config }).await?;
     }
     cluster.start_overlay().await?;
-    cluster.configure_docker().await;
+    cluster.configure_runtimes().await;
     Ok(Some(dismissed))
 }
 

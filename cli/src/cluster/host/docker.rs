@@ -1,19 +1,12 @@
 //! Docker on this host: reads its settings, gives it the subnet, and takes that back if Docker does not work with it.
 
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    net::{IpAddr, Ipv4Addr},
-    os::unix::fs::symlink,
-    path::Path,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay::{net::netlink::Netlink, types::Subnet, wire::env::variables};
 use serde_json::Value;
 
-use super::run::{LIMIT, output, said};
+use super::run::{LIMIT, output, said, stdout};
 use crate::{
     cluster::{
         planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
@@ -23,6 +16,7 @@ use crate::{
             wire::{Docker, DockerOption},
         },
     },
+    network::{self, settings},
     replace::replace,
 };
 
@@ -141,28 +135,32 @@ fn options(
 
 /// The unit of a dockerd that runs in the host's own network, unlike one in a container or of a user.
 fn running_unit() -> Option<String> {
-    let network = fs::read_link("/proc/self/ns/net").ok()?;
-    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find_map(|process| {
-        if text(process.join("comm")) != "dockerd\n" || fs::read_link(process.join("ns/net")).ok()? != network
-        {
-            return None;
-        }
-        text(process.join("cgroup"))
-            .split(['/', '\n'])
-            .find_map(|part| part.strip_suffix(".service"))
-            .map(str::to_owned)
-    })
+    let groups = text(network::docker::process()?.join("cgroup"));
+    groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
 }
 
-/// The address of docker0.
-async fn bridge() -> Option<Ipv4Addr> {
-    let interfaces = Netlink::open().ok()?.interfaces().await.ok()?;
-    interfaces.into_iter().find(|interface| interface.name == BRIDGE)?.addresses.into_iter().find_map(|ip| {
-        match ip {
-            IpAddr::V4(ip) => Some(ip),
-            IpAddr::V6(_) => None,
-        }
-    })
+/// The address of docker0, and the prefix length of its network.
+async fn bridge() -> Option<(Ipv4Addr, u8)> {
+    let bridge = Netlink::open().ok()?.containers(BRIDGE).await.ok()??;
+    let (address, len) = bridge.addresses.first()?.split_once('/')?;
+    address.parse().ok().zip(len.parse().ok())
+}
+
+fn is_started_with(option: &str) -> bool {
+    network::docker::process()
+        .is_some_and(|process| text(process.join("cmdline")).split('\0').any(|word| word == option))
+}
+
+async fn networks_without_host() -> Vec<String> {
+    let list = [
+        "docker",
+        "network",
+        "ls",
+        "--filter=driver=macvlan",
+        "--filter=driver=ipvlan",
+        "--format={{.Name}}",
+    ];
+    said(&list).await.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 /// The containers that run, and whether they have a restart policy.
@@ -192,6 +190,7 @@ pub(super) async fn inspect() -> Option<Docker> {
     };
     let is_running = unit.get("ActiveState") == "active";
     let command = unit.own_command();
+    let (bridge, bridge_len) = bridge().await.unzip();
     Some(Docker {
         is_running,
         has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
@@ -199,18 +198,24 @@ pub(super) async fn inspect() -> Option<Docker> {
         options: options(&command, &unit.environment(), |path| text(path)),
         command,
         command_drop_in: text(COMMAND_DROP_IN),
-        bridge: bridge().await,
+        bridge,
+        bridge_len,
+        asks_overlayd: bridge.is_some_and(|address| is_started_with(&format!("--dns={address}"))),
+        networks_without_host: if is_running { networks_without_host().await } else { Vec::new() },
         containers: if is_running { containers().await.unwrap_or_default() } else { Vec::new() },
     })
 }
 
 async fn succeed(command: &[&str]) -> Result<()> {
-    let ended = output(command, STEP).await?;
-    ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
-    Ok(())
+    stdout(command, STEP).await.map(drop)
 }
 
-fn remove(path: &str) -> Result<()> {
+/// Writes `network.env`, if there is a text for it.
+pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
+    text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
+}
+
+pub(super) fn remove(path: &str) -> Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
         _ => Ok(()),
@@ -276,10 +281,11 @@ async fn restart() -> Result<()> {
     }
 }
 
-/// Gives Docker's unit the host's subnet, and with `is_to_restart` Docker itself.
-pub(super) async fn configure(is_to_restart: bool) -> Result<()> {
-    let subnet_env = text(files::SUBNET_ENV);
+/// Gives Docker's unit the host's subnet, divided as `new_settings` say if there are some, and with `is_to_restart` Docker itself.
+pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<()> {
+    let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
     let Some(docker) = inspect().await else {
+        set_settings(new_settings)?;
         return if Path::new(DROP_IN).exists() { Ok(()) } else { set_drop_ins(true, "").await };
     };
     let gateway = dockerd::gateway(&subnet_env);
@@ -290,11 +296,12 @@ pub(super) async fn configure(is_to_restart: bool) -> Result<()> {
         Setup::ByOperator => {}
         Setup::Impossible(why) => bail!(why),
     }
+    set_settings(new_settings)?;
     if !is_to_restart {
         return Ok(());
     }
     stop_survivors(&docker).await;
-    let why = match (restart().await, bridge().await) {
+    let why = match (restart().await, bridge().await.map(|(address, _)| address)) {
         (Err(error), _) => error.to_string(),
         (Ok(()), found) if found == gateway => return start_survivors(&docker).await,
         (Ok(()), found) => {
@@ -304,9 +311,11 @@ pub(super) async fn configure(is_to_restart: bool) -> Result<()> {
             )
         }
     };
-    set_drop_ins(was_linked, &docker.command_drop_in)
-        .await
-        .with_context(|| format!("{why}. That cannot be taken back"))?;
+    let take_back = async {
+        former_settings.map_or_else(|| remove(settings::FILE), |text| set_settings(Some(&text)))?;
+        set_drop_ins(was_linked, &docker.command_drop_in).await
+    };
+    take_back.await.with_context(|| format!("{why}. That cannot be taken back"))?;
     if let Err(error) = restart().await {
         bail!("{why}. It has its former settings again, and is down with these, too. {error}");
     }

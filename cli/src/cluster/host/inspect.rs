@@ -23,7 +23,7 @@ use overlay::{
 };
 
 use super::{
-    docker,
+    docker, names,
     run::{LIMIT, output, said},
 };
 use crate::cluster::{
@@ -70,7 +70,7 @@ pub(super) async fn facts() -> Result<Facts> {
         !RUNTIME_BRIDGES.contains(&reached.interface.as_str()) && !is_overlay_device(&reached.interface)
     };
     let networks = state.networks.iter().filter(is_other).map(|found| (found.network, found.to_string()));
-    let weft = installed().await;
+    let (weft, names) = (installed().await, names::inspect().await);
     let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6 =
         state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
@@ -92,15 +92,16 @@ pub(super) async fn facts() -> Result<Facts> {
             .context("/var/lib")?,
         save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
         networks: networks.collect(),
-        taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port)?))).collect(),
+        taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port, &[])?))).collect(),
         rivals: active(&RIVALS).await,
         docker: docker::inspect().await,
-        has_other_runtime: has_program("containerd") || has_program("podman"),
+        has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
         addresses,
         default_address: choose(&Wishes::default(), &state).ok().and_then(|found| ipv4(found.public_ip)),
         ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
         tunnel: tunnel(&netlink).await,
+        names,
         weft,
         unix_ms: SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
@@ -193,7 +194,7 @@ fn save_us(folder: &Path) -> std::io::Result<u64> {
 }
 
 /// Those of these services that run.
-async fn active(services: &[&str]) -> Vec<String> {
+pub(super) async fn active(services: &[&str]) -> Vec<String> {
     let command =
         ["systemctl", "is-active"].iter().chain(services).map(|word| (*word).to_owned()).collect::<Vec<_>>();
     // It fails if one of them does not run.
@@ -203,14 +204,14 @@ async fn active(services: &[&str]) -> Vec<String> {
     running.map(|(service, _)| (*service).to_owned()).collect()
 }
 
-/// The program that has this port, and is not ours.
-fn holder(port: Port) -> Option<String> {
+/// The program that has this port at one of these addresses, or at any if there are none.
+pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     let (files, number, listening) = match port {
         Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
         Port::Udp(number) => (["udp", "udp6"], number, "07"),
     };
     let sockets = files.iter().map(|file| text(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
-    let inode = socket_at(&sockets, number, listening)?;
+    let inode = socket_at(&sockets, addresses, number, listening)?;
     if inode == "0" {
         return Some("a VXLAN device".to_owned());
     }
@@ -225,11 +226,17 @@ fn holder(port: Port) -> Option<String> {
 }
 
 /// The inode of the socket that listens at a port, from a table such as /proc/net/tcp.
-fn socket_at<'a>(table: &'a str, port: u16, listening: &str) -> Option<&'a str> {
+fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
     let end = format!(":{port:04X}");
+    // `::` is 0 as well, and takes IPv4 too unless its program says otherwise.
+    let is_among = |address: &str| {
+        let number = u128::from_str_radix(address, 16).ok();
+        addresses.is_empty()
+            || addresses.iter().any(|it| number == Some(u32::from_ne_bytes(it.octets()).into()))
+    };
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        let is_it = words.nth(1)?.ends_with(&end) && words.nth(1)? == listening;
+        let is_it = words.nth(1)?.strip_suffix(&end).is_some_and(is_among) && words.nth(1)? == listening;
         is_it.then(|| words.nth(5)).flatten()
     })
 }
@@ -251,7 +258,6 @@ async fn installed() -> Installed {
         }
         running.push(service);
     }
-    let overlayd = process("overlayd").await.and_then(|process| fs::read(process.join("environ")).ok());
     Installed {
         sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
@@ -260,8 +266,14 @@ async fn installed() -> Installed {
         has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
         running,
         outdated,
-        endpoints: overlayd.and_then(|variables| value(&variables, "FLANNELD_ETCD_ENDPOINTS")),
+        endpoints: overlayd_variable(files::ENDPOINTS).await,
+        has_names: text(files::DOCKER_CONF).contains(crate::network::settings::FILE),
     }
+}
+
+/// A variable with which overlayd runs.
+pub(super) async fn overlayd_variable(name: &str) -> Option<String> {
+    value(&fs::read(process("overlayd").await?.join("environ")).ok()?, name)
 }
 
 /// Whether systemd starts a service again, because it has failed before it worked.
@@ -309,8 +321,10 @@ mod tests {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 21931 1 0 100\n   \
                      1: 3F1FA8C0:094B 411FA8C0:8A2C 01 00000000:00000000 00:00000000 00000000     0        0 21940 1 0 100";
-        assert_eq!(socket_at(table, 2379, "0A"), Some("21931"));
-        assert_eq!(socket_at(table, 2380, "0A"), None);
+        assert_eq!(socket_at(table, &[], 2379, "0A"), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::LOCALHOST], 2379, "0A"), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::UNSPECIFIED], 2379, "0A"), None);
+        assert_eq!(socket_at(table, &[], 2380, "0A"), None);
         assert_eq!(value(b"A=1\0AB=2=3\0", "AB").as_deref(), Some("2=3"));
         assert!(
             is_deleted(Path::new("/usr/bin/store (deleted)")) && !is_deleted(Path::new("/usr/bin/store"))

@@ -3,6 +3,7 @@
 
 mod docker;
 mod inspect;
+mod names;
 mod reach;
 pub(crate) mod run;
 mod store;
@@ -182,8 +183,15 @@ async fn answer(
         Request::Answer { ports } => json(answering.start(&ports).await),
         Request::Reach { targets } => json(reach::reach(&targets).await),
         Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
-        Request::ConfigureDocker { restart } => json(docker::configure(restart).await?),
-        Request::ReleaseDocker => json(docker::release().await?),
+        Request::ConfigureDocker { restart, settings } => {
+            json(docker::configure(restart, settings.as_deref()).await?)
+        }
+        Request::StartNames { services } => json(names::start(&services).await?),
+        Request::SetUpNames => json(names::set_up().await?),
+        Request::ReleaseDocker => {
+            names::release().await?;
+            json(docker::release().await?)
+        }
         Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),

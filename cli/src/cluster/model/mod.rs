@@ -231,6 +231,9 @@ impl Scene {
             assert_eq!(hosts::parse(computer.file(files::HOSTS)).unwrap(), roster.list());
             let (endpoints, in_use) = computer.disk.overlayd.clone().unwrap();
             assert_eq!(endpoints, files::endpoints(&roster.list()));
+            let names = &computer.disk.names;
+            let has_names = names.is_served && names.services.len() == 2;
+            assert_eq!(has_names, computer.disk.programs == Some(Release::This), "{}", host.name);
             let [in_use, on_disk] =
                 [&in_use, computer.certificate("overlay")].map(|pem| identity(pem).unwrap());
             assert_eq!(in_use.key, on_disk.key, "{}", host.name);

@@ -18,15 +18,16 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     cluster::{
-        planning::{credentials::certificates, dockerd, plan::VERSION},
+        planning::{credentials::certificates, dockerd, names, plan::VERSION},
         protocol::{
             files,
             store_wire::{Enforces, Member, StoreChange, StoreState},
-            wire::{Address, Facts, Installed},
+            wire::{Address, Facts, Installed, Names},
         },
         remote::{Operation, Service},
     },
     hosts::{self, Roster},
+    network::{self, settings},
 };
 
 /// A release of the programs.
@@ -54,6 +55,8 @@ pub(super) struct Disk {
     pub(super) store: Option<Release>,
     /// The endpoints and the certificate with which overlayd runs.
     pub(super) overlayd: Option<(String, String)>,
+    /// What it runs for names.
+    pub(super) names: Names,
 }
 
 #[derive(Debug, Clone)]
@@ -282,6 +285,7 @@ impl World {
                 .map(|_| "store".to_owned())
                 .collect(),
             endpoints: disk.overlayd.as_ref().map(|(endpoints, _)| endpoints.clone()),
+            has_names: disk.programs == Some(Release::This),
             ..Installed::default()
         };
         Facts {
@@ -294,6 +298,7 @@ impl World {
             has_other_runtime: false,
             free: 10 << 30,
             addresses: vec![Address { ip: *address, network, interface: "eth0".to_owned() }],
+            names: Names { is_served: disk.names.is_served && disk.overlayd.is_some(), ..disk.names.clone() },
             weft,
             ..Facts::default()
         }
@@ -348,7 +353,22 @@ impl World {
                 );
             }
             Operation::Restart(Service::Overlayd) => self.start_overlayd(at)?,
-            Operation::Docker(_) => self.write(at, dockerd::DROP_IN, "[Service]"),
+            Operation::Docker(work) => {
+                self.write(at, dockerd::DROP_IN, "[Service]");
+                if let Some(new) = work.settings {
+                    assert!(
+                        self.computers[at].disk.names.is_served,
+                        "containers at {address} would ask a server that is not there"
+                    );
+                    self.write(at, settings::FILE, &new.render());
+                }
+            }
+            Operation::Names(work) => {
+                let disk = &mut self.computers[at].disk;
+                assert_eq!(disk.programs, Some(Release::This), "{address} has no such services");
+                assert!(!work.start.contains(&network::UNIT) || disk.files.contains_key(settings::FILE));
+                disk.names.services.extend(work.start.iter().map(ToString::to_string));
+            }
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
                 let is_end = (is_last || self.is_ending) && matches!(operation, Operation::PutAllAside);
@@ -437,6 +457,8 @@ impl World {
         ensure!(self.has_majority() && self.store.network.is_some(), "overlayd does not start");
         let computer = &mut self.computers[at];
         computer.disk.overlayd = Some((endpoints, computer.certificate("overlay").to_owned()));
+        computer.disk.names.is_served =
+            files::variable(computer.file(files::OVERLAYD_ENV), names::SERVE).is_some();
         self.store.leases.insert(computer.address);
         Ok(())
     }

@@ -7,7 +7,7 @@ use pki::inspect::{self, Item};
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use super::{dockerd, tunnel};
+use super::{dockerd, names, tunnel};
 use crate::{
     cluster::protocol::{
         files,
@@ -29,9 +29,9 @@ const SLOW_ROOT: Duration = Duration::from_secs(5);
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// The checks that find problems, for `--ignore`.
-pub(crate) const NAMES: [&str; 18] = [
+pub(crate) const NAMES: [&str; 19] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names",
 ];
 
 /// What a check has found.
@@ -109,8 +109,9 @@ impl InspectedHost {
     pub(crate) fn forget_cluster(&mut self) {
         self.is_former = true;
         self.facts.taken.clear();
-        let Installed { version, sums, package, .. } = std::mem::take(&mut self.facts.weft);
-        self.facts.weft = Installed { version, sums, package, ..Installed::default() };
+        self.facts.names.services.clear();
+        let Installed { version, sums, package, has_names, .. } = std::mem::take(&mut self.facts.weft);
+        self.facts.weft = Installed { version, sums, package, has_names, ..Installed::default() };
     }
 }
 
@@ -219,6 +220,7 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         }
         found.extend(tunnel::warning(host, facts).map(|text| Finding::note("address", &host.name, text)));
         found.extend(runtimes(host, seen));
+        found.extend(names::notes(seen).into_iter().map(|text| Finding::note("names", &host.name, text)));
     }
     found.extend(clocks(hosts));
     found
@@ -263,6 +265,7 @@ fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
     let note = |text: &str| Finding::note("docker", &host.name, text);
     let docker = match docker {
         Some(docker) => docker,
+        None if !has_other_runtime && seen.facts.names.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![note(
                 "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For containerd or podman, run \

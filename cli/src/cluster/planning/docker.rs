@@ -6,8 +6,12 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use super::{
     checks::InspectedHost,
     dockerd::{self, DROP_IN, Setup},
+    names,
 };
-use crate::cluster::protocol::{files, wire::Docker};
+use crate::{
+    cluster::protocol::{files, wire::Docker},
+    network::settings::Settings,
+};
 
 /// What is left to do for Docker on one host. The default is nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,28 +20,38 @@ pub(crate) struct Work {
     pub(crate) configure: bool,
     /// It has to be restarted for that.
     pub(crate) restart: bool,
+    /// How it is to share the subnet, if that changes.
+    pub(crate) settings: Option<Settings>,
     /// The containers that this stops, and whether they come back.
     containers: Vec<(String, bool)>,
 }
 
 impl Work {
-    pub(crate) fn new(seen: &InspectedHost) -> Self {
+    pub(crate) fn new(seen: &InspectedHost, settings: Option<Settings>) -> Self {
         let weft = &seen.facts.weft;
         let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
         // One that is installed later finds its subnet.
         let Some(docker) = &seen.facts.docker else {
-            return Self { configure: !is_linked, ..Self::default() };
+            return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
         };
-        let configure = match Setup::of(docker, subnet_env) {
-            Setup::DropIns(second) => !is_linked || second != docker.command_drop_in,
-            Setup::ByOperator => false,
+        let (configure, in_force) = match Setup::of(docker, subnet_env) {
+            Setup::DropIns(second) => {
+                let in_force = settings.or(names::present(seen));
+                let is_enough =
+                    in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
+                (!is_linked || second != docker.command_drop_in && !is_enough, in_force)
+            }
+            Setup::ByOperator => (false, None),
             Setup::Impossible(_) => return Self::default(),
         };
         // Only a restart shows that Docker starts with other settings.
-        let is_outdated = configure || !dockerd::has_subnet(docker, subnet_env);
+        let is_outdated = configure
+            || !dockerd::has_subnet(docker, subnet_env)
+            || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
         // One that waited for the subnet of an earlier time is started when that is put aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || seen.is_former;
-        Self { configure, restart, containers: if restart { docker.containers.clone() } else { Vec::new() } }
+        let containers = if restart { docker.containers.clone() } else { Vec::new() };
+        Self { configure: configure || settings.is_some(), restart, settings, containers }
     }
 
     pub(crate) fn stops_containers(&self) -> bool {
@@ -103,7 +117,7 @@ mod tests {
             seen.facts.docker = Some(docker);
             let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
             seen.facts.weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
-            let work = Work::new(&seen);
+            let work = Work::new(&seen, None);
             (work.configure, work.restart)
         };
         let option = |name: &str| DockerOption { name: name.to_owned(), value: "1".to_owned(), file: None };

@@ -9,11 +9,15 @@ use crate::cluster::protocol::{
     files,
     wire::{Docker, DockerOption},
 };
+use crate::network::settings::{Layout, Settings};
 
 /// A link to [`files::DOCKER_CONF`].
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 /// The second one. Drop-ins are read in the order of their names, and the last command line counts.
 pub(crate) const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
+
+/// The word in the second one that earlier releases have not written.
+pub(crate) const DNS: &str = " $DOCKER_DNS";
 
 /// Options that give containers other addresses than those of the host's subnet.
 const ADDRESSES: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
@@ -26,7 +30,7 @@ const USUAL_MTU: u32 = 1450;
 
 /// Whether something here depends on this option.
 pub(crate) fn is_relevant(option: &str) -> bool {
-    [&ADDRESSES[..], &IPV6, &KEPT, &["live-restore"]].concat().contains(&option)
+    [&ADDRESSES[..], &IPV6, &KEPT, &["live-restore", "dns", "dns-opt", "dns-opts"]].concat().contains(&option)
 }
 
 /// How Docker gets the subnet.
@@ -50,8 +54,8 @@ impl Setup {
         if docker.command.contains("FLANNEL_SUBNET") {
             return Self::ByOperator;
         }
-        if let Some(DockerOption { name, file, .. }) = conflict(docker, subnet_env) {
-            let place = file.as_deref().unwrap_or("its command line (systemctl cat docker)");
+        if let Some(option) = conflict(docker, subnet_env) {
+            let (name, place) = (&option.name, place(option));
             return Self::Impossible(format!(
                 "Docker has \"{name}\" in {place}, and docker0 needs the host's subnet instead: remove that setting"
             ));
@@ -76,10 +80,15 @@ impl Setup {
         let masquerade = if is_set("ip-masq") { "" } else { " --ip-masq=false" };
         Self::DropIns(format!(
             "# Docker's own command line, and the host's subnet. Run `cli cluster up` when you have changed the unit or daemon.json: it writes \
-             this file.\n[Service]\nExecStart=\nExecStart={} $DOCKER_MARK $DOCKER_IPV6 --bip=${{FLANNEL_SUBNET}}{mtu}{masquerade}\n",
+             this file.\n[Service]\nExecStart=\nExecStart={} $DOCKER_MARK $DOCKER_IPV6{DNS} --bip=${{FLANNEL_SUBNET}}{mtu}{masquerade}\n",
             docker.command
         ))
     }
+}
+
+/// Where the operator has set an option.
+pub(crate) fn place(option: &DockerOption) -> &str {
+    option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
 }
 
 /// The option that is in the way of the subnet.
@@ -101,6 +110,15 @@ pub(crate) fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
 /// Whether docker0 has it.
 pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
     docker.bridge.is_some() && docker.bridge == gateway(subnet_env)
+}
+
+/// Whether it runs with the slice of the subnet and the DNS server that these settings give it.
+pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
+    // Settings that cannot be followed are passed over when Docker starts.
+    Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
+        docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
+            && docker.asks_overlayd == (settings.names.docker && docker.option("dns").is_none())
+    })
 }
 
 /// Why Docker does not get the subnet, or would not start the next time. `is_linked` says whether it has the first drop-in.
@@ -167,7 +185,7 @@ mod tests {
         for usual in [DEBIAN, "/usr/bin/dockerd -H fd://"] {
             assert_eq!(command(&docker(usual, &[("live-restore", "true"), ("ipv6", "true")])), None);
         }
-        let ours = "$DOCKER_MARK $DOCKER_IPV6 --bip=${FLANNEL_SUBNET}";
+        let ours = "$DOCKER_MARK $DOCKER_IPV6 $DOCKER_DNS --bip=${FLANNEL_SUBNET}";
         for own in [
             "/usr/bin/dockerd",
             "/usr/bin/dockerd -H fd:// $OPTIONS",

@@ -5,7 +5,7 @@
 //! | which machine is which host | [`recognize`], [`credentials`] |
 //! | what the cluster is to become | [`layout`], [`address`], [`journal`] |
 //! | what is in the way | [`checks`], [`obstacles`], [`ports`], [`dockerd`] |
-//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`tunnel`] |
+//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`] |
 
 pub(super) mod address;
 pub(super) mod checks;
@@ -14,6 +14,7 @@ pub(super) mod docker;
 pub(super) mod dockerd;
 pub(super) mod journal;
 pub(super) mod layout;
+pub(super) mod names;
 pub(super) mod obstacles;
 pub(super) mod plan;
 pub(super) mod ports;

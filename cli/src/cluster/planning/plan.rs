@@ -6,6 +6,7 @@ use super::{
     checks::InspectedHost,
     docker,
     layout::{Layout, Status},
+    names::{self, Scope},
     ports,
     recognize::{Machine, member_on},
     target::{Target, Work},
@@ -19,12 +20,13 @@ use crate::{
 /// The release of this program, and of those beside it.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Compares each host with what it should be. `limits` says whether hosts without a member get a node's limited rights.
-pub(crate) fn assign_work(layout: &mut Layout, limits: bool) {
+/// Compares each host with what it should be. `limits` says whether hosts without a member get a node's limited rights, and
+/// `scope` which ones get names.
+pub(crate) fn assign_work(layout: &mut Layout, limits: bool, scope: Scope) {
     layout.targets.append(&mut layout.other_members);
     let of = |target| match layout.status {
         Status::Stopped => to_restart(layout, target),
-        Status::Missing | Status::Working => to_complete(layout, target, limits),
+        Status::Missing | Status::Working => to_complete(layout, target, limits, scope),
     };
     let all: Vec<Work> = layout.targets.iter().map(of).collect();
     for (target, work) in layout.targets.iter_mut().zip(all) {
@@ -74,7 +76,7 @@ pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials,
     !host.is_store && !credentials.is_limited() && is_usual
 }
 
-fn to_complete(layout: &Layout, target: &Target, limits: bool) -> Work {
+fn to_complete(layout: &Layout, target: &Target, limits: bool, scope: Scope) -> Work {
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
@@ -96,6 +98,7 @@ fn to_complete(layout: &Layout, target: &Target, limits: bool) -> Work {
         None => false,
     };
     let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
+    let names = names::Work::new(machine, scope);
     Work {
         open: machine.opens,
         put_aside: machine.is_former,
@@ -107,10 +110,12 @@ fn to_complete(layout: &Layout, target: &Target, limits: bool) -> Work {
         start_store: host.is_store && is_member && !runs,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
+            || names.serve
             || tunnel::is_to_change(host, &machine.facts),
         list: machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl,
         start_overlayd: !machine.runs("overlayd"),
-        docker: docker::Work::new(machine),
+        docker: docker::Work::new(machine, names.settings),
+        names,
     }
 }
 
@@ -176,6 +181,7 @@ fn summary(
         ),
         (work.revoke_old_keys, "revoke its old key".to_owned()),
         (work.start_overlayd, format!("containers in {network}")),
+        (work.names.is_due() && !work.install, work.names.in_words().to_owned()),
     ];
     let mut parts: Vec<String> =
         steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
@@ -189,13 +195,25 @@ fn summary(
 }
 
 /// Docker on a host that leaves, if it has to be restarted.
-pub(crate) fn running_docker(target: &Target) -> Option<&Docker> {
+fn running_docker(target: &Target) -> Option<&Docker> {
     target.machine.facts.docker.as_ref().filter(|docker| docker.is_running)
 }
 
 pub(crate) fn stops_containers(layout: &Layout) -> bool {
     layout.targets.iter().any(|target| target.work.docker.stops_containers())
-        || layout.departures.iter().filter_map(running_docker).any(|docker| !docker.containers.is_empty())
+        || layout.departures.iter().any(has_containers)
+}
+
+/// Whether containers are stopped when this host leaves.
+pub(crate) fn has_containers(target: &Target) -> bool {
+    running_docker(target).is_some_and(|docker| !docker.containers.is_empty())
+        || !target.machine.facts.names.podman_containers.is_empty()
+}
+
+/// What happens to the runtimes of a host that leaves.
+pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
+    let docker = running_docker(target).map(|docker| docker::release_in_words(name, docker));
+    docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
 }
 
 /// The whole plan, with one line for the hosts that get the same.
@@ -269,8 +287,8 @@ fn leaving(layout: &Layout, entry: &Entry) -> String {
             "  {name}: the cluster forgets it{revokes}. It never comes back as a member, also if it is found again\n"
         ),
     };
-    if let Some(docker) = reached.and_then(running_docker) {
-        text += &docker::release_in_words(name, docker);
+    if let Some(target) = reached {
+        text += &release_in_words(name, target);
     }
     text
 }

@@ -2,7 +2,7 @@
 
 use pki::identity::HostId;
 
-use super::{checks::InspectedHost, credentials::Credentials, docker};
+use super::{checks::InspectedHost, credentials::Credentials, docker, names};
 use crate::{
     cluster::protocol::wire::Firewall,
     hosts::{Entry, Host},
@@ -64,6 +64,7 @@ pub(crate) struct Work {
     pub(crate) list: bool,
     pub(crate) start_overlayd: bool,
     pub(crate) docker: docker::Work,
+    pub(crate) names: names::Work,
 }
 
 impl Work {

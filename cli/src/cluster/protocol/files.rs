@@ -41,7 +41,8 @@ pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
-pub(crate) const SEEN: [&str; 13] = [
+pub(crate) const SEEN: [&str; 14] = [
+    crate::network::settings::FILE,
     HOSTS,
     JOURNAL,
     STORE_ENV,
@@ -73,23 +74,30 @@ pub(crate) fn certificate(name: &str) -> [String; 2] {
 
 /// What the package has beside the programs, for a host with this systemd.
 pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
-    let [store, overlayd, filter] = if systemd < SYSTEMD_OF_UNITS {
+    let [store, overlayd, filter, reader] = if systemd < SYSTEMD_OF_UNITS {
         [
             include_str!("../../../../packaging/older-systemd/store.service"),
             include_str!("../../../../packaging/older-systemd/overlayd.service"),
             include_str!("../../../../packaging/older-systemd/overlayd-filter.service"),
+            include_str!("../../../../packaging/older-systemd/weft-containers.service"),
         ]
     } else {
         [
             include_str!("../../../../packaging/store.service"),
             include_str!("../../../../packaging/overlayd.service"),
             include_str!("../../../../packaging/overlayd-filter.service"),
+            include_str!("../../../../packaging/weft-containers.service"),
         ]
     };
     vec![
         ("/usr/lib/systemd/system/store.service", store),
         ("/usr/lib/systemd/system/overlayd.service", overlayd),
         ("/usr/lib/systemd/system/overlayd-filter.service", filter),
+        ("/usr/lib/systemd/system/weft-containers.service", reader),
+        (
+            "/usr/lib/systemd/system/weft-network.service",
+            include_str!("../../../../packaging/weft-network.service"),
+        ),
         ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
         ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
         (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),

@@ -36,8 +36,17 @@ pub(crate) enum Request {
     /// Which addresses overlayd uses (`Tunnel`).
     Tunnel,
     /// Gives Docker's unit the host's subnet. After a restart it sees that docker0 has it, or takes the change back (nothing).
-    ConfigureDocker { restart: bool },
-    /// Gives Docker its own network back (nothing).
+    ConfigureDocker {
+        restart: bool,
+        /// Another text for `network.env`, which belongs to the change.
+        #[serde(default)]
+        settings: Option<String>,
+    },
+    /// Starts these services, and waits until names and the network `weft` work (`Working`).
+    StartNames { services: Vec<String> },
+    /// Sets both up as far as the host allows, without a restart of overlayd or Docker (nothing).
+    SetUpNames,
+    /// Removes the network `weft` with its services, and gives Docker its own network back (nothing).
     ReleaseDocker,
     /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
     ReadStore { endpoints: Vec<String> },
@@ -55,7 +64,7 @@ impl Request {
         Duration::from_secs(match self {
             Self::Run { limit_s, .. } => limit_s + 30,
             // Containers stop, and Docker starts twice.
-            Self::ConfigureDocker { .. } | Self::ReleaseDocker => 900,
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::ReleaseDocker => 900,
             Self::SaveBackup { .. } => 1800,
             _ => 120,
         })
@@ -171,14 +180,39 @@ pub(crate) struct Facts {
     #[serde(deserialize_with = "checked::words")]
     pub(crate) rivals: Vec<String>,
     pub(crate) docker: Option<Docker>,
-    /// Whether containerd or podman is there, which start containers without Docker.
+    /// Whether containerd is there, or a podman with CNI, which start containers without Docker.
     #[serde(default)]
     pub(crate) has_other_runtime: bool,
     /// Whether the standard plugins are there by which these make a container's network.
     #[serde(default)]
     pub(crate) has_cni_plugins: bool,
+    #[serde(default)]
+    pub(crate) names: Names,
     pub(crate) weft: Installed,
 }
+
+/// What names and the network `weft` depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Names {
+    /// Whether overlayd runs, and was told to serve them.
+    pub(crate) is_served: bool,
+    /// Those of their services that run.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) services: Vec<String>,
+    /// Another program that has port 53 where overlayd needs it.
+    #[serde(deserialize_with = "checked::optional_word")]
+    pub(crate) port_holder: Option<String>,
+    /// Whether there is a podman that makes its networks without CNI.
+    pub(crate) has_netavark: bool,
+    /// Its containers that run in the network.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) podman_containers: Vec<String>,
+}
+
+/// What was seen to work, in words.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
 /// The addresses that overlayd uses, as far as they show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,6 +258,13 @@ pub(crate) struct Docker {
     pub(crate) command_drop_in: String,
     /// The address of `docker0`.
     pub(crate) bridge: Option<Ipv4Addr>,
+    /// The prefix length of its network.
+    pub(crate) bridge_len: Option<u8>,
+    /// Whether dockerd was started with that address as the DNS server of containers.
+    pub(crate) asks_overlayd: bool,
+    /// Networks of macvlan and ipvlan, whose containers cannot reach the host.
+    #[serde(deserialize_with = "checked::words")]
+    pub(crate) networks_without_host: Vec<String>,
     /// Names of the containers that run, and whether they come back after a restart of Docker.
     #[serde(deserialize_with = "checked::flagged_words")]
     pub(crate) containers: Vec<(String, bool)>,
@@ -264,6 +305,9 @@ pub(crate) struct Installed {
     /// The package of the system that the programs belong to.
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub(crate) package: Option<String>,
+    /// Whether the release knows names and the network `weft`.
+    #[serde(default)]
+    pub(crate) has_names: bool,
     /// Whether the store has ever started here.
     pub(crate) has_data: bool,
     /// Our services that run.

@@ -7,12 +7,16 @@ use anyhow::{Context as _, Result};
 use super::{connection::Connection, probes, programs::Release};
 use crate::{
     cluster::{
-        planning::{checks::InspectedHost, ports},
-        protocol::{files, wire::Request},
+        planning::{checks::InspectedHost, names, ports},
+        protocol::{
+            files,
+            wire::{Request, Working},
+        },
         remote::{Operation, Service},
         screen::Screen,
     },
     hosts::Host,
+    network::settings::Settings,
 };
 
 /// What a single step on a host may take. Installing waits for slow disks.
@@ -70,10 +74,22 @@ impl Executor<'_> {
                     self.screen.wait(&format!("{}: restarting Docker", self.host.name));
                 }
                 if work.configure || work.restart {
-                    to.ask::<()>(Request::ConfigureDocker { restart: work.restart }).await?;
+                    to.ask::<()>(Request::ConfigureDocker {
+                        restart: work.restart,
+                        settings: work.settings.map(Settings::render),
+                    })
+                    .await?;
                 }
                 if work.restart {
                     self.screen.step(&format!("{}: Docker uses the subnet", self.host.name));
+                }
+                Ok(())
+            }
+            Operation::Names(work) => {
+                let services = work.start.iter().map(ToString::to_string).collect();
+                let Working(working) = to.ask(Request::StartNames { services }).await?;
+                if !working.is_empty() {
+                    self.screen.step(&format!("{}: {working}", self.host.name));
                 }
                 Ok(())
             }
@@ -112,7 +128,8 @@ impl Executor<'_> {
             );
             to.shell(&script, STEP).await?;
         }
-        Ok(())
+        // These run that program, and containers do not notice.
+        to.shell(&format!("systemctl try-restart {}", names::SERVICES.join(" ")), STEP).await.map(drop)
     }
 
     async fn stage_backup(&self, to: &mut Connection, file: &Path, token: &str, bump: i64) -> Result<()> {

@@ -1,0 +1,321 @@
+//! Names and the network `weft` in the plan: what a host can have of them, and what is left to do for that. Pure.
+
+use overlay::slices::Runtimes;
+
+use super::{
+    checks::{Finding, InspectedHost},
+    dockerd::{self, Setup},
+    target::Target,
+};
+use crate::{
+    cluster::protocol::{files, wire::Docker},
+    network::{
+        self,
+        settings::{self, Layout, Settings},
+    },
+};
+
+/// The setting by which overlayd publishes its host's containers and answers DNS.
+pub(crate) const SERVE: &str = "FLANNELD_NAMES";
+/// The service that lists the host's containers for overlayd.
+pub(crate) const READER: &str = "weft-containers";
+/// Both services.
+pub(crate) const SERVICES: [&str; 2] = [READER, network::UNIT];
+
+/// Which hosts get names and the network, if they lack them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Nowhere,
+    /// No container is stopped only for this. Such a host still publishes its containers.
+    WithoutStops,
+    Everywhere,
+}
+
+/// What is left to do on one host, beside Docker's part. The default is nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Work {
+    /// overlayd is to be started with [`SERVE`].
+    pub(crate) serve: bool,
+    /// The services that are to be started.
+    pub(crate) start: Vec<&'static str>,
+    /// Other settings than the host has. They are written with Docker's, and taken back with them.
+    pub(crate) settings: Option<Settings>,
+}
+
+impl Work {
+    pub(crate) fn new(seen: &InspectedHost, scope: Scope) -> Self {
+        if scope == Scope::Nowhere || !is_supported(seen) {
+            return Self::default();
+        }
+        let settings = wanted(seen).filter(|wanted| Some(*wanted) != present(seen));
+        let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(seen));
+        let names = &seen.facts.names;
+        let needed = [(READER, serves(seen)), (network::UNIT, settings.or(present(seen)).is_some())];
+        let missing = needed
+            .into_iter()
+            .filter(|(service, is_needed)| *is_needed && !names.services.iter().any(|runs| runs == service));
+        let is_set = chosen(seen).is_some() && names.is_served;
+        Self {
+            serve: serves(seen) && !is_set,
+            start: missing.map(|(service, _)| service).collect(),
+            settings,
+        }
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Its part of a host's line in the plan.
+    pub(crate) fn in_words(&self) -> &'static str {
+        match (
+            self.serve || self.start.contains(&READER),
+            self.settings.is_some() || self.start.contains(&network::UNIT),
+        ) {
+            (true, true) => "names and the network weft",
+            (true, false) => "names",
+            (false, _) => "the network weft",
+        }
+    }
+}
+
+fn is_supported(seen: &InspectedHost) -> bool {
+    seen.facts.weft.has_names || seen.lacks_programs()
+}
+
+/// What is set for overlayd, by us or by the operator.
+fn chosen(seen: &InspectedHost) -> Option<bool> {
+    flags::parse_bool(files::variable(seen.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
+}
+
+fn serves(seen: &InspectedHost) -> bool {
+    chosen(seen).unwrap_or(seen.facts.names.port_holder.is_none())
+}
+
+/// The settings that the host has.
+pub(crate) fn present(seen: &InspectedHost) -> Option<Settings> {
+    Settings::parse(seen.file(settings::FILE)?).ok()
+}
+
+fn wanted(seen: &InspectedHost) -> Option<Settings> {
+    let network = runtimes(seen).ok()?;
+    let docker =
+        network.docker && seen.facts.docker.as_ref().is_none_or(|docker| own_dns(seen, docker).is_none());
+    let names = if serves(seen) { Runtimes { docker, ..network } } else { Runtimes::default() };
+    Some(Settings { network, names })
+}
+
+/// Whether only the wanted settings would make a restart of Docker stop containers.
+fn stops_containers(seen: &InspectedHost) -> bool {
+    let stops = |settings| super::docker::Work::new(seen, settings).stops_containers();
+    stops(wanted(seen)) && !stops(None)
+}
+
+/// The runtimes that can get the network. The error says why none can, if that is worth saying.
+fn runtimes(seen: &InspectedHost) -> Result<Runtimes, Option<String>> {
+    let (facts, subnet_env) = (&seen.facts, seen.facts.weft.file(files::SUBNET_ENV));
+    let podman = facts.names.has_netavark;
+    let runtimes = match facts.docker.as_ref().map(|docker| Setup::of(docker, subnet_env)) {
+        Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
+        Some(Setup::ByOperator) => {
+            return Err(Some("Docker keeps its own command line, and gets neither names nor the network weft: see docs/compose.md".to_owned()));
+        }
+        Some(Setup::Impossible(_)) => return Err(None),
+        None if facts.has_other_runtime => {
+            return Err(podman.then(|| {
+                "containerd has the host's whole subnet, so podman gets no network weft".to_owned()
+            }));
+        }
+        // A Docker that is installed later finds its slice.
+        None => Runtimes { docker: !podman, podman },
+    };
+    match Layout::new(Settings { network: runtimes, ..Settings::default() }, subnet_env) {
+        Err(error) if dockerd::gateway(subnet_env).is_some() => Err(Some(error.to_string())),
+        Ok(_) | Err(_) => Ok(runtimes),
+    }
+}
+
+/// Why Docker's containers are not sent to overlayd for names.
+fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
+    const LACK: &str = "so its containers do not find those of other hosts by name";
+    if let Some(option) = docker.option("dns") {
+        return Some(format!(
+            "Docker keeps its \"dns\" in {}, {LACK}: move these servers to FLANNELD_NAMES_UPSTREAM in {}, and run `cli cluster up`",
+            dockerd::place(option),
+            files::OVERLAYD_ENV
+        ));
+    }
+    let is_chosen = present(seen).is_some_and(|settings| settings.names.docker);
+    let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
+    Some(format!(
+        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not sent there, {LACK}: give those their own \
+         --dns, set WEFT_NAMES=docker in {}, and run `cli cluster up`",
+        settings::FILE
+    ))
+}
+
+/// What keeps a host from names or from the network.
+pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
+    if !is_supported(seen) {
+        return vec!["its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`".to_owned()];
+    }
+    let mut found = Vec::from_iter(runtimes(seen).err().flatten());
+    if chosen(seen) == Some(false) {
+        return found;
+    }
+    if let Some(program) = &seen.facts.names.port_holder {
+        found.push(format!(
+            "{program} has port 53 at the address where containers ask for names, so this host has no names: let it listen only at its own \
+             addresses, and run `cli cluster up`"
+        ));
+    }
+    if let Some(docker) = &seen.facts.docker {
+        found.extend(own_dns(seen, docker));
+        let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
+        found.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
+            let place = dockerd::place(option);
+            format!("with \"ndots\" in {place}, containers in the network weft find other hosts' only as NAME.weft.internal: remove that option")
+        }));
+    }
+    found
+}
+
+fn is_postponed(seen: &InspectedHost, scope: Scope) -> bool {
+    scope == Scope::WithoutStops
+        && Work::new(seen, Scope::Everywhere).settings != Work::new(seen, scope).settings
+}
+
+/// Names the hosts whose Docker is left as it is in this scope.
+pub(crate) fn postponed(targets: &[Target], scope: Scope) -> Vec<Finding> {
+    let text = "Docker gets names and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
+    let left = targets.iter().filter(|target| is_postponed(&target.machine, scope));
+    left.map(|target| Finding::note("names", &target.host.name, text)).collect()
+}
+
+/// Names the hosts of a cluster that lack what they could have.
+pub(crate) fn missing(targets: &[Target]) -> Vec<Finding> {
+    let lack = |Target { host, machine, .. }: &Target| {
+        let work = Some(Work::new(machine, Scope::Everywhere))
+            .filter(|work| work.is_due() && !machine.lacks_programs())?;
+        Some(Finding::note(
+            "names",
+            &host.name,
+            format!("it lacks {}: run `cli cluster up`", work.in_words()),
+        ))
+    };
+    targets.iter().filter_map(lack).collect()
+}
+
+/// The line in the plan for podman's containers on a host that leaves.
+pub(crate) fn release_in_words(host: &str, seen: &InspectedHost) -> String {
+    match &seen.facts.names.podman_containers[..] {
+        [] => String::new(),
+        names => format!("  {host}: remove podman's network weft, which stops {}\n", names.join(", ")),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::cluster::{planning::docker, protocol::wire::DockerOption};
+
+    /// A host of an earlier cluster after `cli cluster upgrade`, with a container.
+    fn host() -> InspectedHost {
+        let mut seen = InspectedHost::default();
+        let contents = [
+            (files::HOSTS, ""),
+            (dockerd::DROP_IN, "[Service]"),
+            (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24\nFLANNEL_MTU=1450"),
+        ];
+        let weft = &mut seen.facts.weft;
+        weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+        (weft.version, weft.has_names) = (Some("cli".to_owned()), true);
+        seen.facts.docker = Some(Docker {
+            is_running: true,
+            command: "/usr/bin/dockerd -H fd://".to_owned(),
+            bridge: Some([172, 17, 9, 1].into()),
+            bridge_len: Some(24),
+            containers: vec![("shop".to_owned(), true)],
+            ..Docker::default()
+        });
+        seen
+    }
+
+    fn settings(seen: &InspectedHost) -> String {
+        let text = Work::new(seen, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
+        text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn an_earlier_cluster_gets_names_by_one_restart_of_docker() {
+        let mut seen = host();
+        let work = Work::new(&seen, Scope::Everywhere);
+        assert_eq!((work.serve, &work.start[..]), (true, &SERVICES[..]));
+        assert!(
+            docker::Work::new(&seen, work.settings)
+                .in_words("web1")
+                .contains("restart Docker, which stops a container")
+        );
+
+        let files = [
+            (settings::FILE, work.settings.unwrap().render()),
+            (files::OVERLAYD_ENV, format!("{SERVE}=true")),
+        ];
+        seen.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
+        (seen.facts.names.is_served, seen.facts.names.services) = (true, SERVICES.map(str::to_owned).into());
+        assert!(!Work::new(&seen, Scope::Everywhere).is_due());
+        assert!(docker::Work::new(&seen, None).restart, "the command was cut off before the restart");
+        let dockerd = seen.facts.docker.as_mut().unwrap();
+        (dockerd.bridge_len, dockerd.asks_overlayd) = (Some(25), true);
+        assert_eq!(docker::Work::new(&seen, None), docker::Work::default());
+    }
+
+    #[test]
+    fn containers_are_not_stopped_for_names_without_consent() {
+        let mut seen = host();
+        let work = Work::new(&seen, Scope::WithoutStops);
+        assert_eq!(work, Work { serve: true, start: vec![READER], settings: None });
+        assert!(is_postponed(&seen, Scope::WithoutStops));
+        assert!(!Work::new(&seen, Scope::Nowhere).is_due());
+        seen.facts.docker.as_mut().unwrap().containers.clear();
+        assert!(Work::new(&seen, Scope::WithoutStops).settings.is_some());
+        seen.facts.weft.has_names = false;
+        assert!(
+            !Work::new(&seen, Scope::Everywhere).is_due() && notes(&seen)[0].contains("cli cluster upgrade")
+        );
+    }
+
+    #[test]
+    fn what_is_in_the_way_of_names_is_kept_and_named() {
+        let mut taken = host();
+        taken.facts.names.port_holder = Some("dnsmasq".to_owned());
+        assert!(!Work::new(&taken, Scope::Everywhere).serve);
+        let mut own = host();
+        let option = DockerOption {
+            name: "dns".to_owned(),
+            value: "[]".to_owned(),
+            file: Some("daemon.json".to_owned()),
+        };
+        own.facts.docker.as_mut().unwrap().options.push(option);
+        let mut macvlan = host();
+        macvlan.facts.docker.as_mut().unwrap().networks_without_host.push("lan".to_owned());
+        for (seen, told) in
+            [(taken, "dnsmasq has port 53"), (own, "\"dns\" in daemon.json"), (macvlan, "network lan")]
+        {
+            assert_eq!(settings(&seen), "WEFT_NETWORK=docker WEFT_NAMES=");
+            assert!(notes(&seen)[0].contains(told), "{:?}", notes(&seen));
+        }
+    }
+
+    #[test]
+    fn podman_gets_a_slice_unless_containerd_has_the_subnet() {
+        let mut seen = host();
+        seen.facts.names.has_netavark = true;
+        assert_eq!(settings(&seen), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
+        seen.facts.docker = None;
+        assert_eq!(settings(&seen), "WEFT_NETWORK=podman WEFT_NAMES=podman");
+        seen.facts.has_other_runtime = true;
+        assert_eq!((settings(&seen).as_str(), notes(&seen).len()), ("", 1));
+    }
+}
