@@ -21,10 +21,15 @@ pub(crate) fn are_kept(
     let shop = "docker exec shop busybox ip address show eth0";
 
     host.run(r#"mkdir -p /etc/docker; echo '{"bip": "172.26.0.1/16"}' >/etc/docker/daemon.json"#)?.ok()?;
-    says(&up()?, 3, "Docker has \"bip\" in /etc/docker/daemon.json")?;
+    host.run("systemd-run --quiet --unit=other-dns busybox nc -ll -p 53 -e true")?.ok()?;
+    let refused = up()?;
+    for words in ["Docker has \"bip\" in /etc/docker/daemon.json", "busybox has port 53"] {
+        says(&refused, 3, words)?;
+    }
+    host.run("systemctl stop other-dns")?.ok()?;
 
     // The unit has an option of its own, and does not start with our drop-in.
-    let own = r#"echo '{"mtu": 1300, "live-restore": true}' >/etc/docker/daemon.json
+    let own = r#"echo '{"mtu": 1300, "live-restore": true, "dns": ["192.168.31.53"]}' >/etc/docker/daemon.json
         mkdir -p /etc/systemd/system/docker.service.d; cd /etc/systemd/system/docker.service.d
         printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// --label=own=yes\n' >override.conf
         printf '[Service]\nExecStartPre=/usr/bin/test ! -e %s/weft.conf\n' $PWD >picky.conf
@@ -46,7 +51,12 @@ pub(crate) fn are_kept(
         says(&host.run(shop)?, 0, words)?;
     }
     says(&host.run("docker info")?, 0, "own=yes")?;
-    says(&up()?, 0, "nothing to do")?;
+    says(&host.run("docker exec shop busybox cat /etc/resolv.conf")?, 0, "nameserver 192.168.31.53")?;
+    says(&host.run("docker run --rm --network weft busybox busybox ip link show eth0")?, 0, "mtu 1300")?;
+    let again = up()?;
+    for words in ["nothing to do", "Docker keeps its \"dns\" in /etc/docker/daemon.json"] {
+        says(&again, 0, words)?;
+    }
 
     cluster(&format!("remove {name} --yes --restart-docker"))?.ok()?;
     says(&host.run(&format!("docker network inspect own >/dev/null; {shop}"))?, 0, "inet 172.17.0.")?;

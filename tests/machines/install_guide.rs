@@ -97,7 +97,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
 
 /// What the services have said last on each machine.
 fn last_words(machines: &[Machine]) -> String {
-    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -n 30").ok();
+    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 30").ok();
     machines.iter().filter_map(journal).map(|said| said.stdout).collect()
 }
 
@@ -152,6 +152,7 @@ fn life_of_a_cluster(
     let address = machines[0].run(run)?.ok()?.trim().to_owned();
     says(&machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?, "3 packets received")?;
     tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
+    finds_hello_by_name(&machines[1], &address)?;
 
     restores_a_backup(&machines[0], &asks)?;
 
@@ -214,6 +215,18 @@ fn restores_a_backup(web1: &Machine, asks: &impl Fn(&str) -> Result<Output>) -> 
     says(&asks("cli kv get shop")?, "shop\nsaved")?;
     says(&asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
+}
+
+/// From docker0 and from the network `weft`, through the host's firewall. A prune has removed that network first.
+fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
+    says(&client.run("docker network prune --force")?, "weft")?;
+    for network in ["bridge", "weft"] {
+        wait_for("an echo from hello", Duration::from_secs(120), || {
+            let ping = format!("docker run --rm --network {network} busybox ping -c 1 hello");
+            says(&client.run(&ping)?, &format!("bytes from {address}"))
+        })?;
+    }
+    Ok(())
 }
 
 /// A container sends a megabyte to `hello`, which is at this address on the server.
@@ -321,9 +334,9 @@ fn names_services_that_fail(web3: &Machine, asks: &impl Fn(&str) -> Result<Outpu
 
 /// A host that has left has Docker's own network, and no trace of the overlay.
 fn has_nothing_left(host: &Machine) -> Result<()> {
-    let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d")?;
+    let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
     says(&left, "inet 172.17.0.1/16")?;
-    for trace in ["flannel", "172.17.0.0/16 -j ACCEPT", "172.17.0.0/16 -j RETURN", "weft-cli.sh\n"] {
+    for trace in ["flannel", "172.17.0.0/16 -j ACCEPT", "172.17.0.0/16 -j RETURN", "weft-cli.sh\n", "weft0", "weft-cli\0network", "watch-containers", "--dns"] {
         ensure!(!left.stdout.contains(trace), "{trace} in {left}");
     }
     Ok(())

@@ -111,6 +111,19 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     Ok(())
 }
 
+/// Compose, docker0 and podman on two hosts. The script says what it tries.
+#[test]
+fn an_application_is_reached_by_name() -> Result<()> {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../compose"));
+    for recipe in ["debian-docker", "newest-podman", "compose"] {
+        command.arg(prepared::directory(recipe)?);
+    }
+    command.env(programs::BIN_DIR_VARIABLE, programs::directory()?);
+    let out = command::run_with(&mut command, b"", Duration::from_secs(900))?;
+    ensure!(out.ok()?.contains("the networks follow another subnet and MTU"), "{out}");
+    Ok(())
+}
+
 /// docker0 carries the first address of the lease, and the device of the overlay is beside it.
 fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()> {
     let addresses = fabric.hosts[host].ns.ip("-o -4 address show dev docker0")?;

@@ -204,7 +204,7 @@ pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<M
     // No program has the time to do anything.
     drop(machine);
     // The namespace outlives the machine, with what that has made in it.
-    for device in ["docker0", "flannel.1"] {
+    for device in ["docker0", "weft0", "flannel.1"] {
         network.run("ip", &format!("link delete {device}"))?;
     }
     network.run("nft", "flush ruleset")?.ok()?;
