@@ -336,7 +336,16 @@ fn names_services_that_fail(web3: &Machine, asks: &impl Fn(&str) -> Result<Outpu
 fn has_nothing_left(host: &Machine) -> Result<()> {
     let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
     says(&left, "inet 172.17.0.1/16")?;
-    for trace in ["flannel", "172.17.0.0/16 -j ACCEPT", "172.17.0.0/16 -j RETURN", "weft-cli.sh\n", "weft0", "weft-cli\0network", "watch-containers", "--dns"] {
+    for trace in [
+        "flannel",
+        "172.17.0.0/16 -j ACCEPT",
+        "172.17.0.0/16 -j RETURN",
+        "weft-cli.sh\n",
+        "weft0",
+        "weft-cli\0network",
+        "watch-containers",
+        "--dns",
+    ] {
         ensure!(!left.stdout.contains(trace), "{trace} in {left}");
     }
     Ok(())

@@ -311,3 +311,20 @@ fn dns_queries_are_accepted_before_a_firewall_rejects_them() {
     assert_eq!(settled(&moved, &on), on.replace(".71.1/", ".72.1/"));
     assert_eq!(settled(&off, &on), before);
 }
+
+#[test]
+fn bridges_that_share_the_subnet_reach_each_other_with_every_dockerd() {
+    let divided = FirewallConfig { is_divided: true, ..wanted("172.17.71.0/24") };
+    let rules = |wanted: &FirewallConfig, filter: &str, name: &str| -> Vec<String> {
+        let all = chains(wanted, None, &RuleListing::parse(filter));
+        all.into_iter().filter(|chain| chain.chain == name).flat_map(|chain| chain.rules).collect()
+    };
+    let old = rules(&divided, "-N DOCKER-USER\n", "DOCKER-USER");
+    assert!(
+        old.len() == 3 && old[1].starts_with("-s 172.17.71.0/24 -d 172.17.71.0/24 -i weft0 ! -o weft0 "),
+        "{old:?}"
+    );
+    assert_eq!(rules(&divided, DOCKER, "DOCKER-USER")[1..], old);
+    assert_eq!(rules(&divided, DOCKER, "PREROUTING").len(), 4);
+    assert_eq!(rules(&wanted("172.17.71.0/24"), "-N DOCKER-USER\n", "DOCKER-USER"), [""; 0]);
+}
