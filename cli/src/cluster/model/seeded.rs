@@ -37,7 +37,6 @@ fn so_does_one_of_the_earlier_release() {
 }
 
 #[test]
-#[ignore = "being tried"]
 fn so_does_one_that_is_restored() {
     for seed in seeds() {
         let mut scene = Scene::new(seed, COMPUTERS);
@@ -223,6 +222,9 @@ impl Scene {
         let has_two = |computer: &Computer| computer.file(files::CA).matches("BEGIN").count() > 1;
         if self.world().computers.iter().any(has_two) {
             self.expect(admin, "renew", Exit::Success, "");
+        }
+        if self.restore.is_some() {
+            self.world().retake_leases();
         }
         self.expect(admin, "up", Exit::Success, "nothing to do");
         self.expect(admin, "check", Exit::Success, "");

@@ -463,6 +463,16 @@ impl World {
         Ok(())
     }
 
+    /// overlayd ends when it finds that a restored store lacks its lease, and systemd starts it again.
+    pub(super) fn retake_leases(&mut self) {
+        for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
+            let at = self.at(address);
+            if self.computers[at].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
+                self.start_overlayd(at).unwrap();
+            }
+        }
+    }
+
     pub(super) fn read_store(&mut self, through: usize, endpoints: &[String]) -> Result<StoreState> {
         self.connect(through, "admin", endpoints)?;
         let has_majority = self.has_majority();
