@@ -145,7 +145,13 @@ async fn inspect(
     runtime: Runtime,
     id: FullId,
 ) -> (FullId, Result<Option<Running>, ApiError>) {
-    let answer = api.get(&format!("/v{version}/containers/{}/json", id.as_str())).await;
+    let path = format!("/v{version}/containers/{}/json", id.as_str());
+    let mut answer = api.get(&path).await;
+    // podman fails while it removes the container.
+    if matches!(answer, Err(ApiError::Refused(status)) if status.is_server_error()) {
+        sleep(RETRY).await;
+        answer = api.get(&path).await;
+    }
     (id, answer.and_then(|json| Ok(engine::inspected(&json, runtime)?)))
 }
 
