@@ -14,6 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay::names::client::DnsClient;
 use overlay::wire::cni::{own_list_path, roots_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
@@ -203,6 +204,49 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     passes_the_queue(&host.ns, ifb, &flows[1])
 }
 
+/// The whole way: the plugin's state, `cli watch-containers`, overlayd, the store, and then DNS, `cli containers` and `cli health`.
+#[test]
+fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let (list, resolv_conf) = (overlay.file("list.json"), overlay.file("resolv.conf"));
+    std::fs::write(&resolv_conf, format!("nameserver {ROUTER}\n"))?;
+    let flags = [format!("-containers-file={}", list.display()), format!("-names-resolv-conf={}", resolv_conf.display())];
+    let nodes = [overlay.node(0, &["-names", &flags[0], &flags[1]])?, overlay.node(1, &[])?];
+    nodes[0].host.ns.ip("link del docker0")?;
+    let pod = Pod::new(overlay.file("flannel"), nodes[0].host)?;
+    let mut watch = Command::new(programs::ours("cli")?);
+    watch.args(["watch-containers", "--docker=", "--podman=", "--list"]).arg(list);
+    watch.arg("--cni-state").arg(pod.dir.join("data"));
+    let mut watcher = Process::spawn("watch-containers", watch, &overlay.file("watcher.log"))?;
+    let cli_says = |args: &[&str], words: &str| {
+        wait_for(words, LIMIT, || {
+            let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+            let out = command::run(cli.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
+            ensure!(out.ok()?.contains(words), "{out}");
+            Ok(())
+        })
+    };
+
+    let mut config = pod.flannel_config(&overlay);
+    config["runtimeConfig"] = json!({"aliases": ["Orders"]});
+    let (address, added) = pod.add(&config)?;
+    let server: IpAddr = added["dns"]["nameservers"][0].as_str().context("a DNS server")?.parse()?;
+    let client = pod.ns.enter(|| DnsClient::new(server, Duration::from_secs(10)))??;
+    wait_for("the pod's name", LIMIT, || {
+        ensure!(client.lookup("db-0.shop.weft.internal")? == [address], "another address");
+        Ok(())
+    })?;
+    cli_says(&["containers"], &format!("{address}  db-0.shop orders\n"))?;
+    cli_says(&["containers", "-o", "json"], &format!(r#""addresses":["{address}"]"#))?;
+    cli_says(&["health"], &format!("{}: no list of containers", nodes[1].host.address))?;
+
+    pod.call("DEL", &config)?.ok()?;
+    cli_says(&["health"], "containers: 0 in the overlay, 1 problem")?;
+    watcher.kill9()?;
+    cli_says(&["health"], "weft-containers.service does not run")
+}
+
 /// A namespace that CNI plugins connect.
 struct Pod<'f> {
     ns: Namespace,
@@ -240,6 +284,7 @@ impl<'f> Pod<'f> {
         let mut plugin = self.host.ns.command(dir.join(name))?;
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
         plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
+        plugin.env("CNI_ARGS", "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0");
         command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)
     }
 }
