@@ -291,6 +291,9 @@ fn docker_subnet(machine: &Machine) -> Result<String> {
 #[test]
 fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     let root = with_package(Root::prepared("debian-docker")?)?;
+    // Then only systemd can say that Docker runs, and the service must be allowed to ask.
+    std::fs::create_dir_all(root.file("/etc/docker"))?;
+    std::fs::write(root.file("/etc/docker/daemon.json"), r#"{"pidfile": "/run/other.pid"}"#)?;
     let network = network()?;
     let machine = root.boot(&network)?;
     let list_has = |text: &str| {

@@ -211,7 +211,10 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (list, resolv_conf) = (overlay.file("list.json"), overlay.file("resolv.conf"));
     std::fs::write(&resolv_conf, format!("nameserver {ROUTER}\n"))?;
-    let flags = [format!("-containers-file={}", list.display()), format!("-names-resolv-conf={}", resolv_conf.display())];
+    let flags = [
+        format!("-containers-file={}", list.display()),
+        format!("-names-resolv-conf={}", resolv_conf.display()),
+    ];
     let nodes = [overlay.node(0, &["-names", &flags[0], &flags[1]])?, overlay.node(1, &[])?];
     nodes[0].host.ns.ip("link del docker0")?;
     let pod = Pod::new(overlay.file("flannel"), nodes[0].host)?;
