@@ -43,7 +43,7 @@ fn announce(mut node: Node, value: &LeaseValue) -> Node {
 #[test]
 fn the_annotations_are_flannelds_and_are_read_back() {
     let (v4, v6) = ("10.0.0.1".parse().unwrap(), "fd99::1".parse().unwrap());
-    let vtep = (Some(json!({ "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
+    let vtep = (Some(json!({ "VNI": 1, "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
     let key = (
         Some(json!({ "Port": 51820, "PublicKey": KEY })),
         format!(r#"{{"PublicKey":"{KEY}","Port":51820}}"#),
