@@ -77,7 +77,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         let name = &cluster.members.names[&subnet];
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
             Ok((report, read)) => {
-                drop(answers.fresh.insert(subnet, (NodeReport { hostname: name.clone(), ..report }, read)))
+                answers.fresh.insert(subnet, (NodeReport { hostname: name.clone(), ..report }, read));
             }
             Err(why) => {
                 answers.explained.insert(subnet);

@@ -83,10 +83,10 @@ impl Asked<'_> {
                 Ok(Answer::Unknown) => {
                     why = format!(
                         "overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}"
-                    )
+                    );
                 }
                 Err(ApiError::Status { code: 429, .. }) => {
-                    "the API server is overloaded".clone_into(&mut why)
+                    "the API server is overloaded".clone_into(&mut why);
                 }
                 Err(ApiError::Status { code, message, .. }) if !matches!(code, 401 | 403) => {
                     why = unreached(&message);
