@@ -332,3 +332,14 @@ fn put(key: String, value: String) -> PutRequest {
 fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes minutes: the whole measurement, with the programs of WEFT_BIN_DIR"]
+    fn all_names_of_a_large_cluster_are_known() -> Result<()> {
+        run(&NamesArgs { hosts: 500, containers: 20, rounds: 9 })?.print()
+    }
+}

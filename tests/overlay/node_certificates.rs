@@ -65,9 +65,9 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     let mut list = Writer::new(&certs.join("list.json"))?;
     list.write(&List::default())?;
 
-    // The first host has its subnet from before it was limited.
+    // The first host has its subnet from before it was limited, and before it had names.
     let [unlimited, a, b] = ["overlay", "a", "b"].map(|name| flags(certs, name));
-    let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str))?;
+    let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str)[..4])?;
     let before = first.env.bip.clone();
     first.stop()?;
     first.start_with(&a.each_ref().map(String::as_str))?;
