@@ -107,41 +107,47 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
     let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
     for entry in entries.iter().filter(|entry| entry.is_stranded()) {
         if project(entry).is_none_or(|project| !joined.contains(&(entry.host.subnet, project))) {
-            let group = (entry.host.subnet, project(entry), entry.container.runtime);
+            let group = (entry.host.subnet, project(entry), cure(entry.container, is_managed));
             groups.entry(group).or_insert((entry.host, Vec::new())).1.push(entry.name());
         }
     }
-    let line = |((_, project, runtime), (host, names)): ((_, Option<&str>, _), (_, Vec<&str>))| {
+    let line = |((_, project, cure), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
         let (who, them) = match project {
             Some(project) => (format!("the Compose project {project} is"), "it"),
             None if names.len() == 1 => (format!("{} is", names[0]), "it"),
             None => (format!("{} are", several(names)), "them"),
         };
-        let cure = cure(project.is_some(), runtime, is_managed);
         (format!("{who} outside the overlay, so other hosts cannot reach {them}: {cure}"), host)
     };
     groups.into_iter().map(line).collect()
 }
 
-/// Hosts that were installed by hand have their whole subnet on Docker's default network.
-fn cure(is_compose: bool, runtime: Runtime, is_managed: bool) -> &'static str {
-    match (runtime, is_compose, is_managed) {
-        (Runtime::Cni | Runtime::Other, ..) => {
+/// How to bring a container into the overlay. Hosts that were installed by hand have their whole subnet on Docker's default network.
+fn cure(container: &Container, is_managed: bool) -> &'static str {
+    let is_in = |name: &str| container.networks.iter().any(|network| network.name.as_str() == name);
+    match (container.runtime, container.compose.is_some()) {
+        (Runtime::Cni | Runtime::Other, _) => {
             "make such containers anew, with addresses of the subnet that the host has now"
         }
-        (Runtime::Docker, true, false) => {
+        (Runtime::Docker, _) if is_in("bridge") => {
+            "Docker's default network does not have this host's subnet; `cli health` has the cure below `hosts`"
+        }
+        _ if is_in("weft") => {
+            "the network weft does not have this host's subnet; see `cli network show` there"
+        }
+        (Runtime::Docker, true) if !is_managed => {
             "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (docs/names.md)"
         }
-        (Runtime::Docker, false, false) => {
-            "start such containers on Docker's default network, which must have the host's subnet (docs/names.md)"
+        (Runtime::Docker, false) if !is_managed => {
+            "run `docker network connect bridge NAME`, or start without `--network`"
         }
-        (_, true, _) => {
+        (_, true) => {
             "add `networks: {default: {name: weft, external: true}}` to compose.yaml, and run `compose up -d` again"
         }
-        (Runtime::Docker, false, _) => {
+        (Runtime::Docker, false) => {
             "start such containers with `--network weft`, or run `docker network connect weft NAME`"
         }
-        (Runtime::Podman, false, _) => {
+        (Runtime::Podman, false) => {
             "start such containers with `--network weft`, or run `podman network connect weft NAME`"
         }
     }

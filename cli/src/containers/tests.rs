@@ -100,3 +100,12 @@ fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
     assert_eq!(json["containers"][3], wanted);
     assert_eq!(json["containers"][1]["outside_addresses"], json!(["172.18.0.2"]));
 }
+
+#[test]
+fn a_container_in_the_right_network_is_not_told_to_join_it() {
+    for (network, cure) in [("bridge", "default network does not have"), ("weft", "`cli network show`")] {
+        let list = json!({"containers": [container("db", network, Some("172.17.9.2"), Some("shop"))]});
+        let text = text(&Inventory::new(&[lease(1)], vec![published(1, list)], &[host(1)]));
+        assert!(text.contains(cure) && !text.contains("compose.yaml"), "{text}");
+    }
+}
