@@ -28,9 +28,9 @@ struct Signs {
 }
 
 impl Signs {
-    fn new(layout: Layout, bridges: &[&str]) -> Self {
+    fn new(layout: &Layout, bridges: &[&str]) -> Self {
         let bridges = bridges.iter().map(|name| nix::net::if_::if_nametoindex(*name).ok()).collect();
-        Self { layout, process: None, bridges, file: None }
+        Self { layout: *layout, process: None, bridges, file: None }
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn keep(netlink: &Netlink) {
     for look in (0..RETRY).cycle() {
         let retries = look == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
-            let signs = Signs::new(layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
+            let signs = Signs::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
             if layout.settings.network.docker && signs.bridges[0].is_some() {
                 // Going through all processes is not cheap.
                 let search = || (look % 4 == 0).then(docker::process).flatten();
@@ -80,7 +80,7 @@ pub(super) async fn keep(netlink: &Netlink) {
             if layout.settings.network.podman {
                 let signs = Signs {
                     file: fs::read(podman::FILE).ok(),
-                    ..Signs::new(layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
+                    ..Signs::new(&layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
                 };
                 if of_podman.is_due(signs, retries) || retries && podman::lacks_rules().await {
                     of_podman.note("podman", podman::apply(&layout, netlink).await);

@@ -18,8 +18,9 @@ use std::{
     io::{self, Write},
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
+use nix::unistd::geteuid;
 use overlay::{net::netlink::Netlink, slices::Slice};
 
 use self::settings::{Layout, Settings};
@@ -57,6 +58,7 @@ Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
 }
 
 pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
+    ensure!(geteuid().is_root(), "only root sees the runtimes' networks: run it with sudo");
     match command {
         NetworkCommand::Show => return show(&read_layout()?, out).await,
         NetworkCommand::Keep => keeper::keep(&Netlink::open()?).await,
@@ -69,7 +71,7 @@ pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result
 fn read_layout() -> Result<Layout> {
     let text = match fs::read_to_string(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            anyhow::bail!(
+            bail!(
                 "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see docs/compose.md",
                 settings::FILE
             )
