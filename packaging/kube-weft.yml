@@ -1,6 +1,6 @@
 # overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/kubernetes.md.
 #
-# The objects have the names of flannel's, so applying this file replaces flannel node by node, and applying flannel's goes back.
+# The objects have the names of flannel's, so applying this file replaces flannel node by node.
 # Set Network to the cluster's pod network first.
 apiVersion: v1
 kind: Namespace
