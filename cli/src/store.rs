@@ -5,7 +5,7 @@ use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
@@ -78,10 +78,15 @@ pub(crate) fn become_store(words: &[OsString]) -> Result<Infallible> {
 
 /// Runs the program `store`. Returns what it prints; `None` if it has failed, and said why on standard error.
 pub(crate) fn ask_store(words: &[OsString]) -> Result<Option<Vec<u8>>> {
-    let program = program();
-    let done = Command::new(&program).args(words).stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let done = done.with_context(|| cannot_run(&program))?;
+    let done = run_store(words, Stdio::inherit())?;
     Ok(done.status.success().then_some(done.stdout))
+}
+
+/// Runs the program `store` to its end, with this standard error.
+pub(crate) fn run_store(words: &[OsString], errors: Stdio) -> Result<Output> {
+    let program = program();
+    let done = Command::new(&program).args(words).stdin(Stdio::null()).stderr(errors).output();
+    done.with_context(|| cannot_run(&program))
 }
 
 fn program() -> PathBuf {

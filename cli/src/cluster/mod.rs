@@ -31,7 +31,7 @@ use anyhow::Result;
 
 pub(crate) use self::args::ClusterArgs;
 use self::{
-    args::{ClusterCommand, NetworkArgs},
+    args::ClusterCommand,
     authority::Folders,
     commands::{backup, check, down, pack, restore, session::Session, up, upkeep},
     planning::layout::Departure,
@@ -60,14 +60,13 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
 }
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
-    let network = &NetworkArgs::default();
     match command {
-        ClusterCommand::Up(args) => up::run(session, &args.change, &args.network, None).await,
+        ClusterCommand::Up(args) => up::run(session, &args.change, Some(&args.network), None).await,
         ClusterCommand::Replace { change, old } => {
-            up::run(session, change, network, Some(Departure { name: old, is_replaced: true })).await
+            up::run(session, change, None, Some(Departure { name: old, is_replaced: true })).await
         }
         ClusterCommand::Remove { change, name } => {
-            up::run(session, change, network, Some(Departure { name, is_replaced: false })).await
+            up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
         }
         ClusterCommand::Check(_) => check::run(session).await,
         ClusterCommand::Down(args) => down::run(session, &args.consent).await,

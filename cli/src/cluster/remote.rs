@@ -85,13 +85,19 @@ pub(crate) struct BackupSummary {
     /// The keys of the v3 API.
     pub(crate) keys: u64,
     pub(crate) revision: i64,
+    /// The keys and directories of the v2 API.
+    pub(crate) v2_keys: u64,
     /// Its list of hosts, if it has one that can be read.
     pub(crate) roster: Option<Roster>,
 }
 
 impl fmt::Display for BackupSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} v3 keys at revision {}", self.keys, self.revision)
+        write!(f, "{} v3 keys at revision {}", self.keys, self.revision)?;
+        if self.v2_keys > 0 {
+            write!(f, ", {} v2 keys and directories", self.v2_keys)?;
+        }
+        Ok(())
     }
 }
 

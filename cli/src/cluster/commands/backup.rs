@@ -25,6 +25,10 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
         return Ok(session.give_up(&format!(": {} exists. Name another file.", file.display())));
     }
+    let folder =
+        file.and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let cannot_write = || format!("cannot write into {}", folder.display());
+    let directory = File::open(folder).with_context(cannot_write)?;
     let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
     let hosts = survey.present_roster().list();
     let can_ask = |machine: &&Machine| {
@@ -40,9 +44,6 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
         return Ok(Exit::Failure);
     };
     let file = file.map_or_else(|| dated_name(first.inspected.facts.unix_ms), Path::to_owned);
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let cannot_write = || format!("cannot write {}", file.display());
-    let directory = File::open(folder).with_context(cannot_write)?;
     // Only its owner can read it, and it gets its name when it has been checked.
     let part =
         tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;

@@ -15,7 +15,7 @@ use super::{session::Session, survey, up};
 use crate::{
     cluster::{
         apply::{members, steps::Cluster},
-        args::{ChangeArgs, NetworkArgs},
+        args::ChangeArgs,
         planning::{
             checks::Finding,
             journal::{self, Journal},
@@ -67,7 +67,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
         return Ok(exit);
     }
     let is_verified = Box::pin(plan.apply(session)).await?;
-    let rest = Box::pin(up::run(session, args, &NetworkArgs::default(), None)).await;
+    let rest = Box::pin(up::run(session, args, None, None)).await;
     if !plan.journal.is_complete {
         session.screen.print(&format!("Note: {INCOMPLETE}."));
     }
@@ -92,10 +92,6 @@ fn first_host(layout: &Layout) -> Option<&Target> {
 fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
     let all = layout.targets.iter().chain(&layout.departures);
     all.filter(|target| target.host.is_store || target.machine.has_data())
-}
-
-fn old_member_names(layout: &Layout) -> String {
-    old_members(layout).map(|target| target.host.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// The problems that no `--ignore` passes over.
@@ -135,12 +131,13 @@ async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Findin
 
 impl Plan<'_> {
     fn in_words(&self) -> String {
+        let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
         let mut text = format!(
             "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
              {}: a new member with the keys of the backup\n",
             self.file.display(),
             self.backup,
-            old_member_names(self.layout),
+            names.join(", "),
             self.first.host.name
         );
         for entry in journal::lost(self.layout) {
@@ -204,10 +201,6 @@ impl Plan<'_> {
         for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
             first.apply(remote, operation).await.with_context(|| name.clone())?;
         }
-        let stopped = old_member_names(self.layout);
-        cluster
-            .screen
-            .step(&format!("{stopped}: the old member is stopped, and its data is in {}.DATE", files::DATA));
 
         cluster.only_endpoint = Some(local);
         // Hosts of a new cluster have the ids that the first hosts at their addresses had.

@@ -15,7 +15,7 @@ use crate::{
             layout::{Departure, Layout, Status, Wishes},
             names::{self, Scope},
             obstacles,
-            plan::{self, VERSION},
+            plan::{self, Offers, VERSION},
             recognize::is_at,
             target::Target,
         },
@@ -36,13 +36,15 @@ struct Plan {
     authority: Option<Authority>,
 }
 
-/// Does what is missing, and takes a host out of the cluster.
+/// Does what is missing, and takes a host out of the cluster. Only `up` itself has `network` options, and [`Offers`] for all hosts.
 pub(crate) async fn run<R: Remote>(
     session: &Session<'_, R>,
     args: &ChangeArgs,
-    asked: &NetworkArgs,
+    network: Option<&NetworkArgs>,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
+    let nothing = NetworkArgs::default();
+    let asked = network.unwrap_or(&nothing);
     let wishes = Wishes {
         may_add: true,
         departure,
@@ -58,10 +60,11 @@ pub(crate) async fn run<R: Remote>(
     } else {
         Scope::Everywhere
     };
+    let offers = Offers { limits: !session.args.ignores("rights"), scope, to_all: network.is_some() };
     let mut may_restart = true;
     loop {
         let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
-        let mut plan = match plan(session, layout, asked, departure, may_restart, scope).await? {
+        let mut plan = match plan(session, layout, asked, departure, may_restart, offers).await? {
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
         };
@@ -92,11 +95,11 @@ async fn plan<R: Remote>(
     asked: &NetworkArgs,
     departure: Option<Departure<'_>>,
     may_restart: bool,
-    scope: Scope,
+    offers: Offers,
 ) -> Result<Result<Plan, Exit>> {
-    plan::assign_work(&mut layout, !session.args.ignores("rights"), scope);
+    plan::assign_work(&mut layout, offers);
     let mut found = std::mem::take(&mut layout.findings);
-    found.extend(names::postponed(&layout.targets, scope));
+    found.extend(names::postponed(&layout.targets, offers.scope));
     let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
     if !session.has_problems(&mut found) {
         found.extend(unable(&layout, asked));

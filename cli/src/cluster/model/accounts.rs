@@ -176,3 +176,13 @@ fn nodes_of_the_earlier_release_get_limited_rights() {
     assert!(scene.world().roster().unwrap().unrevoked.is_empty());
     scene.assert_works();
 }
+
+#[test]
+fn a_removal_brings_nothing_that_was_declined() {
+    let mut scene = Scene::new(0, 5);
+    scene.expect(0, "up @1 @2 @3 @4 @5 --ignore names --ignore rights", Success, "");
+    let (exit, said) = scene.run(0, "remove web5");
+    assert!(exit == Success && !said.contains("names and the network") && !said.contains("a new key"));
+    scene.expect(0, "up", Success, "web4 may only do what overlayd needs");
+    scene.assert_works();
+}

@@ -31,6 +31,13 @@ pub(crate) enum Scope {
     Everywhere,
 }
 
+impl Scope {
+    /// For a host that is offered nothing new: only what was begun there is finished.
+    pub(crate) fn as_chosen(self, seen: &InspectedHost) -> Self {
+        if self != Self::Nowhere && chosen(seen) == Some(true) { Self::WithoutStops } else { Self::Nowhere }
+    }
+}
+
 /// What is left to do on one host, beside Docker's part. The default is nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Work {

@@ -20,13 +20,23 @@ use crate::{
 /// The release of this program, and of those beside it.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Compares each host with what it should be. `limits` says whether hosts without a member get a node's limited rights, and
-/// `scope` which ones get names.
-pub(crate) fn assign_work(layout: &mut Layout, limits: bool, scope: Scope) {
+/// What hosts get although the cluster works without it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Offers {
+    /// Whether hosts without a member get a node's limited rights.
+    pub(crate) limits: bool,
+    /// Which hosts get names.
+    pub(crate) scope: Scope,
+    /// Otherwise only hosts that join get these: an admin may have declined them for the others.
+    pub(crate) to_all: bool,
+}
+
+/// Compares each host with what it should be.
+pub(crate) fn assign_work(layout: &mut Layout, offers: Offers) {
     layout.targets.append(&mut layout.other_members);
     let of = |target| match layout.status {
         Status::Stopped => to_restart(layout, target),
-        Status::Missing | Status::Working => to_complete(layout, target, limits, scope),
+        Status::Missing | Status::Working => to_complete(layout, target, offers),
     };
     let all: Vec<Work> = layout.targets.iter().map(of).collect();
     for (target, work) in layout.targets.iter_mut().zip(all) {
@@ -76,11 +86,15 @@ pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials,
     !host.is_store && !credentials.is_limited() && is_usual
 }
 
-fn to_complete(layout: &Layout, target: &Target, limits: bool, scope: Scope) -> Work {
+fn to_complete(layout: &Layout, target: &Target, Offers { limits, scope, to_all }: Offers) -> Work {
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
-    let limit = limits && is_unlimited(layout, target) && (can_revoke || !credentials.has("overlay"));
+    // A host that is not finished lists no others.
+    let is_offered = to_all || hosts::readable(machine.facts.weft.file(files::HOSTS)).is_empty();
+    let scope = if is_offered { scope } else { scope.as_chosen(machine) };
+    let limit =
+        limits && is_unlimited(layout, target) && (can_revoke && is_offered || !credentials.has("overlay"));
     let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
     let has_old_keys = if limit {
         !keys.is_empty()

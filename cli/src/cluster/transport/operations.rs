@@ -9,6 +9,7 @@ use crate::{
     cluster::{
         planning::{checks::InspectedHost, names, ports},
         protocol::{
+            checked::last_line,
             files,
             wire::{Request, Working},
         },
@@ -22,11 +23,12 @@ use crate::{
 /// What a single step on a host may take. Installing waits for slow disks.
 pub(crate) const STEP: Duration = Duration::from_secs(120);
 
-/// A member's data gets a name that nothing reads. The unit makes the directory again.
+/// A member's data gets a name that nothing reads, which is printed. The unit makes the directory again.
 const PUT_DATA_ASIDE: &str = "set -e
     systemctl stop store 2>/dev/null || ! systemctl is-active --quiet store
     path=/var/lib/weft/store
-    [ -z \"$(ls -A $path 2>/dev/null)\" ] || mv -T $path $path.$(date +%Y%m%d-%H%M%S)";
+    aside=$path.$(date +%Y%m%d-%H%M%S)
+    [ -z \"$(ls -A $path 2>/dev/null)\" ] || { mv -T $path $aside; echo $aside; }";
 
 /// What it may take to make a member's data from a backup.
 const RESTORE: Duration = Duration::from_secs(1800);
@@ -93,7 +95,7 @@ impl Executor<'_> {
                 }
                 Ok(())
             }
-            Operation::PutDataAside => to.shell(PUT_DATA_ASIDE, STEP).await.map(drop),
+            Operation::PutDataAside => self.put_data_aside(to).await,
             Operation::StageBackup { file, token, bump } => self.stage_backup(to, file, token, bump).await,
             Operation::UseBackup => {
                 // This fails if there is any data.
@@ -130,6 +132,15 @@ impl Executor<'_> {
         }
         // These run that program, and containers do not notice.
         to.shell(&format!("systemctl try-restart {}", names::SERVICES.join(" ")), STEP).await.map(drop)
+    }
+
+    async fn put_data_aside(&self, to: &mut Connection) -> Result<()> {
+        let aside = to.shell(PUT_DATA_ASIDE, STEP).await?;
+        if !aside.is_empty() {
+            let (name, aside) = (&self.host.name, last_line(&aside));
+            self.screen.step(&format!("{name}: the old member is stopped, and its data is in {aside}"));
+        }
+        Ok(())
     }
 
     async fn stage_backup(&self, to: &mut Connection, file: &Path, token: &str, bump: i64) -> Result<()> {

@@ -9,11 +9,12 @@ use std::{
     io::{self, IsTerminal as _, Write as _},
     net::Ipv4Addr,
     path::Path,
+    process::Stdio,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
@@ -113,7 +114,14 @@ fn summary(status: &str) -> Option<BackupSummary> {
     let value =
         status.lines().find_map(|line| BASE64_STANDARD.decode(line.strip_prefix("value")?.trim()).ok());
     let roster = value.and_then(|json| Roster::parse(&String::from_utf8_lossy(&json)).ok());
-    Some(BackupSummary { keys: keys.parse().ok()?, revision: revision.parse().ok()?, roster })
+    let v2 =
+        status.lines().find_map(|line| line.strip_prefix("v2 API")?.split_whitespace().next()?.parse().ok());
+    Some(BackupSummary {
+        keys: keys.parse().ok()?,
+        v2_keys: v2.unwrap_or(0),
+        revision: revision.parse().ok()?,
+        roster,
+    })
 }
 
 impl Remote for OverSsh<'_> {
@@ -223,9 +231,17 @@ impl Remote for OverSsh<'_> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
         let key = format!("--key={}", hosts::KEY);
-        let status = crate::store::ask_store(&["status".into(), key.into(), "--".into(), file.into()])?;
-        let status = status.with_context(|| format!("{name} is damaged, or not a backup"))?;
-        summary(&String::from_utf8_lossy(&status))
+        let done = crate::store::run_store(
+            &["status".into(), key.into(), "--".into(), file.into()],
+            Stdio::piped(),
+        )?;
+        if !done.status.success() {
+            let said = String::from_utf8_lossy(&done.stderr);
+            // What follows is advice about flags that this command does not have.
+            let why = said.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
+            bail!("{name} is damaged, or not a backup ({why})");
+        }
+        summary(&String::from_utf8_lossy(&done.stdout))
             .context("the program `store` is of another release than `cli`")
     }
 
