@@ -54,8 +54,10 @@ pub(crate) async fn run<R: Remote>(
     };
     let scope = if session.args.ignores("names") {
         Scope::Nowhere
-    } else if (args.consent.yes || departure.is_some()) && !args.consent.restart_docker {
-        // Scripts that add or remove a host go on working.
+    } else if departure.is_some() {
+        Scope::NewHosts
+    } else if args.consent.yes && !args.consent.restart_docker {
+        // Scripts that add a host go on working.
         Scope::WithoutStops
     } else {
         Scope::Everywhere

@@ -83,9 +83,7 @@ impl Scene {
     fn step(&mut self, admin: usize, command: &mut Command) -> Option<Exit> {
         let (lines, exit) = command.step();
         for line in lines {
-            if !line.contains("there is no Docker") {
-                self.log.push(format!("{admin}  {line}"));
-            }
+            self.log.push(format!("{admin}  {line}"));
             self.assert_true(&line, command);
         }
         if let Some(exit) = exit {

@@ -298,7 +298,11 @@ impl World {
             has_other_runtime: false,
             free: 10 << 30,
             addresses: vec![Address { ip: *address, network, interface: "eth0".to_owned() }],
-            names: Names { is_served: disk.names.is_served && disk.overlayd.is_some(), ..disk.names.clone() },
+            names: Names {
+                is_served: disk.names.is_served && disk.overlayd.is_some(),
+                has_netavark: true,
+                ..disk.names.clone()
+            },
             weft,
             ..Facts::default()
         }

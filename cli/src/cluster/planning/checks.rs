@@ -268,7 +268,7 @@ fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
         None if !has_other_runtime && seen.facts.names.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![note(
-                "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For containerd or podman, run \
+                "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For names, and for containerd or podman, run \
                  `cli cluster up` again then",
             )];
         }
@@ -504,7 +504,7 @@ mod tests {
         let (one, mut a) = (host("web1", 1), seen("web1", &[]));
         a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
         assert_eq!(hosts(&[(&one, &a)]), []);
-        a.facts.weft.version = Some("cli 0.1.0".to_owned());
+        (a.facts.weft.version, a.facts.weft.has_names) = (Some("cli 0.1.0".to_owned()), true);
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
         let found = words(&hosts(&[(&one, &a)])).concat();
         assert!(

@@ -26,6 +26,8 @@ pub(crate) const SERVICES: [&str; 2] = [READER, network::UNIT];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     Nowhere,
+    /// Like the next, but hosts of the cluster that were never given names stay as they are.
+    NewHosts,
     /// No container is stopped only for this. Such a host still publishes its containers.
     WithoutStops,
     Everywhere,
@@ -51,7 +53,12 @@ pub(crate) struct Work {
 
 impl Work {
     pub(crate) fn new(seen: &InspectedHost, scope: Scope) -> Self {
-        if scope == Scope::Nowhere || !is_supported(seen) {
+        let is_left_out = match scope {
+            Scope::Nowhere => true,
+            Scope::NewHosts => seen.file(files::HOSTS).is_some() && chosen(seen).is_none(),
+            Scope::WithoutStops | Scope::Everywhere => false,
+        };
+        if is_left_out || !has_runtime(seen) || !is_supported(seen) {
             return Self::default();
         }
         let settings = wanted(seen).filter(|wanted| Some(*wanted) != present(seen));
@@ -84,6 +91,11 @@ impl Work {
             (false, _) => "the network weft",
         }
     }
+}
+
+/// A host that only has a member of the store gets no DNS server, and no further services of root's.
+fn has_runtime(seen: &InspectedHost) -> bool {
+    seen.facts.docker.is_some() || seen.facts.has_other_runtime || seen.facts.names.has_netavark
 }
 
 fn is_supported(seen: &InspectedHost) -> bool {
@@ -133,8 +145,7 @@ fn runtimes(seen: &InspectedHost) -> Result<Runtimes, Option<String>> {
                 "containerd has the host's whole subnet, so podman gets no network weft".to_owned()
             }));
         }
-        // A Docker that is installed later finds its slice.
-        None => Runtimes { docker: !podman, podman },
+        None => Runtimes { docker: false, podman },
     };
     match Layout::new(Settings { network: runtimes, ..Settings::default() }, subnet_env) {
         Err(error) if dockerd::gateway(subnet_env).is_some() => Err(Some(error.to_string())),
@@ -163,6 +174,9 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
 
 /// What keeps a host from names or from the network.
 pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
+    if !has_runtime(seen) {
+        return Vec::new();
+    }
     if !is_supported(seen) {
         return vec!["its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`".to_owned()];
     }
@@ -284,7 +298,7 @@ mod tests {
         let work = Work::new(&seen, Scope::WithoutStops);
         assert_eq!(work, Work { serve: true, start: vec![READER], settings: None });
         assert!(is_postponed(&seen, Scope::WithoutStops));
-        assert!(!Work::new(&seen, Scope::Nowhere).is_due());
+        assert!(!Work::new(&seen, Scope::Nowhere).is_due() && !Work::new(&seen, Scope::NewHosts).is_due());
         seen.facts.docker.as_mut().unwrap().containers.clear();
         assert!(Work::new(&seen, Scope::WithoutStops).settings.is_some());
         seen.facts.weft.has_names = false;
@@ -322,6 +336,7 @@ mod tests {
         assert_eq!(settings(&seen), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
         seen.facts.docker = None;
         assert_eq!(settings(&seen), "WEFT_NETWORK=podman WEFT_NAMES=podman");
+        assert!(!Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(), "no runtime");
         seen.facts.has_other_runtime = true;
         assert_eq!((settings(&seen).as_str(), notes(&seen).len()), ("", 1));
     }
