@@ -45,7 +45,9 @@ pub(super) fn find(address: SocketAddr, transport: Transport) -> String {
     let name = all.find(is_in_the_way).and_then(|socket| match of_inode(socket.inode.into()) {
         process @ SocketHolder::Process { .. } => Some(process.to_string()),
         SocketHolder::Kernel | SocketHolder::Unknown => {
-            cgroup_name(Path::new("/sys/fs/cgroup"), socket.cgroup?, DEEPEST)
+            // Beside cgroups of version 1, whose inodes mean nothing here, those of version 2 have a folder of their own.
+            let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new).into_iter().find(|it| it.exists())?;
+            cgroup_name(root, socket.cgroup?, DEEPEST)
         }
     });
     name.map_or_else(

@@ -232,6 +232,10 @@ impl Publisher {
             self.stored = None;
             return false;
         }
+        // A member of an earlier release refuses a node's renewal too, in words that would mislead.
+        if error.is_permission_denied() {
+            (self.lease, self.stored) = (None, None);
+        }
         true
     }
 
