@@ -257,7 +257,7 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
     };
     let [ours, dockers] =
         thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
-    let remote = name(args.hosts / 2, 0);
+    let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay::names::ZONE);
     let mut ways = [
         ("an answer of overlayd, µs", &ours, remote.as_str()),
         ("an answer of Docker's DNS for a container of its own, µs", &dockers, "asker"),

@@ -186,6 +186,8 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
         private.ip(step)?;
     }
     resolvers.wait_for(&private, "wiki", &"192.0.2.1")?;
+    resolvers.wait_for(&private, "shop-db-1.weft.internal", &b.address(3))?;
+    resolvers.wait_for(&private, "shop-db-1", &"unknown")?;
     let refusal = a.client(&fabric.hosts[B].ns, SOON)?.lookup("db.shop");
     ensure!(refusal.as_ref().is_err_and(|error| error.to_string().contains("Refused")), "{refusal:?}");
 

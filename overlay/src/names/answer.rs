@@ -7,6 +7,8 @@
 //! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
 //! | a reversed address | its container's name | forwarded |
 //!
+//! Containers outside the overlay get only the zone and reversed addresses.
+//!
 //! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records.
 
 use std::net::IpAddr;
@@ -30,6 +32,8 @@ pub struct Fallback {
     if_unknown: Option<Vec<u8>>,
     /// If all of them fail or are silent.
     if_failed: Vec<u8>,
+    /// Whether the client is probably on its way to a container's name, through the search domains.
+    pub is_search: bool,
 }
 
 impl Fallback {
@@ -45,48 +49,48 @@ impl Fallback {
 
 /// What to do about a query from the address `client`. `search` are the host's search domains, which its containers have too.
 pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
-    let forward = |if_failed| {
-        Decision::Forward(Fallback { if_unknown: None, if_failed: query.reply_with_code(if_failed) })
-    };
+    let fallback =
+        |code| Fallback { if_unknown: None, if_failed: query.reply_with_code(code), is_search: false };
     let name = query.name.as_str();
     let in_zone = below(name, ZONE);
     if name == ZONE || in_zone.is_some() && !query.is_internet() {
         return Decision::Reply(query.reply_with_code(RCODE::NoError));
     }
     if !query.is_internet() {
-        return forward(RCODE::ServerFailure);
+        return Decision::Forward(fallback(RCODE::ServerFailure));
     }
     if let Some(container) = query.reversed_address().and_then(|address| table.name_of(address)) {
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
     let is_one_word = !name.contains('.');
-    if let Some(found) = table.lookup(in_zone.unwrap_or(name), client) {
+    // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
+    let short = |name| table.lookup(name, client).filter(|_| table.is_in_overlay(client));
+    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_one_word || found.is_service {
             return Decision::Reply(reply);
         }
-        return Decision::Forward(Fallback { if_unknown: Some(reply.clone()), if_failed: reply });
+        return Decision::Forward(Fallback { if_unknown: Some(reply), ..fallback(RCODE::ServerFailure) });
     }
     let absent = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
     if in_zone.is_some() {
         return Decision::Reply(query.reply_with_code(absent));
     }
     // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
-    let is_searching =
-        search.iter().filter_map(|domain| below(name, domain)).any(|it| table.lookup(it, client).is_some());
+    if search.iter().filter_map(|domain| below(name, domain)).any(|name| short(name).is_some()) {
+        return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
+    }
     // systemd-resolved fails for any single word, where a name server would not know it.
     let is_stopped = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA));
-    forward(match (is_searching, is_stopped) {
-        (true, _) => RCODE::NameError,
-        (false, true) => absent,
-        (false, false) => RCODE::ServerFailure,
-    })
+    Decision::Forward(fallback(if is_stopped { absent } else { RCODE::ServerFailure }))
 }
 
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.
 pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
-    let name = below(&query.name, ZONE).unwrap_or(&query.name);
-    !name.contains('.') && table.depends_on_unknown_client(name, client)
+    let in_zone = below(&query.name, ZONE);
+    let name = in_zone.unwrap_or(&query.name);
+    let matters = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
+    matters && table.depends_on_unknown_client(name, client)
 }
 
 /// What `name` has before `domain`.

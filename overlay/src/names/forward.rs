@@ -20,6 +20,7 @@ use tracing::debug;
 
 use super::message::{Query, Transport, code};
 use crate::mutex::lock;
+use crate::repeated_warning::log_only;
 use crate::types::Family;
 
 /// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.
@@ -28,6 +29,8 @@ const DEADLINE: Duration = Duration::from_millis(3500);
 const HEAD_START: Duration = Duration::from_millis(1500);
 /// The same for one that was silent the last time. It is still asked first, because only it may know a VPN's names.
 const SHORT_HEAD_START: Duration = Duration::from_millis(200);
+/// More than those for A and AAAA of one name, whose own servers may be at fault.
+const OUTAGE_TIMEOUTS: u32 = 3;
 const ID_BYTES: usize = 2;
 
 /// A query without its ID.
@@ -41,6 +44,8 @@ struct State {
     /// Each channel is closed after its reply, or without one.
     pending: BTreeMap<Question, watch::Receiver<Option<Vec<u8>>>>,
     silent: BTreeSet<SocketAddr>,
+    /// How many queries have timed out since the last reply of any server.
+    timeouts: u32,
 }
 
 /// Ends a question's time among the pending ones, also when its task is cancelled.
@@ -62,13 +67,33 @@ impl Forwarder {
             self.state().pending.entry(question.clone()).or_insert_with(|| receiver.clone()).clone();
         if shared.same_channel(&receiver) {
             let _pending = Pending(self, question);
-            sender.send_replace(timeout(DEADLINE, self.ask_in_turn(query, servers)).await.ok().flatten());
+            let outcome = timeout(DEADLINE, self.ask_in_turn(query, servers)).await;
+            if outcome.is_err() {
+                self.count_timeout(servers);
+            }
+            sender.send_replace(outcome.ok().flatten());
         } else {
             let _ = shared.changed().await;
         }
         let mut reply = shared.borrow().clone()?;
         reply[..ID_BYTES].copy_from_slice(id);
         Some(reply)
+    }
+
+    /// Whether all name servers seem to be silent.
+    pub(super) fn is_outage(&self) -> bool {
+        self.state().timeouts >= OUTAGE_TIMEOUTS
+    }
+
+    fn count_timeout(&self, servers: &[SocketAddr]) {
+        let mut state = self.state();
+        state.timeouts = state.timeouts.saturating_add(1);
+        drop(state);
+        if self.is_outage() {
+            log_only(&format!(
+                "containers cannot look up names of the outside, because the name servers {servers:?} do not answer"
+            ));
+        }
     }
 
     async fn ask_in_turn(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
@@ -83,6 +108,9 @@ impl Forwarder {
                 outcome = asked.next() => {
                     let (server, outcome) = outcome?;
                     self.state().silent.remove(&server);
+                    if outcome.is_ok() {
+                        self.state().timeouts = 0;
+                    }
                     match outcome {
                         Ok(reply) if !is_failure(&reply) => return Some(reply),
                         Ok(reply) => debug!("the name server {server} answers {:?}", code(&reply)),

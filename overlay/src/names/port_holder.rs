@@ -46,7 +46,10 @@ pub(super) fn find(address: SocketAddr, transport: Transport) -> String {
         process @ SocketHolder::Process { .. } => Some(process.to_string()),
         SocketHolder::Kernel | SocketHolder::Unknown => {
             // Beside cgroups of version 1, whose inodes mean nothing here, those of version 2 have a folder of their own.
-            let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new).into_iter().find(|it| it.exists())?;
+            let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"]
+                .map(Path::new)
+                .into_iter()
+                .find(|it| it.exists())?;
             cgroup_name(root, socket.cgroup?, DEEPEST)
         }
     });

@@ -27,6 +27,8 @@ const CONNECTIONS: (usize, usize) = (128, 32);
 const STRANGERS: (usize, usize) = (64, 16);
 /// How long a query waits for the list to have its client.
 const LIST_PATIENCE: Duration = Duration::from_secs(1);
+/// How long silent name servers may hold up a client that tries the search domains before a container's name.
+const SEARCH_PATIENCE: Duration = Duration::from_millis(200);
 /// How long a connection may take to bring a query or to take a reply.
 const IDLE: Duration = Duration::from_secs(10);
 /// No query is longer, even with padding and a signature.
@@ -174,6 +176,8 @@ impl Server {
             return query.reply_with_code(RCODE::ServerFailure);
         }
         let servers = self.resolvers.borrow().servers.clone();
-        fallback.choose(self.forwarder.forward(query, &servers).await)
+        let patience =
+            if fallback.is_search && self.forwarder.is_outage() { SEARCH_PATIENCE } else { Duration::MAX };
+        fallback.choose(timeout(patience, self.forwarder.forward(query, &servers)).await.ok().flatten())
     }
 }

@@ -9,19 +9,24 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::records::{self, Change, Records};
-use crate::containers::{Compose, Container, Name, NameKind};
+use crate::containers::{Compose, Container, Name, NameKind, Text};
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
 /// Top-level domains that a Compose project of the same name does not hide: `github` in the project `com` would be `github.com` for all.
 const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
 
+/// How many services that are gone are remembered for one container.
+const MOST_FORMER_SERVICES: usize = 256;
+
 #[derive(Debug, Default)]
 pub struct Table {
     /// This host's subnets.
     own: Vec<Subnet>,
-    /// This host's containers by their addresses, also those outside the overlay, with their Compose projects.
-    projects: BTreeMap<IpAddr, Option<Name>>,
+    /// This host's containers by their IDs, also those outside the overlay.
+    clients: BTreeMap<Text, LocalClient>,
+    /// Their IDs by their addresses.
+    ids: BTreeMap<IpAddr, Text>,
     local: Index,
     /// All that the store has, this host's too.
     records: Records,
@@ -31,6 +36,15 @@ pub struct Table {
     is_complete: bool,
     /// Counts the changes of records and peers.
     version: u64,
+}
+
+/// A container of this host, as far as it decides what a name means.
+#[derive(Debug)]
+struct LocalClient {
+    compose: Option<Compose>,
+    is_in_overlay: bool,
+    /// The services of its project that have lost a container while it ran.
+    former_services: BTreeSet<Name>,
 }
 
 /// The addresses of a name.
@@ -107,11 +121,34 @@ impl Table {
     /// Replaces this host's subnets and containers.
     pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
         (self.own, self.local) = (subnets.to_vec(), Index::default());
-        self.projects.clear();
+        let mut before = std::mem::take(&mut self.clients);
+        self.ids.clear();
         for container in containers {
             self.local.add(container.id.as_str(), container, subnets);
-            let project = container.compose.as_ref().and_then(Compose::project_name);
-            self.projects.extend(container.addresses().map(|address| (address, project.clone())));
+            let client = LocalClient {
+                compose: container.compose.clone(),
+                is_in_overlay: container.addresses().any(|address| self.is_own(address)),
+                former_services: before
+                    .remove(&container.id)
+                    .map(|it| it.former_services)
+                    .unwrap_or_default(),
+            };
+            self.clients.insert(container.id.clone(), client);
+            self.ids.extend(container.addresses().map(|address| (address, container.id.clone())));
+        }
+        for gone in before.into_values().filter_map(|client| client.compose) {
+            self.remember(&gone);
+        }
+    }
+
+    /// Notes for the containers of its project that there was such a service.
+    fn remember(&mut self, gone: &Compose) {
+        let Some(service) = gone.service_name() else { return };
+        for client in self.clients.values_mut() {
+            let is_in_project = client.compose.as_ref().is_some_and(|own| own.project == gone.project);
+            if is_in_project && client.former_services.len() < MOST_FORMER_SERVICES {
+                client.former_services.insert(service.clone());
+            }
         }
     }
 
@@ -134,6 +171,9 @@ impl Table {
         self.version += 1;
         if let Some((_, old)) = self.records.remove(&key).and_then(|old| records::container(&key, &old)) {
             self.remote.remove(&key, &old);
+            if let Some(compose) = &old.compose {
+                self.remember(compose);
+            }
         }
         let Some(value) = value else { return };
         if let Some((lease, container)) = records::container(&key, &value) {
@@ -165,18 +205,37 @@ impl Table {
         self.own.iter().any(|subnet| subnet.contains(address))
     }
 
-    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all.
-    pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
-        let project = self.projects.get(&client).and_then(Option::as_ref);
-        let in_project = project.and_then(|project| self.find(&format!("{name}.{project}")));
-        in_project.filter(|found| found.is_service || !name.contains('.')).or_else(|| self.find(name))
+    /// Whether this is the host, or a container with an address in the overlay.
+    pub fn is_in_overlay(&self, client: IpAddr) -> bool {
+        self.is_own(client) || self.client(client).is_some_and(|client| client.is_in_overlay)
     }
 
-    /// Whether `client` may be a container that has only just started, to which `name` will mean a service of its project.
+    fn client(&self, address: IpAddr) -> Option<&LocalClient> {
+        self.clients.get(self.ids.get(&address)?)
+    }
+
+    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
+    /// that service is down it means nothing, lest the client log in to another application's database.
+    pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
+        let client = self.client(client);
+        let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
+            return self.find(name);
+        };
+        let service = format!("{name}.{project}");
+        let was_service = client.is_some_and(|client| client.former_services.contains(service.as_str()));
+        let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
+        if in_project.is_some() || was_service { in_project } else { self.find(name) }
+    }
+
+    /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
+    /// or by an address in the overlay beside the one that it asks from.
     pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
         let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
-        if is_host || !self.is_own(client) || self.projects.contains_key(&client) {
+        if is_host || self.ids.contains_key(&client) {
             return false;
+        }
+        if !self.is_own(client) && self.find(name).is_some() {
+            return true;
         }
         // The slash follows the dot.
         let (from, to) = (format!("{name}."), format!("{name}/"));

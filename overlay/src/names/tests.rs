@@ -151,10 +151,39 @@ fn a_service_is_that_of_the_clients_project() {
         ("10.1.1.5", "solo", false),
         ("10.1.1.4", "db", false),
         (HOST, "db", false),
-        ("172.18.0.2", "db", false),
+        ("172.18.0.2", "db", true),
+        ("172.18.0.2", "example.org", false),
     ] {
         assert_eq!(is_early(&query(name, TYPE::A), ip(client), &table), expected, "{client} {name}");
     }
+}
+
+#[test]
+fn a_service_that_is_down_does_not_lead_to_a_stranger() {
+    let (web, stranger) = (
+        replica("shop", "web", 1, "10.1.1.2"),
+        vec![container("db", &["10.1.3.9"]), container("mq", &["10.1.3.8"])],
+    );
+    let local = [web.clone(), replica("shop", "mq", 1, "10.1.1.3")];
+    let mut table =
+        table(&local, vec![(2, vec![replica("shop", "db", 1, "10.1.2.2")]), (3, stranger.clone())]);
+    table.set_records(&published(3, stranger));
+    table.set_local(&[lease(1).subnet], &local[..1]);
+    for name in ["db", "mq"] {
+        assert_eq!(a(&table, "10.1.1.2", name), "forwarded: NameError");
+    }
+    // The project was changed, and its containers were made anew.
+    table.set_local(&[lease(1).subnet], &[Container { id: container("new", &[]).id, ..web }]);
+    assert_eq!(a(&table, "10.1.1.2", "db"), "10.1.3.9");
+}
+
+#[test]
+fn containers_outside_the_overlay_get_only_the_zone() {
+    let local = [container("private", &["172.18.0.2"]), container("both", &["172.18.0.3", "10.1.1.3"])];
+    let table = table(&local, vec![(2, vec![container("db", &["10.1.2.2"])])]);
+    assert_eq!(a(&table, "172.18.0.2", "db"), "forwarded: NameError");
+    assert_eq!(a(&table, "172.18.0.2", "db.weft.internal"), "10.1.2.2");
+    assert_eq!(a(&table, "172.18.0.3", "db"), "10.1.2.2");
 }
 
 #[test]
@@ -179,6 +208,7 @@ fn no_container_hides_a_site_of_the_outside() {
     );
     for (name, address) in [("example.org", "10.1.2.2"), ("example.com", "10.1.2.3")] {
         assert_eq!(told(&table, HOST, name, TYPE::A, Some(RCODE::NoError)), "forwarded: NoError");
+        assert_eq!(told(&table, HOST, name, TYPE::A, None), "forwarded: ServerFailure");
         assert_eq!(a(&table, HOST, name), format!("forwarded: {address}"));
         assert_eq!(a(&table, HOST, &format!("{name}.weft.internal")), address);
     }
