@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use overlay::containers::{Container, MOST_CONTAINERS, Name, Runtime, UNIT};
+use overlay::names::ZONE;
 use serde::Serialize;
 
-use super::inventory::{Entry, Host, Inventory};
+use super::inventory::{Entry, Host, Inventory, is_in};
+use super::shadowed::shadowed;
 use crate::health::section::{count, print_section, several};
 
 /// How many problems are printed at most, and how many notes. The JSON has all.
@@ -29,12 +31,12 @@ impl Findings {
         let lists = inventory.hosts.iter().flat_map(|host| {
             of_list(host, inventory.is_managed).into_iter().map(move |problem| (problem, host))
         });
+        let nameless = with_hosts(entries.iter().filter_map(nameless));
         Self {
             in_overlay,
             outside: entries.len() - in_overlay,
             problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
-            notes: [names_of_several_hosts(&entries), with_hosts(entries.iter().filter_map(nameless))]
-                .concat(),
+            notes: [with_hosts(shadowed(&entries)), names_of_several_hosts(&entries), nameless].concat(),
         }
     }
 
@@ -104,10 +106,14 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
         |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
     let inside = entries.iter().filter(|entry| entry.inside.is_some());
     let joined: BTreeSet<_> = inside.filter_map(|entry| Some((entry.host.subnet, project(entry)?))).collect();
+    let in_weft =
+        entries.iter().filter(|entry| entry.inside.as_ref().is_some_and(|inside| is_in(inside, "weft")));
+    let with_weft: BTreeSet<_> = in_weft.map(|entry| entry.host.subnet).collect();
     let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
     for entry in entries.iter().filter(|entry| entry.is_stranded()) {
         if project(entry).is_none_or(|project| !joined.contains(&(entry.host.subnet, project))) {
-            let group = (entry.host.subnet, project(entry), cure(entry.container, is_managed));
+            let has_weft = is_managed || with_weft.contains(&entry.host.subnet);
+            let group = (entry.host.subnet, project(entry), cure(entry.container, has_weft));
             groups.entry(group).or_insert((entry.host, Vec::new())).1.push(entry.name());
         }
     }
@@ -122,23 +128,22 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
     groups.into_iter().map(line).collect()
 }
 
-/// How to bring a container into the overlay. Hosts that were installed by hand have their whole subnet on Docker's default network.
-fn cure(container: &Container, is_managed: bool) -> &'static str {
-    let is_in = |name: &str| container.networks.iter().any(|network| network.name.as_str() == name);
+/// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.
+fn cure(container: &Container, has_weft: bool) -> &'static str {
     match (container.runtime, container.compose.is_some()) {
         (Runtime::Cni | Runtime::Other, _) => {
             "make such containers anew, with addresses of the subnet that the host has now"
         }
-        (Runtime::Docker, _) if is_in("bridge") => {
+        (Runtime::Docker, _) if is_in(container, "bridge") => {
             "Docker's default network does not have this host's subnet; `cli health` has the cure below `hosts`"
         }
-        _ if is_in("weft") => {
+        _ if is_in(container, "weft") => {
             "the network weft does not have this host's subnet; see `cli network show` there"
         }
-        (Runtime::Docker, true) if !is_managed => {
+        (Runtime::Docker, true) if !has_weft => {
             "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (docs/names.md)"
         }
-        (Runtime::Docker, false) if !is_managed => {
+        (Runtime::Docker, false) if !has_weft => {
             "run `docker network connect bridge NAME`, or start without `--network`"
         }
         (_, true) => {
@@ -166,9 +171,9 @@ fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
         common.entry(hosts).or_default().push(name.as_str());
     }
     let line = |(hosts, names): (&BTreeSet<&str>, Vec<&str>)| {
-        let (what, leads) = if names.len() == 1 { ("name", "leads") } else { ("names", "lead") };
+        let (what, each) = if let [name] = names[..] { ("name", name) } else { ("names", "NAME") };
         let (hosts, names) = (several(hosts.iter().copied()), several(names));
-        format!("{hosts} use the {what} {names}, which {leads} to the containers of each of these hosts")
+        format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
     };
     common.into_iter().map(line).collect()
 }

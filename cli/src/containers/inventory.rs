@@ -105,3 +105,7 @@ impl<'a> Entry<'a> {
         self.inside.is_none() && self.container.addresses().next().is_some()
     }
 }
+
+pub(super) fn is_in(container: &Container, network: &str) -> bool {
+    container.networks.iter().any(|one| one.name.as_str() == network)
+}

@@ -1,10 +1,11 @@
 //! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
 //!
 //! This file reads the store. [`inventory`] puts lists and leases together, [`findings`] says what is missing or surprising, also
-//! for `cli health`, and [`show`] prints.
+//! for `cli health`, [`shadowed`] finds names that lead astray, and [`show`] prints.
 
 pub(crate) mod findings;
 mod inventory;
+mod shadowed;
 mod show;
 #[cfg(test)]
 mod tests;

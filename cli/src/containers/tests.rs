@@ -72,16 +72,20 @@ weft-containers.service` there
 network connect weft NAME`
   web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: add `networks: {default: {name: weft, \
 external: true}}` to compose.yaml, and run `compose up -d` again
-  note: web1 and web2 use the name cache, which leads to the containers of each of these hosts
+  note: web1 and web2 use the name cache: cache.weft.internal leads to the containers of all of them
   note: web2: the container 0123456789ab goes by its ID, because its name is none in DNS: it is empty, or has an empty part between dots
 ";
     assert_eq!(text(&inventory(&[host(4)])), wanted);
 }
 
 #[test]
-fn hosts_installed_by_hand_are_not_sent_to_a_network_that_they_do_not_have() {
+fn hosts_installed_by_hand_are_sent_to_the_network_weft_only_if_they_have_it() {
     let text = text(&inventory(&[]));
-    assert!(text.contains("`network_mode: bridge`") && text.contains("192.168.31.4: no list"), "{text}");
+    assert!(
+        text.contains("{name: weft, external: true}") && text.contains("`docker network connect bridge"),
+        "{text}"
+    );
+    assert!(text.contains("192.168.31.4: no list"), "{text}");
     assert!(!text.contains("--network weft") && !text.contains("cli cluster"), "{text}");
 }
 
@@ -108,4 +112,28 @@ fn a_container_in_the_right_network_is_not_told_to_join_it() {
         let text = text(&Inventory::new(&[lease(1)], vec![published(1, list)], &[host(1)]));
         assert!(text.contains(cure) && !text.contains("compose.yaml"), "{text}");
     }
+}
+
+#[test]
+fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
+    let service = |name: &str, address: &str, project: &str, service: &str| {
+        let mut container = container(name, "weft", Some(address), Some(project));
+        container["compose"]["service"] = json!(service);
+        container
+    };
+    let first = json!({"containers": [
+        service("shop-pg-1", "172.17.1.130", "shop", "pg"),
+        container("db", "bridge", Some("172.17.1.2"), None),
+    ]});
+    let second = json!({"containers": [
+        service("shop-db-1", "172.17.2.130", "shop", "db"),
+        service("shop-worker-1", "172.17.2.131", "shop", "worker"),
+        service("blog-pg-1", "172.17.2.132", "blog", "pg"),
+    ]});
+    let inventory = Inventory::new(&[1, 2].map(lease), vec![published(1, first), published(2, second)], &[]);
+    let wanted = [
+        "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name",
+        "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service",
+    ];
+    assert_eq!(super::Findings::of(&inventory).notes, wanted);
 }
