@@ -241,7 +241,8 @@ impl LeaseBench<'_> {
 /// Checks that the device has a neighbour for each route, and an FDB entry if it is a VXLAN device.
 pub(crate) fn is_complete(host: &Host, count: u32) -> Result<()> {
     let lines = |text: &str| text.lines().count();
-    let routes = lines(&host.ns.ip("-4 route show dev flannel.1")?);
+    // Not the route that keeps the whole network free.
+    let routes = host.ns.ip("-4 route show dev flannel.1")?.matches("/24 ").count();
     let neighbours = lines(&host.ns.ip("-4 neigh show dev flannel.1 nud permanent")?);
     let fdb = lines(host.ns.run("bridge", "fdb show dev flannel.1")?.ok()?);
     let is_vxlan = host.ns.ip("-d link show flannel.1")?.contains("vxlan");

@@ -3,7 +3,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -70,8 +69,8 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
         json!({"status": {"conditions": [{"type": "Ready", "status": "True", "reason": "Updated"}]}});
     let update = |n| ("PATCH", format!("/api/v1/nodes/node-{n}/status"), status.clone());
     let updates = args.updates.min(args.count);
-    let (idle, _) = netlink_requests(&api, &daemon, || Ok(()))?;
-    let (busy, took) = netlink_requests(&api, &daemon, || api.request_all((0..updates).map(update)))?;
+    let (idle, _) = netlink_requests(&pod, &daemon, || Ok(()))?;
+    let (busy, took) = netlink_requests(&pod, &daemon, || api.request_all((0..updates).map(update)))?;
 
     let lowest = |all: &[f64]| all.iter().copied().fold(f64::INFINITY, f64::min);
     let rows = [
@@ -118,13 +117,14 @@ fn start(pod: &Pod<'_>, count: u32) -> Result<(Process, f64)> {
 /// How many netlink requests the daemon sends in a [`WINDOW`] that begins with `work`, and how long that took. The window begins just
 /// after a comparison with the kernel, so that each has as many of these.
 fn netlink_requests(
-    api: &ApiServer<'_>,
+    pod: &Pod<'_>,
     daemon: &Process,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<(usize, Duration)> {
-    let log = api.file("strace.log");
+    let log = pod.dir.join("strace.log");
     std::fs::write(&log, "")?;
-    let mut command = Command::new(programs::tool("strace")?);
+    // From another namespace it cannot tell the families of netlink apart.
+    let mut command = pod.host.ns.command(programs::tool("strace")?)?;
     command.args(["-f", "-b", "execve", "-e", "trace=sendto,sendmsg", "-p", &daemon.pid().to_string()]);
     let mut strace = Process::spawn("strace", command, &log)?;
     let count =
