@@ -368,6 +368,9 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,
         None => writeln!(out, "v2 API    nothing: it is a snapshot of etcd's")?,
     }
+    for revocation in found.revoked {
+        writeln!(out, "revoked   {revocation}")?;
+    }
     if let Some(value) = found.value {
         writeln!(out, "value     {}", BASE64_STANDARD.encode(value))?;
     }

@@ -4,6 +4,7 @@ use std::{fmt, net::Ipv4Addr, path::Path};
 
 use anyhow::Result;
 use overlay::types::Subnet;
+use pki::identity::Revocation;
 
 use super::{
     planning::{checks::InspectedHost, docker, names, ports::Sent},
@@ -89,6 +90,7 @@ pub(crate) struct BackupSummary {
     pub(crate) v2_keys: u64,
     /// Its list of hosts, if it has one that can be read.
     pub(crate) roster: Option<Roster>,
+    pub(crate) revoked: Vec<Revocation>,
 }
 
 impl fmt::Display for BackupSummary {

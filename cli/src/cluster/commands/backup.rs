@@ -13,6 +13,7 @@ use crate::{
     cluster::{
         planning::{
             checks::Finding,
+            obstacles,
             recognize::{Machine, is_at},
         },
         remote::Remote,
@@ -36,8 +37,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     };
     let mut admins: Vec<&Machine> = survey.machines.iter().filter(can_ask).collect();
     admins.sort_by_key(|machine| !machine.inspected.runs("store"));
-    let found: Vec<Finding> =
+    let mut found: Vec<Finding> =
         survey.failures.iter().map(|(host, why)| Finding::note("login", host, why.as_str())).collect();
+    found.extend(obstacles::other_cluster(&survey));
     session.screen.findings(survey.machines.len(), &found);
     let Some(first) = admins.first() else {
         session.screen.print("There is no backup: no host with a member of the store is reached.");

@@ -13,7 +13,7 @@ use crate::{
         planning::{
             checks::Finding,
             layout::{Layout, Wishes},
-            plan,
+            obstacles, plan,
             recognize::{Machine, is_at},
             target::Target,
         },
@@ -90,7 +90,8 @@ fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
     let text =
         "it would keep its services, keys and data. With --ignore login, the cluster ends on the others";
     let problems = away.iter().map(|host| Finding::problem("login", &host.name, text));
-    layout.findings.iter().filter(matters).cloned().chain(problems).collect()
+    let other = obstacles::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
+    layout.findings.iter().filter(matters).cloned().chain(problems).chain(other).collect()
 }
 
 /// The machines that have something of this cluster, also those that were joining or leaving it.

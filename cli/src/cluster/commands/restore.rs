@@ -57,9 +57,11 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
     found.extend(journal::foreign(&layout, backup.roster.as_ref()));
     session.args.drop_ignored(&mut found);
-    found.extend(impossible(&layout));
+    found.extend(impossible(&layout, &backup.revoked));
     session.screen.findings(layout.survey.machines.len(), &found);
-    let Some(first) = first_host(&layout).filter(|_| !found.iter().any(|finding| finding.is_problem)) else {
+    let Some(first) =
+        first_host(&layout, &backup.revoked).filter(|_| !found.iter().any(|finding| finding.is_problem))
+    else {
         return Ok(session.refuse());
     };
     let plan = Plan { layout: &layout, file, backup, first, journal: Journal::new(&layout) };
@@ -68,6 +70,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     }
     let is_verified = Box::pin(plan.apply(session)).await?;
     let rest = Box::pin(up::run(session, args, None, None)).await;
+    if let Some(warning) = journal::split(&layout) {
+        session.screen.print(&format!("Note: {warning}."));
+    }
     if !plan.journal.is_complete {
         session.screen.print(&format!("Note: {INCOMPLETE}."));
     }
@@ -78,12 +83,13 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     rest.map(|_| Exit::Failure)
 }
 
-/// The host for the first member: one that the operator has named, or that of an earlier attempt.
-fn first_host(layout: &Layout) -> Option<&Target> {
+/// The host for the first member: one that the operator has named, or that of an earlier attempt. Its own member must not refuse it.
+fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Target> {
+    let is_accepted = |target: &&Target| !target.credentials.revocations().any(|one| revoked.contains(&one));
     let is_able = |Target { host, machine, credentials, .. }: &&Target| {
         host.is_store && credentials.has("server") && credentials.has("admin") && !machine.lacks_programs()
     };
-    layout.targets.iter().filter(is_able).min_by_key(|Target { machine, .. }| {
+    layout.targets.iter().filter(is_able).filter(is_accepted).min_by_key(|Target { machine, .. }| {
         (!layout.survey.named.contains(&machine.ssh), machine.file(files::JOURNAL).is_none())
     })
 }
@@ -95,9 +101,15 @@ fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
 }
 
 /// The problems that no `--ignore` passes over.
-fn impossible(layout: &Layout) -> Vec<Finding> {
+fn impossible(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     let mut found = Vec::new();
-    if first_host(layout).is_none() && !layout.survey.machines.is_empty() {
+    if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
+        // The first hosts of a cluster with several members have ids that follow from their addresses.
+        let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
+                    (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and add the others then";
+        found.push(Finding::problem("store", "all hosts", text));
+    }
+    if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
         let text = "no host is reached that has the programs and certificates of a member. If all of those are lost, make a new cluster \
                     first, as docs/recovery.md says";
         found.push(Finding::problem("store", "all hosts", text));
@@ -146,6 +158,9 @@ impl Plan<'_> {
                 text,
                 "  {name}: the cluster forgets it. It never comes back as a member, also if it is found again"
             );
+        }
+        if let Some(warning) = journal::split(self.layout) {
+            let _ = writeln!(text, "  {warning}");
         }
         text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
         if !self.journal.is_complete {
@@ -203,10 +218,7 @@ impl Plan<'_> {
         }
 
         cluster.only_endpoint = Some(local);
-        // Hosts of a new cluster have the ids that the first hosts at their addresses had.
-        cluster.wait_for_store().await.with_context(|| {
-            format!("if the backup has revoked {name}, name another host with a member: cli cluster restore FILE HOST")
-        })?;
+        cluster.wait_for_store().await?;
         let revocations = self.carry_over(cluster).await?;
         first.write(remote, files::STORE_ENV, 0o640, &public).await?;
         first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;

@@ -42,6 +42,7 @@ pub(crate) async fn inspect<R: Remote>(
     };
     let found = obstacles::identities(&layout);
     layout.findings.extend(found);
+    layout.findings.extend(obstacles::other_cluster(&layout.survey));
     if !wishes.stops_store && Journal::find(&layout.survey).is_some() {
         let text = "a restore is not finished: run `cli cluster restore FILE` again";
         layout.findings.push(Finding::problem("store", "all hosts", text));

@@ -255,7 +255,13 @@ impl Remote for Simulated {
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let backup = self.world.borrow().backup(file)?.clone();
         let roster = backup.roster.map(|json| hosts::Roster::parse(&json).unwrap());
-        Ok(BackupSummary { keys: 2, v2_keys: 0, revision: backup.revision, roster })
+        Ok(BackupSummary {
+            keys: 2,
+            v2_keys: 0,
+            revision: backup.revision,
+            roster,
+            revoked: backup.revoked.into_iter().collect(),
+        })
     }
 
     async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis<'_>) -> Result<Output> {

@@ -175,3 +175,36 @@ fn a_backup_of_another_cluster_is_restored_only_on_request() {
     assert_eq!(scene.world().store.value, 1);
     scene.assert_works();
 }
+
+#[test]
+fn a_backup_that_has_revoked_all_founders_stops_no_store() {
+    let mut scene = cluster("@1 @2 @3 @4 @5");
+    for words in ["remove web1", "remove web2", "remove web3"] {
+        scene.expect(0, words, Success, "");
+    }
+    let file = scene.admins[0].path("store.db").display().to_string();
+    scene.expect(0, &format!("backup {file}"), Success, "");
+    let restore = format!("restore {file} --ignore backup");
+    for (hosts, exit, says) in
+        [("@1 @2 @3", Unchanged, "would refuse these too"), ("@1", Success, "web1 serves the keys")]
+    {
+        scene.world().is_ending = true;
+        scene.expect(0, "down", Success, "");
+        let mut world = scene.world();
+        (world.store, world.is_ending) = (Store::default(), false);
+        drop(world);
+        scene.expect(0, &format!("up {hosts}"), Success, "make a new cluster");
+        scene.expect(0, &restore, exit, says);
+    }
+}
+
+#[test]
+fn a_list_that_outlives_its_cluster_is_noticed() {
+    let mut scene = cluster("@1 @2");
+    scene.world().is_ending = true;
+    scene.expect(0, "down", Success, "");
+    scene.world().store = Store::default();
+    scene.expect(1, "check", Failure, "there is no cluster on the hosts of your list");
+    scene.expect(0, "up @2", Success, "make a new cluster");
+    scene.expect(1, "down", Unchanged, "this may be another cluster than your list means");
+}

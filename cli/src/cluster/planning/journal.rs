@@ -38,6 +38,18 @@ pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
         .collect()
 }
 
+/// Warns if the lost members are a majority of the old store, which nobody can stop from here.
+pub(crate) fn split(layout: &Layout) -> Option<String> {
+    let names: Vec<&str> = lost(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
+    let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
+    (2 * names.len() > members).then(|| {
+        format!(
+            "if {} come back, they go on as a second store, whose writes are lost. Keep them off, or add each at once with `cli cluster up HOST`",
+            names.join(", ")
+        )
+    })
+}
+
 /// Says if a backup with this roster may be another cluster's. Names and ids can be the same there, and the hosts' keys cannot.
 pub(crate) fn foreign(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
     let keys = |roster: &Roster| -> BTreeSet<KeyHash> {

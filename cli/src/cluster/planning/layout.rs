@@ -109,6 +109,7 @@ impl Layout {
         if may_add {
             layout.choose_stores(wishes.stores, &present)?;
         }
+        layout.identify_only_founder(seed);
         layout.finish();
         Ok(layout)
     }
@@ -438,6 +439,20 @@ impl Layout {
             entry.host = host;
         }
         Ok(())
+    }
+
+    /// Several founders need ids that anybody can tell without reaching them. A single one is always reached, so it gets an id that no
+    /// earlier cluster has had, and no backup has revoked.
+    fn identify_only_founder(&mut self, seed: &[u8]) {
+        let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
+        if self.status == Status::Missing
+            && let (Some(entry), None) = (founders.next(), founders.next())
+            && let Some(target) = self.targets.iter_mut().find(|target| target.id == entry.id)
+            && target.credentials.is_empty()
+        {
+            entry.id = Entry::new(entry.host.clone(), seed).id;
+            target.id = entry.id;
+        }
     }
 
     fn finish(&mut self) {

@@ -3,7 +3,7 @@
 use super::{
     checks::{Finding, InspectedHost},
     layout::{Layout, Status},
-    recognize::is_at,
+    recognize::{Survey, is_at},
     target::Target,
 };
 use crate::{
@@ -97,6 +97,31 @@ pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
                 empty store, which does not know what was revoked: run `cli cluster renew --new-ca` then";
     let is_lost = layout.status == Status::Missing && layout.has_worked() && !layout.roster.hosts.is_empty();
     is_lost.then(|| Finding::problem("store", "all hosts", text))
+}
+
+/// Says that the hosts to which `weft.hosts` gives a store are in no cluster.
+pub(crate) fn no_cluster(layout: &Layout) -> Option<Finding> {
+    let Survey { listed, named, machines, .. } = &layout.survey;
+    let is_expected = named.is_empty() && !machines.is_empty() && listed.iter().any(|host| host.is_store);
+    let text = "there is no cluster on the hosts of your list: it has ended, or is not made yet. `cli cluster up` makes one";
+    (is_expected && layout.status == Status::Missing && !layout.has_worked())
+        .then(|| Finding::problem("store", "all hosts", text))
+}
+
+/// Warns if the cluster that was found has none of the hosts to which `weft.hosts` gives a store. The others may have joined another since.
+pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
+    let hosts = survey.present_roster().list();
+    let is_in = |line: &Host| hosts.iter().any(|host| host.reached_at() == line.reached_at());
+    let stores = || survey.listed.iter().filter(|line| line.is_store);
+    let is_other =
+        survey.named.is_empty() && stores().next().is_some() && !hosts.is_empty() && !stores().any(is_in);
+    let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
+    let text = format!(
+        "this may be another cluster than your list means: it has {}, and none of the hosts with a store in the list. If it is the right one, \
+         `cli cluster up` writes the list anew",
+        names.join(", ")
+    );
+    is_other.then(|| Finding::note("login", "all hosts", text))
 }
 
 /// Why the host cannot leave, as far as that is known without asking the others about it.

@@ -121,6 +121,10 @@ fn summary(status: &str) -> Option<BackupSummary> {
         v2_keys: v2.unwrap_or(0),
         revision: revision.parse().ok()?,
         roster,
+        revoked: status
+            .lines()
+            .filter_map(|line| line.strip_prefix("revoked")?.trim().parse().ok())
+            .collect(),
     })
 }
 

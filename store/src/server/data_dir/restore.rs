@@ -84,6 +84,8 @@ pub struct BackupSummary {
     pub v2: Option<(usize, u64)>,
     /// The value of the v3 key that was asked for, if it is there.
     pub value: Option<Vec<u8>>,
+    /// The certificates that a store with this data refuses.
+    pub revoked: Vec<pki::identity::Revocation>,
 }
 
 /// Reads a backup to its end, and says what it has.
@@ -104,11 +106,18 @@ pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<Backup
         let all = Bytes::from_static(b"\0");
         let all =
             RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
+        let revoked = tree.as_ref().map(crate::revocations::in_tree).unwrap_or_default();
         let v2 = tree.map(|tree| {
             let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
             (keys, tree.index())
         });
-        Ok(BackupSummary { bytes, v3: (keyspace.range(&all)?.count, keyspace.revision()), v2, value })
+        Ok(BackupSummary {
+            bytes,
+            v3: (keyspace.range(&all)?.count, keyspace.revision()),
+            v2,
+            value,
+            revoked,
+        })
     };
     look().with_context(|| file.display().to_string())
 }
