@@ -77,7 +77,7 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
         let cure =
             if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
         return vec![format!(
-            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there; for names, {cure}"
+            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there; to turn them on, {cure}"
         )];
     }
     let Some(list) = host.list() else {

@@ -63,7 +63,7 @@ web2  Cache       172.17.2.2    cache
 web2  a..b        172.17.2.3    0123456789ab
 web2  stray       -             (outside the overlay, in the network mine)
 containers: 4 in the overlay, 4 outside, 5 problems
-  host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there; for names, run \
+  host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there; to turn them on, run \
 `cli cluster up`
   web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
 weft-containers.service` there
