@@ -71,14 +71,25 @@ impl Query {
             if byte.is_ascii_graphic() && *byte != b'.' { char::from(byte.to_ascii_lowercase()) } else { '?' }
         };
         let labels: Vec<String> = asked.as_bytes().map(|label| label.iter().map(plain).collect()).collect();
-        Ok(Self {
+        let query = Self {
             bytes: bytes.to_vec(),
             question_end,
             asked: asked.into_owned(),
             name: labels.join("."),
             transport,
             edns_bytes: packet.opt().map(|opt| opt.udp_packet_size),
-        })
+        };
+        query.reply_to_unknown_edns().map_or(Ok(query), |reply| Err(Some(reply)))
+    }
+
+    /// BADVERS, if the query has a later version of EDNS than 0 (RFC 6891). The library reads and writes these two fields at other places.
+    fn reply_to_unknown_edns(&self) -> Option<Vec<u8>> {
+        let after_question = self.edns_bytes.map(|_| &self.bytes[self.question_end..])?;
+        // The root's name, the type OPT, the size, the upper bits of the response code, the version.
+        let [0, 0, 41, _, _, _, 1..=u8::MAX, ..] = after_question else { return None };
+        let mut reply = self.reply_with_code(RCODE::NoError);
+        reply[self.question_end + 5] = 1;
+        Some(reply)
     }
 
     /// The whole message.

@@ -291,6 +291,19 @@ fn odd_messages_get_the_replies_that_they_should() {
 }
 
 #[test]
+fn a_later_version_of_edns_gets_badvers() {
+    let mut bytes = message("db", TYPE::A, Some(1232));
+    let flags = bytes.len() - 4;
+    // The flag that asks for DNSSEC's records is no version.
+    bytes[flags] = 0x80;
+    assert!(Query::parse(&bytes, Transport::Udp).is_ok());
+    bytes[flags - 1] = 1;
+    let reply = Query::parse(&bytes, Transport::Udp).unwrap_err().unwrap();
+    assert_eq!(code(&reply), RCODE::NoError);
+    assert!(reply.ends_with(&[0, 0, 41, 4, 208, 1, 0, 0, 0, 0, 0]), "{reply:?}");
+}
+
+#[test]
 fn the_hosts_name_servers_are_taken_without_ourselves() {
     let file = b"nameserver 10.1.1.1\nnonsense\nnameserver 127.0.0.53\nnameserver fe80::1%eth0\nsearch Corp.Example. .\n";
     let server = |text: &str| text.parse::<SocketAddr>().unwrap();
