@@ -208,3 +208,17 @@ fn a_list_that_outlives_its_cluster_is_noticed() {
     scene.expect(0, "up @2", Success, "make a new cluster");
     scene.expect(1, "down", Unchanged, "this may be another cluster than your list means");
 }
+
+#[test]
+fn a_leaving_host_that_uses_another_store_is_left_alone() {
+    let (mut scene, ..) = changed_since_backup();
+    let mut disk = scene.world().computers[4].disk.clone();
+    let with_host = scene.admins[0].path("with-web5.db").display().to_string();
+    scene.expect(0, &format!("backup {with_host}"), Success, "");
+    scene.expect(0, "remove web5", Success, "");
+    disk.files
+        .insert(files::OVERLAYD_ENV.to_owned(), format!("{}=https://10.92.0.1:2379\n", files::ENDPOINTS));
+    scene.world().computers[4].disk = disk.clone();
+    scene.expect(0, &format!("restore {with_host}"), Success, "web5: the cluster forgets it");
+    assert_eq!(scene.world().computers[4].disk.files, disk.files);
+}

@@ -334,10 +334,20 @@ impl Layout {
         }
     }
 
+    /// Whether its overlayd uses this cluster's store, or none yet. Clusters may share a CA.
+    fn is_client(&self, machine: &Machine) -> bool {
+        let settings = machine.inspected.file(files::OVERLAYD_ENV);
+        let ours = files::client_urls(&self.roster.list());
+        let urls = settings.and_then(|text| files::variable(text, files::ENDPOINTS));
+        urls.is_none_or(|urls| urls.split(',').any(|url| ours.iter().any(|our| our == url)))
+    }
+
     /// A machine that is in no host's place, and does not join.
     fn leave_out(&mut self, Match { machine, past, .. }: Match, is_up: bool) {
         let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.are_of(&leaver.entry));
-        if let Some(leaver) = leaver.filter(|_| past == Past::Removed) {
+        // The hosts in another cluster's backup leave this cluster, and must go on working in theirs.
+        let is_ours = machine.is_of_cluster && self.is_client(&machine);
+        if let Some(leaver) = leaver.filter(|_| past == Past::Removed && is_ours) {
             self.departures.push(target(&leaver.entry, machine));
         } else if machine.is_named && !is_up {
             let text = "it is not in the cluster, or not finished: run `cli cluster up` first";
@@ -393,14 +403,7 @@ impl Layout {
             if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
         if past == Past::Unlisted {
             // From `pack`, or added after the backup that the store was restored from.
-            let settings = machine
-                .inspected
-                .file(files::OVERLAYD_ENV)
-                .and_then(|text| files::variable(text, files::ENDPOINTS));
-            let ours = files::client_urls(&self.roster.list());
-            let uses_store =
-                settings.is_none_or(|urls| urls.split(',').any(|url| ours.iter().any(|our| our == url)));
-            let is_node = id.is_some() && uses_store && !machine.inspected.has_data();
+            let is_node = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
             if self.status == Status::Missing || member.is_some() || is_node {
                 (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
                 entry.host.is_store = member.is_some();
