@@ -1,5 +1,6 @@
 //! The hosts of a cluster that `cli cluster` has made. The store has the [`Roster`], and files have copies of its names and addresses.
 
+mod fingerprints;
 mod list;
 mod roster;
 
@@ -14,6 +15,7 @@ use etcd_proto::etcdserverpb::RangeRequest;
 use store_client::v3::Client;
 
 pub(crate) use self::{
+    fingerprints::{Fingerprints, keys_in},
     list::{Host, choose_stores, is_destination, is_name, line, parse, print, readable, unknown},
     roster::{Entry, Leaver, Roster},
 };

@@ -13,12 +13,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::select_ok;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk,
+    identity::CertificateIdentity,
     inspect::{self, Certificate, Item},
     issue::{self, Authority},
     key::{Curve, KeySpec, PrivateKey},
@@ -28,7 +29,11 @@ use pki::{
 use store_client::{Client, Config, TlsFiles};
 use time::OffsetDateTime;
 
-use crate::{hosts, output::say, runtime::with_runtime};
+use crate::{
+    hosts::{self, Fingerprints},
+    output::say,
+    runtime::with_runtime,
+};
 
 /// How long a member may take to show its certificate.
 const LIMIT: Duration = Duration::from_secs(3);
@@ -76,7 +81,8 @@ pub(crate) fn is_made_here(path: &Path) -> bool {
 }
 
 fn find(has_files: bool) -> Option<Access> {
-    let listed = hosts::readable(&fs::read_to_string(hosts::LIST).ok()?);
+    let text = fs::read_to_string(hosts::LIST).ok()?;
+    let listed = hosts::readable(&text);
     let mut endpoints: Vec<String> =
         listed.iter().filter(|host| host.is_store).map(|host| hosts::client_url(host.reached_at())).collect();
     if endpoints.is_empty() {
@@ -85,7 +91,7 @@ fn find(has_files: bool) -> Option<Access> {
     }
     let mut files = Vec::new();
     if !has_files {
-        match log_in(&mut endpoints, SystemTime::now().into()) {
+        match log_in(&mut endpoints, &Fingerprints::read(&text), SystemTime::now().into()) {
             Ok(made) => files = made,
             Err(error) => say(format_args!("{}: {error:#}", hosts::LIST)),
         }
@@ -94,7 +100,7 @@ fn find(has_files: bool) -> Option<Access> {
 }
 
 /// Finds the CA that has signed a member's certificate, and signs an admin's. That member becomes the first endpoint.
-fn log_in(endpoints: &mut [String], now: OffsetDateTime) -> Result<Vec<PemFile>> {
+fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
     let spec = ClusterSpec { hosts: vec![pki::host::Host::parse("localhost")?], key: KEY, expiry: EXPIRY };
     // A client needs some CA, also if it verifies nothing.
     let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
@@ -111,6 +117,14 @@ fn log_in(endpoints: &mut [String], now: OffsetDateTime) -> Result<Vec<PemFile>>
             root.display()
         )
     })?;
+    let mut keys = hosts::keys_in(&fs::read_to_string(&ca.path).unwrap_or_default());
+    keys.extend(CertificateIdentity::from_der(&der).ok().map(|identity| identity.key));
+    ensure!(
+        !known.exclude(&keys),
+        "it was written for another cluster than that at {}, whose CA and key it does not name. `cli cluster up` updates the file, or says \
+         what to do",
+        endpoints[0]
+    );
     let leaves = cluster::make_leaves(&spec, &authority, now)?;
     let admin = leaves.iter().find(|leaf| leaf.name == "admin").context("there is no admin's certificate")?;
     Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])

@@ -33,7 +33,9 @@ for file in ca-key.pem ca.pem; do
     cp ssl/$file config/weft/ours
     echo "$file: $(cli kv get a --print-value-only)"
     cli health
-done"#;
+done
+printf '# %s\n' "Fingerprints of the cluster's CA and members: 0000000000000000" >>weft.hosts
+! cli kv put a other 2>&1"#;
 
 #[test]
 fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
@@ -49,6 +51,7 @@ fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
         "weft.hosts: the key of this cluster's CA is not on this machine",
         "ca-key.pem: found",
         "ca.pem: found",
+        "weft.hosts: it was written for another cluster than that at https://127.0.0.2:2379",
     ] {
         assert!(said.contains(words), "no `{words}` in {out}");
     }

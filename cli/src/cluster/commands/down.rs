@@ -12,7 +12,7 @@ use crate::{
         args::ConsentArgs,
         planning::{
             checks::Finding,
-            layout::{Layout, Wishes},
+            layout::{Layout, NOT_IN_CLUSTER, Wishes},
             obstacles, plan,
             recognize::{Machine, is_at},
             target::Target,
@@ -65,10 +65,12 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
     session.write_list(&left)?;
     if left.is_empty() {
-        session.screen.step(if targets.is_empty() {
-            "nothing to do: none of these hosts is in the cluster any more"
+        // A host that has left without being reached may still run.
+        let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
+        session.screen.step(&if targets.is_empty() {
+            "nothing to do: none of these hosts is in the cluster any more".to_owned()
         } else {
-            "there is no cluster any more"
+            format!("there is no cluster any more on {}", names.join(", "))
         });
         return Ok(Exit::Success);
     }
@@ -91,7 +93,15 @@ fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
         "it would keep its services, keys and data. With --ignore login, the cluster ends on the others";
     let problems = away.iter().map(|host| Finding::problem("login", &host.name, text));
     let other = obstacles::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
-    layout.findings.iter().filter(matters).cloned().chain(problems).chain(other).collect()
+    let reworded = |finding: &Finding| {
+        if finding.text == NOT_IN_CLUSTER {
+            let text = "it is not among the cluster's hosts: do not name it. `down` ends the whole cluster, and `remove` takes one host out";
+            Finding::problem("login", &finding.host, text)
+        } else {
+            finding.clone()
+        }
+    };
+    layout.findings.iter().filter(matters).map(reworded).chain(problems).chain(other).collect()
 }
 
 /// The machines that have something of this cluster, also those that were joining or leaving it.

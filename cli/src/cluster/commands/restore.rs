@@ -52,6 +52,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
         Ok(backup) => backup,
         Err(error) => return Ok(session.give_up(&format!(": {}.", with_causes(&error)))),
     };
+    if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
+        crate::output::say(format_args!(
+            "no hosts: there is no {} here that has them, so name one after the file. If the cluster has ended, make a new one with \
+             `cli cluster up HOST`, and restore with --ignore backup",
+            session.args.list.display()
+        ));
+        return Ok(Exit::Usage);
+    }
     let wishes = Wishes { stops_store: true, ..Wishes::default() };
     let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
     let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();

@@ -8,11 +8,12 @@ use crate::{
     cluster::{
         args::{ConsentArgs, HostsArgs},
         authority::Folders,
-        planning::checks::Finding,
+        planning::{checks::Finding, target::Target},
+        protocol::files,
         screen::Screen,
     },
     exit::Exit,
-    hosts::{self, Host},
+    hosts::{self, Fingerprints, Host},
 };
 
 /// One run of a command.
@@ -42,12 +43,47 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// Writes `weft.hosts`, or removes it if there are no hosts.
+    /// The cluster that `weft.hosts` was written for.
+    pub(crate) fn fingerprints(&self) -> Fingerprints {
+        Fingerprints::read(&fs::read_to_string(&self.args.list).unwrap_or_default())
+    }
+
+    /// Changes them in `weft.hosts`, if there is one.
+    pub(crate) fn set_fingerprints(&self, new: &Fingerprints) -> Result<()> {
+        let path = &self.args.list;
+        match fs::read_to_string(path) {
+            Ok(text) if Fingerprints::read(&text) != *new => {
+                crate::replace::replace(path, &new.written_into(&text))
+                    .with_context(|| path.display().to_string())
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Ties `weft.hosts` to the cluster of these hosts. The earlier fingerprints stay: their members may only be away.
+    pub(crate) fn add_fingerprints(&self, targets: &[Target]) {
+        let mut known = self.fingerprints();
+        let [server, _] = files::certificate("server");
+        for Target { machine, .. } in targets.iter().filter(|target| target.credentials.is_trusted()) {
+            known.add(
+                [files::CA, server.as_str()]
+                    .into_iter()
+                    .filter_map(|path| machine.file(path))
+                    .flat_map(hosts::keys_in),
+            );
+        }
+        // A list that cannot be written has been good enough so far.
+        if let Err(error) = self.set_fingerprints(&known) {
+            self.screen.print(&format!("Note: the cluster's fingerprints are not saved: {error:#}"));
+        }
+    }
+
+    /// Writes `weft.hosts` for the same cluster, or removes it if there are no hosts.
     pub(crate) fn write_list(&self, list: &[Host]) -> Result<()> {
         if self.read_list().is_ok_and(|present| present == list) {
             return Ok(());
         }
-        let (path, text) = (&self.args.list, hosts::print(list));
+        let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
         hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
         let written =
             if list.is_empty() { fs::remove_file(path) } else { crate::replace::replace(path, &text) };

@@ -62,7 +62,7 @@ pub(crate) async fn inspect<R: Remote>(
     Ok(Some(layout))
 }
 
-/// Logs in to the hosts and asks the store, without any checks. `None` if no host is known, which is told.
+/// Logs in to the hosts and asks the store, without any checks. `None` if no host is known, or `weft.hosts` is another cluster's, which is told.
 /// With `uses_journal`, a restore that was cut off says who belongs to the cluster: the store may have the hosts of the backup.
 pub(crate) async fn survey<R: Remote>(
     session: &Session<'_, R>,
@@ -99,6 +99,10 @@ pub(crate) async fn survey<R: Remote>(
         }
         let more = unvisited(&survey);
         if more.is_empty() {
+            if session.fingerprints().exclude(&survey.keys()) {
+                refuse_other_cluster(session, &survey);
+                return Ok(None);
+            }
             if survey.machines.iter().any(|machine| machine.is_named) {
                 session
                     .remote
@@ -109,6 +113,17 @@ pub(crate) async fn survey<R: Remote>(
         }
         log_in(session.remote, &mut survey, more).await;
     }
+}
+
+fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
+    let ours = survey.machines.iter().filter(|machine| machine.is_of_cluster);
+    let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
+    session.give_up(&format!(
+        ": {} was written for another cluster than that on {}, which has neither its CA nor one of its members. Delete the file, and name a \
+         host of the cluster that you mean: `cli cluster up HOST` writes it anew.",
+        session.args.list.display(),
+        names.join(", ")
+    ));
 }
 
 async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) {

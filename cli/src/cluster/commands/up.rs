@@ -23,7 +23,7 @@ use crate::{
         remote::Remote,
     },
     exit::Exit,
-    hosts::Leaver,
+    hosts::{Fingerprints, Leaver},
     output::with_causes,
 };
 
@@ -187,6 +187,9 @@ fn confirm<R: Remote>(
     if plan::is_empty(layout) && layout.departing.is_none() {
         session.screen.print("nothing to do");
         session.write_list(&layout.local_list())?;
+        if layout.has_worked() {
+            session.add_fingerprints(&layout.targets);
+        }
         return Ok(Some(Cluster::new(session.remote, session.screen, layout).end()));
     }
     let trusted = &layout.trusted().pem;
@@ -237,6 +240,10 @@ async fn apply<R: Remote>(
                 session.authorities.for_new_cluster(&layout.roster.hosts[0].host, consent.ca.as_deref())?,
             );
         }
+        if layout.trusted().pem.is_empty() {
+            // The list may be left from a cluster that has ended.
+            session.set_fingerprints(&Fingerprints::default())?;
+        }
         session.write_list(&layout.local_list())?;
         cluster.put_former_aside(false).await?;
         cluster.install().await?;
@@ -267,6 +274,7 @@ async fn apply<R: Remote>(
         cluster.certify(authority, |_| true).await?;
     }
     cluster.record_keys().await?;
+    session.add_fingerprints(&cluster.targets);
     cluster.write_settings().await?;
     cluster.complete_store().await?;
     if layout.store.network.is_none() {
@@ -290,9 +298,7 @@ async fn verify<R: Remote>(
     cluster.test_paths().await?;
     let screen = session.screen;
     for name in &cluster.unfinished {
-        screen.print(&format!(
-            "{name} is not finished. When that is fixed, run `cli cluster up`. If it is gone for good: cli cluster replace {name} HOST"
-        ));
+        screen.print(&format!("{name} is not finished. When that is fixed, run `cli cluster up`."));
     }
     let members = cluster.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
     if members == 2 {

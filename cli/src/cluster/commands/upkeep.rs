@@ -40,6 +40,7 @@ async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Resu
             cluster.record_roster().await?;
         }
         session.write_list(&layout.local_list())?;
+        session.add_fingerprints(&layout.targets);
     }
     Ok(cluster)
 }
@@ -183,6 +184,9 @@ pub(crate) async fn renew<R: Remote>(
     };
     if changes_ca {
         change_ca(&mut cluster, authority, &trusted, layout.status).await?;
+        if layout.status == Status::Working {
+            session.add_fingerprints(&cluster.targets);
+        }
     } else {
         cluster.certify(&authority, |_| true).await?;
     }

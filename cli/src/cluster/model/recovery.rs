@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use super::{Scene, accounts::cluster, world::Store};
 use crate::{
     cluster::protocol::files,
-    exit::Exit::{Failure, Success, Unchanged},
+    exit::Exit::{Failure, Success, Unchanged, Usage},
 };
 
 impl Scene {
@@ -207,6 +207,75 @@ fn a_list_that_outlives_its_cluster_is_noticed() {
     scene.expect(1, "check", Failure, "there is no cluster on the hosts of your list");
     scene.expect(0, "up @2", Success, "make a new cluster");
     scene.expect(1, "down", Unchanged, "this may be another cluster than your list means");
+}
+
+/// Gives the second admin the file of the first, with its fingerprints.
+fn share_list(scene: &Scene) {
+    fs::copy(scene.admins[0].path("weft.hosts"), scene.admins[1].path("weft.hosts")).unwrap();
+}
+
+fn end_cluster(scene: &mut Scene) {
+    scene.world().is_ending = true;
+    scene.expect(0, "down", Success, "there is no cluster any more on web");
+    let mut world = scene.world();
+    (world.store, world.is_ending) = (Store::default(), false);
+}
+
+#[test]
+fn a_list_is_refused_for_another_cluster_on_the_same_hosts() {
+    let mut scene = cluster("@1 @2");
+    let [old, new] = ["old.db", "new.db"].map(|name| scene.admins[1].path(name).display().to_string());
+    scene.expect(0, &format!("backup {old}"), Success, "");
+    share_list(&scene);
+    end_cluster(&mut scene);
+    scene.expect(0, "up @1 @2", Success, "make a new cluster");
+    let refusal = "was written for another cluster than that on web1, web2";
+    let (backup, restore) = (format!("backup {new}"), format!("restore {old} --ignore backup"));
+    for words in
+        ["up", "up @3", "check", "remove web2", "renew", "upgrade", "down", backup.as_str(), restore.as_str()]
+    {
+        scene.expect(1, words, Usage, refusal);
+    }
+    scene.world().computers[0].disk.store = None;
+    scene.expect(1, "down", Usage, refusal);
+    fs::remove_file(scene.admins[1].path("weft.hosts")).unwrap();
+    scene.expect(1, "up @1", Success, "");
+    scene.assert_works();
+
+    // On hosts that are in no cluster, an old list makes a new one, and is then that one's.
+    end_cluster(&mut scene);
+    scene.expect(1, "up", Success, "make a new cluster");
+    scene.expect(1, "check", Success, "");
+    scene.expect(1, "down @4", Unchanged, "web4: it is not among the cluster's hosts");
+}
+
+#[test]
+fn a_list_outlives_a_new_ca_a_restore_and_its_members() {
+    let mut scene = cluster("@1 @2 @3");
+    let file = scene.admins[0].path("store.db").display().to_string();
+    share_list(&scene);
+    for words in [format!("backup {file}"), "renew --new-ca".to_owned(), format!("restore {file}")] {
+        scene.expect(0, &words, Success, "");
+        scene.expect(1, "check", Success, "");
+    }
+    scene.expect(1, "up", Success, "nothing to do");
+    for at in 0..3 {
+        scene.reinstall(at);
+        scene.expect(0, "up", Success, "");
+    }
+    scene.expect(1, "up", Success, "nothing to do");
+}
+
+#[test]
+fn a_backup_that_has_revoked_one_founder_is_restored() {
+    let mut scene = cluster("@1 @2 @3 @4");
+    scene.expect(0, "remove web1", Success, "");
+    let file = scene.admins[0].path("store.db").display().to_string();
+    scene.expect(0, &format!("backup {file}"), Success, "");
+    end_cluster(&mut scene);
+    scene.expect(0, "up @1 @2 @3", Success, "make a new cluster");
+    scene.expect(0, &format!("restore {file} --ignore backup"), Success, "web2 serves the keys");
+    scene.assert_works();
 }
 
 #[test]

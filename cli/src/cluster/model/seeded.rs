@@ -206,6 +206,11 @@ impl Scene {
         if !self.world().store.has_worked {
             self.expect(admin, first, Exit::Success, "");
         }
+        // The other admin may have changed both the CA and all members.
+        let check = format!("check{}", self.contact(admin));
+        if self.run(admin, &check).1.contains("was written for another cluster") {
+            self.admins[admin].set_list(&[]);
+        }
         if let Some(restore) = self.restore.clone() {
             let up = format!("up{}", self.contact(admin));
             if self.run(admin, &up).1.contains("cli cluster restore FILE") {

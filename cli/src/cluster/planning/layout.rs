@@ -16,6 +16,10 @@ use crate::{
     hosts::{self, Entry, Host, Leaver, Roster},
 };
 
+/// What is said of a host on which a command cannot work.
+pub(crate) const NOT_IN_CLUSTER: &str =
+    "it is not in the cluster, or not finished: run `cli cluster up` first";
+
 /// The host that is to leave.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Departure<'a> {
@@ -285,11 +289,7 @@ impl Layout {
             self.findings.push(if self.status == Status::Stopped {
                 Finding::note("login", name, "it has no keys that count, and can join when the store works")
             } else {
-                Finding::problem(
-                    "login",
-                    name,
-                    "it is not in the cluster, or not finished: run `cli cluster up` first",
-                )
+                Finding::problem("login", name, NOT_IN_CLUSTER)
             });
             return;
         }
@@ -350,8 +350,7 @@ impl Layout {
         if let Some(leaver) = leaver.filter(|_| past == Past::Removed && is_ours) {
             self.departures.push(target(&leaver.entry, machine));
         } else if machine.is_named && !is_up {
-            let text = "it is not in the cluster, or not finished: run `cli cluster up` first";
-            self.findings.push(Finding::problem("login", &machine.inspected.facts.name, text));
+            self.findings.push(Finding::problem("login", &machine.inspected.facts.name, NOT_IN_CLUSTER));
         }
     }
 

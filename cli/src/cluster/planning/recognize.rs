@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
-use pki::identity::HostId;
+use pki::identity::{HostId, KeyHash};
 
 use super::{
     checks::InspectedHost,
@@ -167,6 +167,15 @@ impl Survey {
     pub(crate) fn lists(&self) -> Vec<Vec<Host>> {
         let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
         ours.map(Machine::list).filter(|list| !list.is_empty()).collect()
+    }
+
+    /// The public keys of the cluster that was found: those of its CAs and of its hosts.
+    pub(crate) fn keys(&self) -> Vec<KeyHash> {
+        let mut keys = hosts::keys_in(&self.trusted.pem);
+        let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
+        keys.extend(ours.flat_map(|machine| machine.credentials.keys()));
+        keys.extend(self.roster.iter().flat_map(|roster| &roster.hosts).flat_map(|entry| &entry.keys));
+        keys
     }
 
     /// The store's roster, or else the one that follows from the files.
