@@ -98,19 +98,21 @@ impl Api {
         directory: &str,
     ) -> Result<BTreeMap<String, SeenValue>> {
         let read = |by_itself: bool| -> Result<Vec<Value>> {
-            let found = match self {
+            let (reply, list) = match self {
                 Self::V2 => {
                     let quorum = !by_itself;
                     let target = format!("/v2/keys{directory}?recursive=true&sorted=true&quorum={quorum}");
-                    endpoint.get(&target)?.json()?["node"]["nodes"].take()
+                    (endpoint.get(&target)?, "/node/nodes")
                 }
                 Self::V3 => {
                     let mut body = range(directory);
                     body["serializable"] = by_itself.into();
-                    endpoint.send(&post("/v3/kv/range", &body.to_string()))?.json()?["kvs"].take()
+                    (endpoint.send(&post("/v3/kv/range", &body.to_string()))?, "/kvs")
                 }
             };
-            found.as_array().cloned().with_context(|| format!("no keys: {found}"))
+            ensure!(reply.status == 200, "{}: {}", reply.status, reply.text());
+            // Both APIs leave out an empty list, and the clients' last requests may have deleted every key.
+            Ok(reply.json()?.pointer(list).and_then(Value::as_array).cloned().unwrap_or_default())
         };
         let (quorum, local) = (read(false)?, read(true)?);
         ensure!(quorum == local, "through a quorum {quorum:?}, by itself {local:?}");
