@@ -86,7 +86,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         }
     }
     let hosts = Hosts::new(&cluster.members.leases, answers, &[]);
-    let mut nodes = hosts.judge(&Needs::of(&cluster.config));
+    let mut nodes = hosts.judge(&Needs::of(&cluster.config).in_kubernetes());
     nodes.problems.extend(lines(unseen));
     let clocks = clocks::judge(hosts.clocks().collect());
     let server = cluster.api.client.server().to_owned();

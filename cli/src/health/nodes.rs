@@ -189,11 +189,21 @@ pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
     Nodes { problems: vec![problem], ..Nodes::default() }
 }
 
+/// How the pods of a Node get its new subnet or MTU.
+const NEW_PODS: &str =
+    "recreate the pods there (`kubectl drain`, then `kubectl uncordon`, and delete those of DaemonSets)";
+
+/// What a node complains of. A Node's bridge keeps an earlier podCIDR until pods are made anew, and that may be another Node's by now.
+fn complaint(text: &str, needs: &Needs) -> String {
+    let complaint = cure::complaint(text, "that host", needs);
+    let has_old_pods = text.starts_with("the lease ") && text.ends_with("the network of interface cni0");
+    if needs.is_kubernetes && has_old_pods { format!("{complaint}: {NEW_PODS}") } else { complaint }
+}
+
 /// What is wrong with one node, each with what to do there.
 fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
     let complaints = report.complaints.iter();
-    let mut problems: Vec<String> =
-        complaints.map(|text| cure::complaint(text, "that host", needs)).collect();
+    let mut problems: Vec<String> = complaints.map(|text| complaint(text, needs)).collect();
     let subnet = report.subnet;
     // Without a bridge there are no containers yet. Who makes it turns forwarding on.
     if report.ip_forward == Some(false) && report.docker0.is_some() {
@@ -221,7 +231,10 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
         }
         let wanted = report.mtu;
         if let Some(mtu) = bridge.containers_mtu.filter(|mtu| *mtu > u32::from(wanted)) {
-            let cure = Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)).new_mtu(wanted);
+            let cure = match Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
+                Runtime::Cni if needs.is_kubernetes => NEW_PODS.to_owned(),
+                runtime => runtime.new_mtu(wanted),
+            };
             problems.push(format!(
                 "containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}"
             ));

@@ -160,3 +160,20 @@ hosts: 2 of 2 report, 6 problems
 "
     );
 }
+
+#[test]
+fn in_kubernetes_new_pods_are_the_cure_for_an_old_mtu_or_subnet() {
+    let ignored =
+        "the lease 172.17.2.0/24 is ignored: it overlaps 172.17.2.0/24, the network of interface cni0";
+    let cni0 = Containers {
+        name: Some("cni0".into()),
+        addresses: vec!["172.17.2.1/24".into()],
+        containers_mtu: Some(1500),
+    };
+    let report = NodeReport { docker0: Some(cni0), complaints: vec![ignored.into()], ..report(1) };
+    let cured = |needs: &Needs| -> Vec<bool> {
+        problems(&lease(1, 80_000), &report, needs).iter().map(|line| line.ends_with(NEW_PODS)).collect()
+    };
+    assert_eq!(cured(&Needs::default().in_kubernetes()), [true, true]);
+    assert_eq!(cured(&Needs::default()), [false, false]);
+}

@@ -99,6 +99,10 @@ fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), String> {
             "its podCIDR {subnet} is outside the network {network}: set the network in net-conf.json to the --cluster-cidr of \
              kube-controller-manager (kubeadm: podSubnet), and restart overlayd on all Nodes"
         )),
+        None if !node.pod_cidrs.is_empty() => Err(format!(
+            "it has no {family} podCIDR, and a Node's podCIDRs never change: turn {family} off in net-conf.json, or add {network} to \
+             --cluster-cidr of kube-controller-manager (kubeadm: podSubnet), delete the Node and restart its kubelet"
+        )),
         None => Err(format!(
             "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
              (kubeadm: podSubnet)"
@@ -133,6 +137,7 @@ mod tests {
             node("twin", "10.244.0.0/24", Some("host-gw")),
             node("far", "10.9.0.0/24", Some("host-gw")),
             node("new", "", None),
+            node("six", "fd00:244::/64", None),
             node("silent", "10.244.2.0/24", None),
             node("tunnel", "10.244.3.0/24", Some("ipip")),
         ];
@@ -142,6 +147,7 @@ mod tests {
             ("twin", "is that of a:"),
             ("far", "10.9.0.0/24 is outside the network 10.244.0.0/16"),
             ("new", "--allocate-node-cidrs"),
+            ("six", "delete the Node and restart its kubelet"),
             ("silent", "has announced it"),
             ("tunnel", "the other Nodes ignore it"),
         ] {

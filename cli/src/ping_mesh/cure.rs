@@ -36,6 +36,8 @@ pub(crate) struct Needs {
     wrappings: Vec<Wrapping>,
     pub(crate) is_encrypted: bool,
     pub(crate) is_one_flow: bool,
+    /// Whether the subnets are the podCIDRs of Kubernetes, where some cures are others.
+    pub(crate) is_kubernetes: bool,
 }
 
 impl Needs {
@@ -46,7 +48,13 @@ impl Needs {
             wrappings: config.networks().map(|network| backend.wrapping(network.family())).collect(),
             is_encrypted: backend.is_encrypted(),
             is_one_flow: backend.is_one_flow(),
+            is_kubernetes: false,
         }
+    }
+
+    /// The same, where the subnets are the podCIDRs of Kubernetes.
+    pub(crate) fn in_kubernetes(self) -> Self {
+        Self { is_kubernetes: true, ..self }
     }
 
     fn network(&self, text: &str) -> Option<Subnet> {

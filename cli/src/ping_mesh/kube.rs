@@ -30,7 +30,7 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     // The addresses only order the lines, and these Nodes have announced none.
     let places = (0u128..).map(|place| IpAddr::V6(Ipv6Addr::from(place)));
     mesh.missing = places.zip(outside.iter().map(|(name, why)| format!("{name}: {why}"))).collect();
-    mesh.needs = Needs::of(&cluster.config);
+    mesh.needs = Needs::of(&cluster.config).in_kubernetes();
     if let Some(config) = StoredConfig::in_file(&cluster.config_text) {
         mesh.add_cures(&config);
     }

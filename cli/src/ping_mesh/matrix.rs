@@ -271,6 +271,14 @@ impl Mesh {
             && self.missing.is_empty()
     }
 
+    /// Whether nothing was seen to be wrong, but for nodes that do not report.
+    pub(super) fn lacks_only_reports(&self) -> bool {
+        self.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. } | PathResult::NoReport))
+            && !self.nodes.iter().any(MeshNode::has_lost_overlayd)
+            && !self.nodes.iter().chain(self.ipv6_nodes()).any(MeshNode::is_cut_off_in_part)
+            && self.missing.is_empty()
+    }
+
     /// Every ordered pair of nodes with its path.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshNode, &MeshNode, &PathResult)> {
         self.nodes.iter().zip(&self.paths).flat_map(move |(from, row)| {

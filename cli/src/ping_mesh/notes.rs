@@ -105,7 +105,7 @@ impl Mesh {
         let nodes = self.nodes.iter().map(|node| ("", node));
         let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
         for (family, node) in nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none()) {
-            if let Some(why) = node.unprobed() {
+            if let Some(why) = node.unprobed(self.needs.is_kubernetes) {
                 notes.entry((family, why)).or_default().push(&node.name);
             }
         }

@@ -67,6 +67,13 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     let (reached, all) = mesh.reached();
     if mesh.is_complete() {
         writeln!(out, "mesh is complete: {} hosts, {all} of {all} paths", mesh.nodes.len())
+    } else if mesh.needs.is_kubernetes && mesh.lacks_only_reports() {
+        writeln!(
+            out,
+            "mesh is not fully probed: {} hosts, no path has failed; {} of {all} paths are between Nodes that do not report",
+            mesh.nodes.len(),
+            all - reached
+        )
     } else {
         let of_all = match mesh.missing.len() {
             0 => String::new(),
@@ -275,6 +282,19 @@ no container's packets probed at 192.168.31.63, 192.168.31.65: overlayd there is
 mesh is broken: 3 hosts, 4 of 6 paths
 "
         );
+    }
+
+    #[test]
+    fn paths_between_nodes_with_flanneld_are_unknown_and_not_broken() {
+        let with = |received| {
+            let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, received)])].into();
+            let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
+            mesh.needs = mesh.needs.clone().in_kubernetes();
+            shown(&mesh)
+        };
+        let unknown = "\nmesh is not fully probed: 3 hosts, no path has failed; 2 of 6 paths are between Nodes that do not report\n";
+        assert!(with(3).ends_with(unknown), "{}", with(3));
+        assert!(with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths\n"), "{}", with(0));
     }
 
     #[test]

@@ -95,12 +95,15 @@ impl MeshNode {
     }
 
     /// Why no container's packets were probed at this node, if that is no fault.
-    pub(super) fn unprobed(&self) -> Option<String> {
+    pub(super) fn unprobed(&self, is_kubernetes: bool) -> Option<String> {
         let Some(host) = &self.host else {
             return Some(EARLIER_RELEASE.to_owned());
         };
         Some(match host.unprobed.as_ref()? {
             Unprobed::OtherAddress { .. } => return None,
+            Unprobed::NoBridge if is_kubernetes => {
+                "no bridge has the Node's podCIDR yet; the next pod that starts there sets it up".to_owned()
+            }
             Unprobed::NoBridge => {
                 "there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container".to_owned()
             }
