@@ -216,14 +216,23 @@ impl HostNetworks {
         &self.covering
     }
 
-    /// Says what the overlay `network` overlaps outside `own`, this host's subnet.
-    pub fn overlaps(&self, network: Subnet, own: Subnet) -> Vec<String> {
+    /// Says what the overlay `network` overlaps outside `own`, this host's subnet. In Kubernetes nothing is leased, and the network
+    /// config alone cannot move the pods.
+    pub fn overlaps(&self, network: Subnet, own: Subnet, is_kubernetes: bool) -> Vec<String> {
         const NAMED: usize = 3;
-        const CURE: &str = "Write a Network that no host uses to the network config";
+        let (effect, cure) = if is_kubernetes {
+            (
+                "pods may get these addresses too. If flanneld has left that route to a deleted Node, remove it with `ip route del`",
+                "Otherwise give the cluster a pod network that no host uses",
+            )
+        } else {
+            ("no subnets are leased there", "Write a Network that no host uses to the network config")
+        };
+        let covered = if is_kubernetes { "Give the cluster a pod network that no host uses" } else { cure };
         let inside = self.covering.iter().map(|covering| {
             format!(
                 "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
-                 reached. {CURE}"
+                 reached. {covered}"
             )
         });
         let others = self.taken().filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r));
@@ -231,9 +240,7 @@ impl HostNetworks {
         let overlapping = (!others.is_empty()).then(|| {
             let more = if others.len() > NAMED { ", and others" } else { "" };
             let named = others[..others.len().min(NAMED)].join("; ");
-            format!(
-                "the overlay network {network} overlaps {named}{more}: no subnets are leased there. {CURE}"
-            )
+            format!("the overlay network {network} overlaps {named}{more}: {effect}. {cure}")
         });
         inside.chain(overlapping).collect()
     }

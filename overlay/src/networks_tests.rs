@@ -279,3 +279,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn in_kubernetes_a_route_into_the_network_may_be_flannelds() {
+    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
+    let said = |is_kubernetes| host.overlaps(network, own, is_kubernetes).concat();
+    assert!(
+        said(true).contains("`ip route del`") && !said(true).contains("network config"),
+        "{}",
+        said(true)
+    );
+    assert_eq!(
+        said(false),
+        "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: no subnets are leased there. \
+         Write a Network that no host uses to the network config"
+    );
+}

@@ -74,6 +74,10 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
             Ok(())
         }
     };
+    let outcome = outcome.map_err(|error| match &config.kube {
+        Some(kube) => error.naming_annotation(&kube.prefix, |family| config.public_ip(family)),
+        None => error,
+    });
     // The data path has ended: packets wait from now on.
     waiting.iter().for_each(Waiting::hand_over);
     let _ = tell(&[NotifyState::Stopping], &[]);

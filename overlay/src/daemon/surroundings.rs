@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
 use crate::iface::{Interface, public_ip_flag};
 use crate::net::netlink::{Netlink, NetlinkError};
+use crate::net::sysctl;
 use crate::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::recent_warnings::{log_lasting, withdraw};
 use crate::registry::addresses;
@@ -35,6 +36,7 @@ const AWAY: Duration = Duration::from_secs(70);
 pub(super) struct HostWatch {
     netlink: Netlink,
     wishes: Wishes,
+    is_kubernetes: bool,
     watch: Watch,
     /// The overlay network, once the config is known.
     network: Subnet,
@@ -93,12 +95,16 @@ impl HostWatch {
                 external.address
             ));
         }
+        let is_kubernetes = config.kube.is_some();
         if family == Family::V6 {
-            netlink.keep_router_advertisements(Some(&external.name)).await;
+            // A pod cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
+            let is_settled = is_kubernetes && sysctl::is_ipv6_router(&external.name) == Some(true);
+            netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
         }
         let surroundings = Self {
             netlink: netlink.of(family),
             wishes,
+            is_kubernetes,
             watch: Watch::new(endpoint.clone()),
             network: Subnet::all(family),
             vni: Vni::DEFAULT,
@@ -221,7 +227,7 @@ impl HostWatch {
 
     /// Warns of what the overlay network overlaps outside our own subnet, where containers' networks are.
     pub(super) fn warn_of_overlaps(&mut self, own: Subnet) {
-        let now = self.networks.overlaps(self.network, own);
+        let now = self.networks.overlaps(self.network, own, self.is_kubernetes);
         self.overlaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
         now.iter().filter(|line| !self.overlaps.contains(line)).for_each(|line| log_lasting(line));
         self.overlaps = now;

@@ -188,6 +188,11 @@ pub fn node_public_ip(node: &Node, prefix: &Prefix, family: Family) -> Option<Ip
     prefix.address(node, names(family).node_public_ip, family).ok()?
 }
 
+/// The whole name of that annotation.
+pub fn node_public_ip_key(prefix: &Prefix, family: Family) -> String {
+    prefix.key(names(family).node_public_ip)
+}
+
 /// What is wrong with the annotations that the user has written. These count as absent.
 pub fn mistakes(node: &Node, prefix: &Prefix) -> Vec<String> {
     let of_family = |family| {
