@@ -24,6 +24,9 @@ const HEADERS: u32 = 28;
 const BULK: u64 = 32 << 20;
 /// Bytes that show that TCP works at all.
 const A_LITTLE: u64 = 4 << 20;
+/// Reorderings from which on the data path is to blame. On two busy processors the kernel's own device has up to 20 in one transfer of
+/// [`BULK`], which is at least 512 large segments. `segments_keep_their_order` allows none.
+const REORDERINGS: u64 = 100;
 
 #[test]
 fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
@@ -37,7 +40,7 @@ fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
                 // Single packets are sent by two processors at once, and overtake each other also with the kernel's device.
                 for place in [A, peer].into_iter().filter(|_| at_a == "on") {
                     let count = reordered(&scene.boxes[place].ns)?;
-                    ensure!(count < 10, "{count} times segments came in another order, seen from {place}");
+                    ensure!(count < REORDERINGS, "{count} reorderings, seen from {place}");
                 }
             }
         }
