@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "measures how long an answer takes")]
 
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -184,17 +185,27 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     pair.mend(&pair.told(&[&filter("-j DROP", " 1"), &cut, &back, broken])?)?;
 
     // Nothing of this host begins a connection any more, not even to the store.
-    let most = fill_connections(&pair.overlay, host)?;
-    let full =
-        format!("\"its table of connections (conntrack) is full with {most}, so the kernel drops new ones\"");
-    pair.says(1, &format!("{B} (<S>): {full}"))?;
-    pair.says_in_health(&full)
-}
-
-/// Fills the kernel's table of connections with answered ones, which it does not give up for others. Returns how many there are.
-fn fill_connections(overlay: &Overlay<'_>, host: &Host) -> Result<u32> {
     let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
     ensure!(most <= 1 << 20, "a table with room for {most} takes too long to fill");
+    let full =
+        format!("\"its table of connections (conntrack) is full with {most}, so the kernel drops new ones\"");
+    let (named, mut next) = (format!("{B} (<S>): {full}"), 0..most + 64);
+    // Other entries run out meanwhile, so each try fills their room first.
+    wait_for("the cause to be named", Duration::from_secs(120), || {
+        fill_connections(&pair.overlay, host, most, &mut next)?;
+        pair.says_now(1, &named)
+    })?;
+    wait_for("the cause in cli health", Duration::from_secs(120), || {
+        fill_connections(&pair.overlay, host, most, &mut next)?;
+        let out = pair.cli(&["health"])?;
+        ensure!(out.stdout.contains(&full), "{out}\ninstead of\n{full}");
+        Ok(())
+    })
+}
+
+/// Fills the kernel's table of connections, which has room for `most`, with answered ones, which it does not give up for others. `next` has
+/// the numbers of those to add, and moves on to unused ones.
+fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Range<u32>) -> Result<()> {
     let own = host.address;
     let entry = |n: u32| {
         let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
@@ -203,19 +214,14 @@ fn fill_connections(overlay: &Overlay<'_>, host: &Host) -> Result<u32> {
              --reply-port-dst {port}\n"
         )
     };
-    // Other entries run out meanwhile, and their room must be filled too.
-    let mut next = 0..most + 64;
-    wait_for("the table to be full", Duration::from_secs(120), || {
-        let file = overlay.file("connections");
-        std::fs::write(&file, next.clone().map(entry).collect::<String>())?;
-        next = next.end..next.end + 2000;
-        // It ends with an error, because the last ones have no room.
-        host.ns.run("conntrack", &format!("-R {}", file.display()))?;
-        let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
-        ensure!(count.ok()?.trim().parse::<u32>()? >= most, "{count}");
-        Ok(())
-    })?;
-    Ok(most)
+    let file = overlay.file("connections");
+    std::fs::write(&file, next.clone().map(entry).collect::<String>())?;
+    *next = next.end..next.end + 2000;
+    // It ends with an error, because the last ones have no room.
+    host.ns.run("conntrack", &format!("-R {}", file.display()))?;
+    let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
+    ensure!(count.ok()?.trim().parse::<u32>()? >= most, "the table is not full: {count}");
+    Ok(())
 }
 
 #[test]

@@ -92,13 +92,16 @@ impl<'f> ContainerPair<'f> {
 
     /// Waits until a line of the command has these words, and none speaks of a firewall or of an error's number.
     pub(crate) fn says(&self, code: i32, words: &str) -> Result<()> {
+        wait_for("the cause to be named", SOON, || self.says_now(code, words))
+    }
+
+    /// One try of [`Self::says`].
+    pub(crate) fn says_now(&self, code: i32, words: &str) -> Result<()> {
         let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
-        wait_for("the cause to be named", SOON, || {
-            let out = self.cli(&["ping-mesh"])?;
-            ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
-            ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
-            Ok(())
-        })
+        let out = self.cli(&["ping-mesh"])?;
+        ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
+        ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
+        Ok(())
     }
 
     pub(crate) fn says_in_health(&self, words: &str) -> Result<()> {
