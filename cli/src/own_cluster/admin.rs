@@ -15,7 +15,6 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::select_ok;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk,
@@ -26,6 +25,7 @@ use pki::{
     request::{CertRequest, Subject},
     serial::Serial,
 };
+use rustix::fs::{MemfdFlags, memfd_create};
 use store_client::{Client, Config, TlsFiles};
 use time::OffsetDateTime;
 
@@ -57,7 +57,8 @@ struct PemFile {
 
 impl PemFile {
     fn in_memory(pem: &str) -> Result<Self> {
-        let mut file = File::from(memfd_create("weft", MFdFlags::MFD_CLOEXEC)?);
+        // rustix makes the system call itself. glibc 2.17, for which we release, has no function for it.
+        let mut file = File::from(memfd_create("weft", MemfdFlags::CLOEXEC)?);
         file.write_all(pem.as_bytes())?;
         Ok(Self { path: format!("/proc/self/fd/{}", file.as_raw_fd()), memory: Some(file) })
     }
