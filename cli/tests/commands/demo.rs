@@ -81,7 +81,10 @@ impl Fixture {
 
     fn wait_nothing_left(&self) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while Instant::now() < deadline && !(self.processes().is_empty() && self.files().is_empty()) {
+        // A process has no command line for a moment while it starts a program, so one empty list proves nothing.
+        let mut empty = 0;
+        while Instant::now() < deadline && empty < 10 {
+            empty = if self.processes().is_empty() && self.files().is_empty() { empty + 1 } else { 0 };
             thread::sleep(Duration::from_millis(20));
         }
         self.assert_nothing_left();
