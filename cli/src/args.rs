@@ -3,8 +3,15 @@
 use clap::{Parser, Subcommand};
 
 use crate::{
-    backup, cluster, cni_list, complete::CompletionShell, connect::StoreArgs, containers, datapath, demo,
-    docker_opts, env_file, give_keys, health, keys, migrate, ping_mesh, pki, store, v3, watch_containers,
+    cluster,
+    complete::CompletionShell,
+    connect::StoreArgs,
+    data::{backup, migrate, store},
+    demo,
+    diagnose::{containers, datapath, health, ping_mesh},
+    etcdctl::{v2, v3},
+    on_host::{cni_list, docker_opts, env_file, give_keys, watch_containers},
+    pki,
 };
 
 /// Weft's operator tool.
@@ -41,14 +48,14 @@ pub(crate) enum Command {
     #[command(hide = true)]
     WatchContainers(watch_containers::WatchContainersArgs),
     #[command(flatten)]
-    Key(keys::KeyCommand),
-    Member(keys::MemberArgs),
+    Key(v2::KeyCommand),
+    Member(v2::MemberArgs),
     #[command(flatten)]
     V3(v3::CliCommand),
     DockerOpts(docker_opts::DockerOptsArgs),
     /// The network `weft` of this host, which Compose projects and podman's containers join
     #[command(subcommand)]
-    Network(crate::network::NetworkCommand),
+    Network(crate::on_host::network::NetworkCommand),
     EnvFile(env_file::EnvFileArgs),
     GiveKeys(give_keys::GiveKeysArgs),
     CniList(cni_list::CniListArgs),
@@ -94,7 +101,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::{command_line::parse, output::OutputFormat};
+    use crate::common::{command_line::parse, output::OutputFormat};
 
     #[test]
     fn the_definition_is_consistent() {

@@ -1,39 +1,29 @@
-//! `cli`: Weft's operator tool. This file parses the command line, runs the command and gives the exit code;
-//! each command has a module of its own.
+//! `cli`: Weft's operator tool. This file parses the command line, runs the command and returns the exit code.
+//!
+//! | folder | job |
+//! |---|---|
+//! | [`cluster`] | `cli cluster`: installs and maintains a cluster over SSH |
+//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `overlay datapath` |
+//! | [`etcdctl`] | the commands of etcdctl, for the v2 and the v3 API |
+//! | [`data`] | `backup`, `migrate`, `store` |
+//! | [`on_host`] | what systemd units and container runtimes run on a host |
+//! | [`pki`], [`demo`] | the commands of these names |
+//! | [`connect`] | finds the store and logs in |
+//! | [`hosts`] | the list of a cluster's hosts |
+//! | [`common`] | command lines, output, exit codes and files, for all commands |
 
 mod args;
-mod backup;
 mod cluster;
-mod cni_list;
-mod command_line;
+mod common;
 mod complete;
 mod connect;
-mod containers;
-mod datapath;
+mod data;
 mod demo;
-mod docker_opts;
-mod env_file;
-mod exit;
-mod flannel_plugin;
-mod give_keys;
-mod health;
-mod host_names;
+mod diagnose;
+mod etcdctl;
 mod hosts;
-mod keys;
-mod kube;
-mod login;
-mod migrate;
-mod network;
-mod output;
-mod own_cluster;
-mod ping_mesh;
+mod on_host;
 mod pki;
-mod replace;
-mod runtime;
-mod store;
-mod unprotected_api;
-mod v3;
-mod watch_containers;
 
 use std::{
     ffi::OsString,
@@ -44,11 +34,17 @@ use std::{
 use clap::{CommandFactory as _, Parser as _, Subcommand as _, error::ContextKind};
 
 use args::{Cli, Command};
-use command_line::{command_name, program_name};
-use exit::Exit;
-use login::Api;
-use output::key_output;
-use runtime::with_runtime;
+use common::{
+    command_line::{self, command_name, program_name},
+    exit::Exit,
+    output::{self, key_output},
+    runtime::with_runtime,
+};
+use connect::login::Api;
+use data::{backup, migrate, store};
+use diagnose::{containers, datapath, health, ping_mesh};
+use etcdctl::{v2, v3};
+use on_host::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
 
 /// The whole program: the process's arguments in, its exit code out.
 pub fn main() -> ExitCode {
@@ -72,7 +68,7 @@ pub fn main() -> ExitCode {
 pub fn definitions() -> [(&'static str, clap::Command); 5] {
     [
         ("cli", Cli::command()),
-        ("v2-users", keys::UsersLine::command()),
+        ("v2-users", v2::UsersLine::command()),
         ("etcdctl3", v3::Etcdctl::command()),
         ("etcdutl", v3::Etcdutl::command()),
         ("txn-request", v3::TxnLine::command()),
@@ -84,8 +80,8 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
 fn run(words: &[OsString], users: Api) -> ExitCode {
     let words = command_line::for_clap(words, &Cli::command());
     let command = command_name(&words).unwrap_or_default();
-    if users == Api::V2 && keys::is_users_command(command) {
-        return keys::run_users(&words);
+    if users == Api::V2 && v2::is_users_command(command) {
+        return v2::run_users(&words);
     }
     if command == "member" && v3::names_format(&words) {
         return v3::etcdctl(&words);
@@ -127,7 +123,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
     let command = command_name(words).and_then(|name| root.find_subcommand(name));
     match command.map_or("", clap::Command::get_name) {
         name if v3::CliCommand::has_subcommand(name) => v3::usage_exit(&error),
-        name if keys::KeyCommand::has_subcommand(name) => Exit::Failure.into(),
+        name if v2::KeyCommand::has_subcommand(name) => Exit::Failure.into(),
         "member" | "docker-opts" => Exit::Failure.into(),
         _ => Exit::Usage.into(),
     }
@@ -139,8 +135,8 @@ fn hint(words: &[OsString]) -> Option<String> {
         name @ ("put" | "del" | "txn") => Some(format!(
             "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 for a link called etcdctl"
         )),
-        name if keys::is_users_command(name) => {
-            keys::understands_users(words).then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned())
+        name if v2::is_users_command(name) => {
+            v2::understands_users(words).then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned())
         }
         _ if program_name(words) == Some("etcdctl") && v3::understands(words) => {
             Some("this command line is for etcd's v3 API: set ETCDCTL_API=3".to_owned())
@@ -166,12 +162,12 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
             let mut stdin = io::stdin();
             let debug = command.store_mut().debug;
             let mut out = key_output(io::stdout());
-            keys::exit_of(with_runtime(debug, keys::run(command, &mut stdin, &mut out))?)?
+            v2::exit_of(with_runtime(debug, v2::run(command, &mut stdin, &mut out))?)?
         }
         Command::Member(args) if args.is_v3() => return Ok(v3::run_member(args.command, &args.store)),
-        Command::Member(args) => keys::exit_of(with_runtime(
+        Command::Member(args) => v2::exit_of(with_runtime(
             args.store.debug,
-            keys::run_member(&args, &mut key_output(io::stdout())),
+            v2::run_member(&args, &mut key_output(io::stdout())),
         )?)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
         Command::Cluster(args) => with_runtime(false, cluster::run(&args))??,

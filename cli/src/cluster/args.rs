@@ -10,8 +10,8 @@ use super::{
     protocol::files,
 };
 use crate::{
+    common::output::OutputFormat,
     hosts::{self, Host},
-    output::OutputFormat,
 };
 
 /// Makes a cluster out of bare hosts, and takes care of it

@@ -39,7 +39,7 @@ use self::{
     screen::Screen,
     transport::{over_ssh::OverSsh, programs::Programs},
 };
-use crate::exit::Exit;
+use crate::common::exit::Exit;
 
 /// Runs the command.
 pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
     }
     let Some(hosts) = args.command.hosts() else { return Ok(Exit::Usage) };
     if matches!(args.command, ClusterCommand::Replace { .. }) && hosts.hosts.is_empty() {
-        crate::output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
+        crate::common::output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
         return Ok(Exit::Usage);
     }
     let screen = Screen::new(hosts.output);

@@ -18,7 +18,7 @@ use serde_json::Value;
 use store_client::Printable;
 
 use super::planning::checks::Finding;
-use crate::output::{OutputFormat, print_json};
+use crate::common::output::{OutputFormat, print_json};
 
 pub(crate) struct Screen {
     started: Instant,

@@ -98,7 +98,7 @@ impl<R: Remote> Cluster<'_, R> {
             target.work.new_member = false;
             let id = target.id;
             self.targets.iter_mut().filter(|old| old.id == id).for_each(|old| old.clone_from(&target));
-            let failure = joined.err().map(|error| crate::output::with_causes(&error));
+            let failure = joined.err().map(|error| crate::common::output::with_causes(&error));
             if let Some(why) = failure {
                 self.each(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
             }
@@ -170,7 +170,9 @@ impl<R: Remote> Cluster<'_, R> {
             let healthy = store.members.iter().filter(|member| member.is_serving).count();
             let mut text = match &read {
                 Ok(store) => format!("store: {healthy} of {} members are healthy", store.members.len()),
-                Err(error) => format!("store: no member answers ({})", crate::output::with_causes(error)),
+                Err(error) => {
+                    format!("store: no member answers ({})", crate::common::output::with_causes(error))
+                }
             };
             self.screen.wait(&text);
             if store.has_majority && late.is_empty() {

@@ -13,8 +13,8 @@ use crate::{
         },
         remote::Remote,
     },
+    common::output::with_causes,
     hosts::{Entry, Leaver, Roster},
-    output::with_causes,
 };
 
 /// How long members may take to learn of a revocation, in seconds.

@@ -25,9 +25,8 @@ use crate::{
         remote::{Diagnosis, Operation, Remote, Service},
         screen::Screen,
     },
-    exit::Exit,
+    common::{exit::Exit, output::with_causes},
     hosts::{self, Host, Roster},
-    output::with_causes,
 };
 
 /// How long the store is asked again while it may be electing a leader, in seconds.

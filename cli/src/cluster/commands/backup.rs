@@ -18,8 +18,7 @@ use crate::{
         },
         remote::Remote,
     },
-    exit::Exit,
-    output::with_causes,
+    common::{exit::Exit, output::with_causes},
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>) -> Result<Exit> {

@@ -14,7 +14,7 @@ use crate::{
         },
         remote::Remote,
     },
-    exit::Exit,
+    common::exit::Exit,
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {

@@ -20,9 +20,8 @@ use crate::{
         protocol::files,
         remote::Remote,
     },
-    exit::Exit,
+    common::{exit::Exit, output::with_causes},
     hosts::Host,
-    output::with_causes,
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {

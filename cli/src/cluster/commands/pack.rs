@@ -30,9 +30,8 @@ use crate::{
             programs::{Programs, Release},
         },
     },
-    exit::Exit,
+    common::{exit::Exit, output::OutputFormat},
     hosts::{self, Entry, Host, Roster},
-    output::OutputFormat,
 };
 
 /// How long a host waits for the others.

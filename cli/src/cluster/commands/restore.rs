@@ -26,9 +26,8 @@ use crate::{
         protocol::{files, store_wire::StoreChange},
         remote::{BackupSummary, Operation, Remote, Service},
     },
-    exit::Exit,
+    common::{exit::Exit, output::with_causes},
     hosts::Roster,
-    output::with_causes,
 };
 
 /// By so much the revision is raised, so that clients never see it go back, and read all keys again.
@@ -53,7 +52,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
         Err(error) => return Ok(session.give_up(&format!(": {}.", with_causes(&error)))),
     };
     if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
-        crate::output::say(format_args!(
+        crate::common::output::say(format_args!(
             "no hosts: there is no {} here that has them, so name one after the file. If the cluster has ended, make a new one with \
              `cli cluster up HOST`, and restore with --ignore backup",
             session.args.list.display()

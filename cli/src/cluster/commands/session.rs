@@ -12,7 +12,7 @@ use crate::{
         protocol::files,
         screen::Screen,
     },
-    exit::Exit,
+    common::exit::Exit,
     hosts::{self, Fingerprints, Host},
 };
 
@@ -53,7 +53,7 @@ impl<'a, R> Session<'a, R> {
         let path = &self.args.list;
         match fs::read_to_string(path) {
             Ok(text) if Fingerprints::read(&text) != *new => {
-                crate::replace::replace(path, &new.written_into(&text))
+                crate::common::replace::replace(path, &new.written_into(&text))
                     .with_context(|| path.display().to_string())
             }
             Ok(_) | Err(_) => Ok(()),
@@ -85,8 +85,11 @@ impl<'a, R> Session<'a, R> {
         }
         let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
         hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
-        let written =
-            if list.is_empty() { fs::remove_file(path) } else { crate::replace::replace(path, &text) };
+        let written = if list.is_empty() {
+            fs::remove_file(path)
+        } else {
+            crate::common::replace::replace(path, &text)
+        };
         written.with_context(|| path.display().to_string())
     }
 

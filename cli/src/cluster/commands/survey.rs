@@ -20,8 +20,8 @@ use crate::{
         protocol::{files, store_wire::StoreState},
         remote::Remote,
     },
+    common::output::with_causes,
     hosts::{self, Host, Roster},
-    output::with_causes,
 };
 
 /// How long members that run are given to elect a leader, in seconds.
@@ -36,7 +36,7 @@ pub(crate) async fn inspect<R: Remote>(
     let mut layout = match Layout::new(survey, wishes, &session.seed) {
         Ok(layout) => layout,
         Err(why) => {
-            crate::output::say(why);
+            crate::common::output::say(why);
             return Ok(None);
         }
     };
@@ -71,7 +71,7 @@ pub(crate) async fn survey<R: Remote>(
     let named = &session.args.hosts;
     let mut listed = session.read_list()?;
     if listed.is_empty() && named.is_empty() {
-        crate::output::say(format_args!(
+        crate::common::output::say(format_args!(
             "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. There is no {} here that has them",
             session.args.list.display()
         ));

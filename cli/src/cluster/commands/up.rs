@@ -22,9 +22,8 @@ use crate::{
         protocol::{files, store_wire::StoreChange},
         remote::Remote,
     },
-    exit::Exit,
+    common::{exit::Exit, output::with_causes},
     hosts::{Fingerprints, Leaver},
-    output::with_causes,
 };
 
 /// What is going to be done.

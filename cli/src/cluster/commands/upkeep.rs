@@ -19,9 +19,8 @@ use crate::{
         protocol::files,
         remote::{Operation, Remote, Service},
     },
-    exit::Exit,
+    common::{exit::Exit, output::with_causes},
     hosts::Roster,
-    output::with_causes,
 };
 
 /// Tells what was found. Returns whether something is in the way.

@@ -16,8 +16,8 @@ use crate::{
             wire::{Docker, DockerOption},
         },
     },
-    network::{self, settings},
-    replace::replace,
+    common::replace::replace,
+    on_host::network::{self, settings},
 };
 
 const BRIDGE: &str = "docker0";

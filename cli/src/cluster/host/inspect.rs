@@ -267,7 +267,7 @@ async fn installed() -> Installed {
         running,
         outdated,
         endpoints: overlayd_variable(files::ENDPOINTS).await,
-        has_names: text(files::DOCKER_CONF).contains(crate::network::settings::FILE),
+        has_names: text(files::DOCKER_CONF).contains(crate::on_host::network::settings::FILE),
     }
 }
 

@@ -50,7 +50,7 @@ use super::{
     },
     screen::Screen,
 };
-use crate::{exit::Exit, output::OutputFormat};
+use crate::common::{exit::Exit, output::OutputFormat};
 
 /// Kept open by the one `cli cluster` that works on a host.
 const LOCK: &str = "/run/weft-cluster.lock";

@@ -22,8 +22,8 @@ use crate::{
             wire::{Names, Port},
         },
     },
-    network::{self, settings},
-    replace::replace,
+    common::replace::replace,
+    on_host::network::{self, settings},
 };
 
 const DNS_PORT: u16 = 53;
@@ -114,7 +114,7 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
 /// Sets up a host of `cli cluster pack`, of which nothing was known beforehand. overlayd and Docker take it up when they start.
 pub(super) async fn set_up() -> Result<()> {
     let seen = InspectedHost { facts: inspect::facts().await?, ..InspectedHost::default() };
-    notes(&seen).iter().for_each(crate::output::say);
+    notes(&seen).iter().for_each(crate::common::output::say);
     let work = Work::new(&seen, Scope::Everywhere);
     if work.serve {
         let before = seen.facts.weft.file(files::OVERLAYD_ENV);

@@ -127,7 +127,7 @@ impl Backup {
         };
         // /tmp may be in memory.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
-        crate::backup::receive(file.try_clone()?, &member, member.v2()).await?;
+        crate::data::backup::receive(file.try_clone()?, &member, member.v2()).await?;
         file.rewind()?;
         self.0 = Some(file);
         Ok(is_current)

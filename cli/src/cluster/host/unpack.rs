@@ -15,9 +15,8 @@ use crate::{
         protocol::wire::{Output, Request},
         screen::Screen,
     },
-    exit::Exit,
+    common::{exit::Exit, output::OutputFormat},
     hosts,
-    output::OutputFormat,
 };
 
 pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {

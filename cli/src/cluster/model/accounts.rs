@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use super::{Scene, world::Release};
 use crate::{
     cluster::protocol::files,
-    exit::Exit::{Failure, Success, Unchanged},
+    common::exit::Exit::{Failure, Success, Unchanged},
     hosts,
 };
 

@@ -32,9 +32,11 @@ use crate::{
         remote::{BackupSummary, Diagnosis, Operation, Remote},
         screen::Screen,
     },
-    exit::Exit,
+    common::{
+        exit::Exit,
+        output::{OutputFormat, with_causes},
+    },
     hosts::{self, Host},
-    output::{OutputFormat, with_causes},
 };
 
 /// An admin's machine.

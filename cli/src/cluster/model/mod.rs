@@ -31,7 +31,7 @@ use super::{
     protocol::files,
 };
 use crate::{
-    exit::Exit,
+    common::exit::Exit,
     hosts::{self, Entry, Host},
 };
 

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use super::{Scene, accounts::cluster, world::Store};
 use crate::{
     cluster::protocol::files,
-    exit::Exit::{Failure, Success, Unchanged, Usage},
+    common::exit::Exit::{Failure, Success, Unchanged, Usage},
 };
 
 impl Scene {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{Scene, admin::Command, world::Computer};
-use crate::{cluster::protocol::files, exit::Exit, hosts};
+use crate::{cluster::protocol::files, common::exit::Exit, hosts};
 
 const COMPUTERS: u8 = 6;
 const COMMANDS: usize = 10;

@@ -27,7 +27,7 @@ use crate::{
         remote::{Operation, Service},
     },
     hosts::{self, Roster},
-    network::{self, settings},
+    on_host::network::{self, settings},
 };
 
 /// A release of the programs.

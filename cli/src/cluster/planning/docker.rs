@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     cluster::protocol::{files, wire::Docker},
-    network::settings::Settings,
+    on_host::network::settings::Settings,
 };
 
 /// What is left to do for Docker on one host. The default is nothing.

@@ -9,7 +9,7 @@ use crate::cluster::protocol::{
     files,
     wire::{Docker, DockerOption},
 };
-use crate::network::settings::{Layout, Settings};
+use crate::on_host::network::settings::{Layout, Settings};
 
 /// A link to [`files::DOCKER_CONF`].
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";

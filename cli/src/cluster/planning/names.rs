@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     cluster::protocol::{files, wire::Docker},
-    network::{
+    on_host::network::{
         self,
         settings::{self, Layout, Settings},
     },

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     cluster::protocol::{files, store_wire::Member},
+    common::output::quoted,
     hosts::{self, Entry, Host, Leaver},
-    output::quoted,
 };
 
 /// Checks that the hosts can be told apart, by people and in lists.

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Deserializer, de::Error as _};
 use store_client::printable;
 
-use crate::output::{quoted, short};
+use crate::common::output::{quoted, short};
 
 /// The longest name that Linux gives a host.
 const MAX_NAME: usize = 64;

@@ -42,7 +42,7 @@ pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
 pub(crate) const SEEN: [&str; 14] = [
-    crate::network::settings::FILE,
+    crate::on_host::network::settings::FILE,
     HOSTS,
     JOURNAL,
     STORE_ENV,

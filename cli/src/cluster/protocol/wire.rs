@@ -365,7 +365,7 @@ mod tests {
         .unwrap();
         assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
         assert_eq!(facts.mislabeled, ["/usr/bin/store", "/usr/bin/_x__reboot"]);
-        assert_eq!(facts.taken[0].1.len(), crate::output::MAX_TEXT);
+        assert_eq!(facts.taken[0].1.len(), crate::common::output::MAX_TEXT);
         assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
         let docker = facts.docker.unwrap();
         assert_eq!((docker.other_unit.unwrap().as_str(), docker.containers[0].0.as_str()), ("_H_x", "shop_"));

@@ -17,7 +17,7 @@ use crate::{
         screen::Screen,
     },
     hosts::Host,
-    network::settings::Settings,
+    on_host::network::settings::Settings,
 };
 
 /// What a single step on a host may take. Installing waits for slow disks.

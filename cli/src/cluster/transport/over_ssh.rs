@@ -235,7 +235,7 @@ impl Remote for OverSsh<'_> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
         let key = format!("--key={}", hosts::KEY);
-        let done = crate::store::run_store(
+        let done = crate::data::store::run_store(
             &["status".into(), key.into(), "--".into(), file.into()],
             Stdio::piped(),
         )?;

@@ -94,7 +94,7 @@ pub(crate) enum Refusal {
 
 impl From<anyhow::Error> for Refusal {
     fn from(error: anyhow::Error) -> Self {
-        Self::Host(crate::output::with_causes(&error))
+        Self::Host(crate::common::output::with_causes(&error))
     }
 }
 

@@ -1,0 +1,378 @@
+//! The options that say how to reach the store, and the client that is made from them and the environment.
+
+pub(crate) mod login;
+pub(crate) mod own_cluster;
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::Args;
+use flags::url::{is_tls, socket_path};
+use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
+
+use crate::common::output::OutputFormat;
+use login::{Api, GivenLogin};
+
+/// The endpoint if neither an option nor a variable names one.
+const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
+/// variable.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Store options")]
+#[expect(clippy::doc_markdown, reason = "these are help texts, and backticks would be shown")]
+pub(crate) struct StoreArgs {
+    /// Client URLs of the store, separated by commas [env: WEFT_ENDPOINTS, ETCDCTL_ENDPOINTS] [default:
+    /// http://127.0.0.1:2379]
+    #[arg(long, global = true, value_name = "URLS", value_delimiter = ',')]
+    #[arg(aliases = ["endpoint", "peers"], short_alias = 'C')]
+    pub(crate) endpoints: Vec<String>,
+    /// File with the CA that signed the store's certificates [env: WEFT_CA_FILE, ETCDCTL_CA_FILE] [default: the
+    /// system's]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(crate) ca_file: Option<String>,
+    /// File with this client's certificate [env: WEFT_CERT_FILE, ETCDCTL_CERT_FILE]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(crate) cert_file: Option<String>,
+    /// File with the private key of that certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY_FILE]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(crate) key_file: Option<String>,
+    /// User name and password, if the store requires users [env: WEFT_USERNAME, ETCDCTL_USERNAME, ETCDCTL_USER; the
+    /// password alone: WEFT_PASSWORD, ETCDCTL_PASSWORD]
+    #[arg(long, short, alias = "user", global = true, value_name = "NAME[:PASSWORD]")]
+    pub(crate) username: Option<String>,
+    /// How long to wait for one endpoint, such as 2s or 500ms [default: 2s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
+    pub(crate) timeout: Option<Duration>,
+    /// How long the whole command may take, except watch and ping-mesh [default: 5s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
+    pub(crate) total_timeout: Option<Duration>,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, default_value_t, value_name = "FORMAT")]
+    pub(crate) output: OutputFormat,
+    /// Use the given endpoints, not those that the members advertise
+    #[arg(long, global = true)]
+    pub(crate) no_sync: bool,
+    /// Show each request as a curl command on stderr
+    #[arg(long, global = true)]
+    pub(crate) debug: bool,
+}
+
+/// A duration in Go's notation, as etcdctl takes it. With zero every request would time out.
+fn duration(text: &str) -> Result<Duration, String> {
+    match pki::duration::parse(text) {
+        Ok(Duration::ZERO) => Err("must be longer than zero".to_owned()),
+        Ok(span) => Ok(span),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// There is no client for the store.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    /// An option or a file is wrong; the text names it.
+    #[error("{0}")]
+    Settings(String),
+    /// No endpoint has returned the list of members.
+    #[error("{}{}", .0, cure(&.0.to_string()))]
+    Sync(#[from] ClientError),
+}
+
+/// What to do about an error of the client, as a line below its text: that is etcdctl's, and says only what went wrong.
+pub(crate) fn cure(error: &str) -> &'static str {
+    if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
+        if own_cluster::needs_root() {
+            "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
+        } else {
+            "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
+        }
+    } else if error.contains("timed out waiting for the answer") {
+        "\n`cli health` shows whether too many members are missing"
+    } else if error.ends_with("connect: connection refused") {
+        "\nNo store is running there: `systemctl status store` on its hosts says why"
+    } else if error.contains("dial unix ") && error.ends_with("no such file or directory") {
+        "\nNo store is running there, or its --listen-client-urls names another path"
+    } else if error.contains("dial unix ") && error.ends_with("permission denied") {
+        "\nRun this as root, or as the store's user"
+    } else if error.contains("TLS: wrong CA: ") {
+        "\nName the file of the store's CA with --ca-file or WEFT_CA_FILE"
+    } else if error.contains("none was given") {
+        "\nName your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
+    } else if error.contains("HTTP request to an HTTPS server") {
+        "\nWrite https:// in --endpoints or WEFT_ENDPOINTS"
+    } else {
+        ""
+    }
+}
+
+/// The client's configuration from flags, environment and defaults, in this order. Pure: the environment is
+/// passed in.
+pub(crate) fn settings(
+    args: &StoreArgs,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Config, ConnectError> {
+    let var = |names: &[&str]| names.iter().find_map(|name| env(name).filter(|value| !value.is_empty()));
+    let flag_or = |flag: &Option<String>, name: &str| {
+        flag.clone().or_else(|| var(&[&format!("WEFT_{name}"), &format!("ETCDCTL_{name}")]))
+    };
+    let mut endpoints = args.endpoints.clone();
+    if endpoints.is_empty() {
+        let names = ["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"];
+        let list = var(&names).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
+        endpoints = list.split(',').map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
+    }
+    let (username, password) = match GivenLogin::new(args.username.as_ref(), None, Api::V2, env) {
+        GivenLogin::Nobody => (None, None),
+        GivenLogin::Known(name, password) => (Some(name), Some(password)),
+        GivenLogin::WithoutPassword(name) => {
+            return Err(ConnectError::Settings(format!(
+                "--username {name}: no password: write {name}:PASSWORD, or set WEFT_PASSWORD"
+            )));
+        }
+    };
+    // A file for etcdctl 3, as kubespray's, has other names for them.
+    let file = |flag, name, newer| flag_or(flag, name).or_else(|| var(&[newer])).map(Into::into);
+    Ok(Config {
+        endpoints,
+        tls: TlsFiles {
+            ca: file(&args.ca_file, "CA_FILE", "ETCDCTL_CACERT"),
+            cert: file(&args.cert_file, "CERT_FILE", "ETCDCTL_CERT"),
+            key: file(&args.key_file, "KEY_FILE", "ETCDCTL_KEY"),
+        },
+        username,
+        password,
+        dial_timeout: args.timeout.unwrap_or(DEFAULT_TIMEOUT),
+        request_timeout: Some(args.timeout.unwrap_or(DEFAULT_TIMEOUT)),
+    })
+}
+
+/// The same for this process, on this host.
+pub(crate) fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
+    let has_files = args.ca_file.is_some() && args.cert_file.is_some();
+    settings(args, &own_cluster::environment(&args.endpoints, has_files))
+}
+
+/// etcdctl's prompt for a password.
+pub(crate) const PASSWORD: &str = "Password: ";
+
+/// Asks for a password, as etcdctl does if a user is named without one. `None` if there is no terminal. Call it before the command's
+/// timeout starts.
+///
+/// # Errors
+/// It cannot be read.
+pub(crate) fn ask_password(prompt: &str) -> io::Result<Option<String>> {
+    if !io::stdin().is_terminal() {
+        return Ok(None);
+    }
+    let told = |error: io::Error| io::Error::new(error.kind(), format!("cannot read the password: {error}"));
+    rpassword::prompt_password(prompt).map(Some).map_err(told)
+}
+
+/// Completes the options with a password that is [asked for](ask_password), if one is missing.
+///
+/// # Errors
+/// It cannot be read.
+pub(crate) fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Result<()> {
+    let login = GivenLogin::new(args.username.as_ref(), None, Api::V2, &|name| std::env::var(name).ok());
+    if let GivenLogin::WithoutPassword(name) = login
+        && let Some(password) = ask_password(prompt)?
+    {
+        args.username = Some(format!("{name}:{password}"));
+    }
+    Ok(())
+}
+
+/// A client of both APIs for the given endpoints.
+pub(crate) fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
+    let config = settings_here(args)?;
+    v3::Client::new(config).map_err(|error| match &error {
+        ClientError::Config { field, .. } => ConnectError::Settings(format!("{}: {error}", flag_of(field))),
+        ClientError::Api { .. }
+        | ClientError::Rpc { .. }
+        | ClientError::WentBack { .. }
+        | ClientError::Unavailable { .. }
+        | ClientError::Unanswered { .. }
+        | ClientError::Http { .. }
+        | ClientError::Decode { .. } => ConnectError::Sync(error),
+    })
+}
+
+/// A client of the v2 API, as [`synced_store`] is one of both.
+pub(crate) async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
+    Ok(synced_store(args).await?.v2().clone())
+}
+
+/// A client for the URLs that the members advertise, as in etcdctl; with `--no-sync` or Unix sockets, for the given endpoints.
+///
+/// If the members advertise `https` to a client of `http` endpoints without a CA file, the given endpoints are used.
+/// etcdctl fails there.
+pub(crate) async fn synced_store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
+    let given = store(args)?;
+    // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
+    if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
+        return Ok(given);
+    }
+    tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
+    let members = given.members().await?;
+    let synced = match given.with_endpoints(&advertised(&members, &given.endpoints())) {
+        Ok(synced) => synced,
+        Err(error) => {
+            tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
+            given
+        }
+    };
+    tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
+    Ok(synced)
+}
+
+fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
+    let urls = members.iter().flat_map(|member| member.client_urls.iter().cloned());
+    urls.filter(|url| why_not_used(url, given).is_none()).collect()
+}
+
+/// Whether a URL names a Unix socket.
+pub(crate) fn is_socket(url: &str) -> bool {
+    socket_path(url).is_some()
+}
+
+/// Why a URL that a member advertises is not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unused {
+    /// It has no TLS, and all endpoints that the user has given have it.
+    Plain,
+    /// It is a Unix socket, and the user has given none. The member may be on another host, and the path may lead to another program here.
+    Socket,
+}
+
+/// Why a URL that a member advertises must not be used; `None` if it may.
+pub(crate) fn why_not_used(url: &str, given: &[String]) -> Option<Unused> {
+    if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
+        return Some(Unused::Socket);
+    }
+    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(Unused::Plain)
+}
+
+/// How long the whole command may take.
+pub(crate) fn total_timeout(args: &StoreArgs) -> Duration {
+    args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
+}
+
+/// The flag that sets a field of the client's configuration.
+fn flag_of(field: &str) -> &'static str {
+    match field {
+        "tls.ca" => "--ca-file",
+        "tls.cert" => "--cert-file",
+        "tls.key" => "--key-file",
+        "username" => "--username",
+        _ => "--endpoints",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    fn with(args: &StoreArgs, env: &[(&str, &str)]) -> Result<Config, ConnectError> {
+        settings(args, &|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn an_advertised_socket_is_used_only_beside_a_given_one() {
+        for (url, given, why) in [
+            ("unix:///a", "http://h:1", Some(Unused::Socket)),
+            ("unixs:///a", "https://h:1", Some(Unused::Socket)),
+            ("unix:///a", "unix:///b", None),
+            ("http://h:1", "unixs:///b", Some(Unused::Plain)),
+        ] {
+            assert_eq!(why_not_used(url, &[given.to_owned()]), why, "{url} {given}");
+        }
+    }
+
+    #[test]
+    fn the_default_is_one_plain_endpoint() {
+        let config = with(&StoreArgs::default(), &[]).unwrap();
+        assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
+        assert_eq!(config.tls, TlsFiles::default());
+        assert_eq!(config.request_timeout, Some(DEFAULT_TIMEOUT));
+    }
+
+    #[test]
+    fn a_flag_wins_over_weft_and_that_over_etcdctl() {
+        let env = [("ETCDCTL_CA_FILE", "etcd.pem"), ("ETCDCTL_ENDPOINTS", "http://a:1, http://b:2")];
+        let mut args = StoreArgs::default();
+        let config = with(&args, &env).unwrap();
+        assert_eq!(
+            (config.endpoints, config.tls.ca),
+            (vec!["http://a:1".into(), "http://b:2".into()], Some("etcd.pem".into()))
+        );
+        let env = [env[0], env[1], ("WEFT_CA_FILE", "weft.pem"), ("WEFT_ENDPOINTS", "http://c:3")];
+        let config = with(&args, &env).unwrap();
+        assert_eq!((config.endpoints, config.tls.ca), (vec!["http://c:3".into()], Some("weft.pem".into())));
+        args.ca_file = Some("flag.pem".into());
+        args.endpoints = vec!["http://d:4".into()];
+        let config = with(&args, &env).unwrap();
+        assert_eq!((config.endpoints, config.tls.ca), (vec!["http://d:4".into()], Some("flag.pem".into())));
+    }
+
+    #[test]
+    fn the_files_of_etcdctl_3_will_do() {
+        let env = [("ETCDCTL_CACERT", "ca"), ("ETCDCTL_CERT", "cert"), ("ETCDCTL_KEY", "key")];
+        let files = TlsFiles { ca: Some("ca".into()), cert: Some("cert".into()), key: Some("key".into()) };
+        assert_eq!(with(&StoreArgs::default(), &env).unwrap().tls, files);
+        let both = [env[0], ("ETCDCTL_CA_FILE", "older")];
+        assert_eq!(with(&StoreArgs::default(), &both).unwrap().tls.ca, Some("older".into()));
+    }
+
+    #[test]
+    fn a_password_comes_with_the_name_or_from_its_variable() {
+        let args = StoreArgs { username: Some("root:a:b".into()), ..StoreArgs::default() };
+        let config = with(&args, &[]).unwrap();
+        assert_eq!((config.username.as_deref(), config.password.as_deref()), (Some("root"), Some("a:b")));
+        let args = StoreArgs { username: Some("root".into()), ..StoreArgs::default() };
+        assert_eq!(with(&args, &[("WEFT_PASSWORD", "x")]).unwrap().password.as_deref(), Some("x"));
+        let error = with(&args, &[]).unwrap_err().to_string();
+        assert!(error.contains("WEFT_PASSWORD") && error.contains("root:PASSWORD"), "{error}");
+    }
+
+    #[test]
+    fn who_names_no_endpoint_is_told_how() {
+        let refused = |endpoint: &str| {
+            let why = format!("dial tcp {endpoint}: connect: connection refused");
+            ClientError::Unavailable { attempts: vec![(format!("http://{endpoint}"), why)] }
+        };
+        let told = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
+        assert!(told("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
+        assert!(told("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts says why"));
+    }
+
+    #[test]
+    fn who_was_given_https_follows_nothing_else() {
+        let urls = ["https://a:1".to_owned(), "http://a:2".to_owned()];
+        let members = [Member { client_urls: urls.to_vec(), ..Member::default() }];
+        assert_eq!(advertised(&members, &["https://b:1".to_owned()]), urls[..1]);
+        assert_eq!(advertised(&members, &["http://b:1".to_owned()]), urls);
+    }
+
+    #[test]
+    fn settings_errors_name_the_flag() {
+        for (args, flag, says) in [
+            (
+                StoreArgs { endpoints: vec!["127.0.0.1:1".into()], ..StoreArgs::default() },
+                "--endpoints",
+                "127.0.0.1:1",
+            ),
+            (
+                StoreArgs { ca_file: Some("/no/such.pem".into()), ..StoreArgs::default() },
+                "--ca-file",
+                "/no/such.pem",
+            ),
+            (StoreArgs { cert_file: Some("c.pem".into()), ..StoreArgs::default() }, "--key-file", "c.pem"),
+        ] {
+            let error = store(&args).unwrap_err().to_string();
+            assert!(error.starts_with(flag) && error.contains(says), "{error}");
+        }
+    }
+}

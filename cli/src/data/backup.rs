@@ -1,0 +1,174 @@
+//! `cli backup`: saves all keys of a running store in one file. The program `store` checks and restores such files.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use aws_lc_rs::digest::{Context, SHA256};
+use clap::{Args, Subcommand};
+use store_client::v3::Client;
+
+use crate::common::exit::Exit;
+use crate::common::replace::create_private;
+use crate::connect::{self, StoreArgs};
+use crate::data::store;
+
+/// Bytes of the checksum, which comes last.
+const SUM_BYTES: usize = 32;
+
+/// Saves, checks and restores backups of the store
+#[derive(Debug, Args)]
+pub(crate) struct BackupArgs {
+    #[command(subcommand)]
+    pub(crate) command: BackupCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Saves all keys of a running store, as they are at one moment
+    #[command(after_help = "\
+Examples:
+  cli backup save /var/backups/store-$(date +%F).db
+
+A backup has the keys of both APIs with their times to live, but not the list of members. etcd can restore it too, except for the keys \
+of the v2 API. If FILE exists, it is replaced once the new backup is complete. Only its owner can read it.
+
+If the store requires users, only root can save a backup. If both APIs require them, root needs a password for each: give the one for \
+the v2 API with --v2-username if it differs.
+
+Exit codes: 0 saved; 1 failed; 2 usage")]
+    Save {
+        /// File to write
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// User root of the v2 API and its password, if they differ from --username
+        #[arg(long, value_name = "NAME[:PASSWORD]")]
+        v2_username: Option<String>,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Checks a backup, and shows what is in it
+    Status {
+        /// A backup, a snapshot of etcd, or the data directory of a stopped store or etcd
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Accept a file without a checksum, which was copied from the data directory of an etcd
+        #[arg(long)]
+        skip_hash_check: bool,
+    },
+    /// Creates a member's data directory for a new cluster from a backup
+    #[command(after_help = "\
+Examples:
+  cli backup restore store.db --name=etcd01 --data-dir=/var/lib/etcd \\
+    --initial-advertise-peer-urls=https://192.168.31.63:2380 \\
+    --initial-cluster=etcd01=https://192.168.31.63:2380,etcd02=https://192.168.31.65:2380
+
+FLAGS are flags of the program store. The ETCD_ variables of the flags above, of --initial-cluster-token and of --wal-dir count too. \
+Run it \
+on every host, with the same file and the same --initial-cluster, before you start the members.
+
+If clients watch v3 keys, as Kubernetes does, add --bump-revision=1000000000 --mark-compacted on every host. The revision of \
+the v3 keys is then that much higher than in the backup: clients never see it go back, and read all keys again.
+
+Exit codes: 0 restored; 1 failed, nothing was changed; 2 usage")]
+    Restore {
+        /// A backup, a snapshot of etcd, or the data directory of a stopped store or etcd; then flags of the program store, and
+        /// --skip-hash-check for a file that was copied from the data directory of an etcd
+        #[arg(
+            value_name = "FILE [FLAGS]",
+            required = true,
+            trailing_var_arg = true,
+            allow_hyphen_values = true
+        )]
+        words: Vec<OsString>,
+    },
+}
+
+impl BackupCommand {
+    /// The options for the store, if it is asked.
+    pub(crate) fn store_mut(&mut self) -> Option<&mut StoreArgs> {
+        match self {
+            BackupCommand::Save { store, .. } => Some(store),
+            BackupCommand::Status { .. } | BackupCommand::Restore { .. } => None,
+        }
+    }
+}
+
+/// What to run instead of `etcdctl backup`, which copies the files of an etcd.
+pub(crate) fn hint(words: &[OsString]) -> Option<String> {
+    let is_etcdctls = words.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
+    let is_etcdctls = is_etcdctls || words.windows(2).any(|pair| pair == ["snapshot", "save"]);
+    is_etcdctls.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
+}
+
+/// Runs the command. Returns only if that is not another program's work.
+pub(crate) fn run(args: BackupArgs) -> Result<Exit> {
+    let words: Vec<OsString> = match args.command {
+        BackupCommand::Save { file, v2_username, store } => {
+            let flag = if v2_username.is_some() { "--v2-username" } else { "--username" };
+            let username = v2_username.or_else(|| store.username.clone());
+            let mut for_v2 = StoreArgs { username, ..store.clone() };
+            connect::ask_missing_password(&mut for_v2, "Password for the v2 API: ")?;
+            let bytes = crate::common::runtime::with_runtime(store.debug, async {
+                let v2 = connect::store(&for_v2).context(flag)?;
+                save(&file, &connect::store(&store)?, v2.v2()).await
+            })??;
+            writeln!(io::stdout(), "Saved {bytes} bytes in {}", file.display())?;
+            return Ok(Exit::Success);
+        }
+        BackupCommand::Status { file, skip_hash_check } => {
+            let skip = skip_hash_check.then(|| "--skip-hash-check".into());
+            ["status".into(), file.into()].into_iter().chain(skip).collect()
+        }
+        BackupCommand::Restore { words } => [OsString::from("restore")].into_iter().chain(words).collect(),
+    };
+    match store::become_store(&words)? {}
+}
+
+/// Saves a backup. Returns its size in bytes. `v2` has the user for the v2 API, if that requires one.
+pub(crate) async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Result<u64> {
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    let file = create_private(&part).with_context(|| format!("cannot write {}", part.display()))?;
+    let saved = receive(file, client, v2).await.and_then(|bytes| {
+        fs::rename(&part, path).with_context(|| format!("cannot write {}", path.display()))?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .with_context(|| format!("cannot sync {}", dir.display()))?;
+        Ok(bytes)
+    });
+    if saved.is_err() {
+        let _ = fs::remove_file(&part);
+    }
+    saved
+}
+
+/// Writes a backup into an open file, and compares its checksum.
+pub(crate) async fn receive(file: File, client: &Client, v2: &store_client::Client) -> Result<u64> {
+    let mut answers = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
+    let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
+    // The last bytes received: they may be the checksum, or a part of it.
+    let mut end: Vec<u8> = Vec::new();
+    while let Some(answer) = answers.message().await.map_err(|status| failed(status.message()))? {
+        end.extend_from_slice(&answer.blob);
+        let sure = end.len().saturating_sub(SUM_BYTES);
+        sum.update(&end[..sure]);
+        out.write_all(&end[..sure]).context("cannot write the backup")?;
+        bytes += sure as u64;
+        end.drain(..sure);
+    }
+    if bytes == 0 || sum.finish().as_ref() != end {
+        bail!("the backup arrived incomplete or damaged: run the command again");
+    }
+    out.write_all(&end).and_then(|()| out.flush()).context("cannot write the backup")?;
+    out.get_ref().sync_all().context("cannot write the backup")?;
+    Ok(bytes)
+}
+
+fn failed(why: &str) -> anyhow::Error {
+    anyhow::anyhow!("the store sent no backup: {why}{}", connect::cure(why))
+}

@@ -1,0 +1,426 @@
+//! Reads both stores, and writes to the new one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use store_client::{Client, ClientError, DeleteOptions, GetOptions, Node, PutOptions, Response};
+use tokio::time::Instant;
+
+use super::plan::{CopyStep, Kinds, is_gone, newest, plan};
+use super::prefixes::{KeyScope, Prefixes};
+use crate::data::migrate::{SAME_CLUSTER, coordinator::say};
+
+/// How often all keys are compared: watches do not report a refreshed time to live.
+const LOOK_AGAIN: Duration = Duration::from_secs(20);
+/// How often a watch is started again: it reports changes of hidden keys only if they came before it.
+const ASK_AGAIN: Duration = Duration::from_secs(2);
+/// How many past changes a store keeps.
+const HISTORY: u64 = 1000;
+/// How many of them one task asks for.
+const IN_TURN: u64 = 32;
+/// How long to wait for a past change. If there is none, the store does not answer.
+const TELLS_WITHIN: Duration = Duration::from_secs(2);
+/// How many requests may be under way at the same time.
+const AT_ONCE: usize = 64;
+/// A key that is written again and again to raise the index.
+const COUNTER: &str = "/_cli-migrate";
+/// The marker: a key in the new store that says what is being copied, and from which cluster. It is removed at the end.
+const BEGUN: &str = "/_cli-migrate-begun";
+/// How long the marker stays after the command was interrupted. Later the new store may be in use.
+const BEGUN_TTL_S: u64 = 3600;
+
+/// Copies v2 keys from the old store to the new one.
+pub(super) struct Copying {
+    old: Client,
+    new: Client,
+    prefixes: Prefixes,
+    /// Whether keys of the new store may be replaced (`--overwrite`).
+    overwrites: bool,
+    /// What an interrupted run has begun to copy from the same cluster. This may be replaced too.
+    begun: Prefixes,
+    cluster_id: String,
+    /// Hidden keys that are not copied, because the new store has them already.
+    kept: BTreeSet<String>,
+    /// The old store's index up to which everything is copied.
+    index: u64,
+    next_look: Instant,
+    /// Whether some names were given in order.
+    has_order: bool,
+    news: Vec<String>,
+    /// A key that was written since the last call of [`Copying::end`].
+    written: Option<String>,
+}
+
+/// A request to one of the stores has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{store}: {error}")]
+pub(super) struct CopyError {
+    store: &'static str,
+    pub(super) error: ClientError,
+}
+
+impl CopyError {
+    fn old(error: ClientError) -> Self {
+        Self { store: "the old store", error }
+    }
+
+    fn new(error: ClientError) -> Self {
+        Self { store: "the new store", error }
+    }
+
+    /// Whether it may help to try again. All requests here can be repeated.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.error.is_unavailable() || matches!(self.error, ClientError::Unanswered { .. })
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.store == "the new store"
+    }
+}
+
+/// The same key in both stores. An answer without a node means that the store does not have it.
+struct Both {
+    old: Response,
+    new: Response,
+}
+
+impl Copying {
+    pub(super) fn new(old: Client, new: Client, named: &[String], overwrites: bool) -> Self {
+        Self {
+            old,
+            new,
+            prefixes: Prefixes::new(named),
+            overwrites,
+            begun: Prefixes::default(),
+            cluster_id: String::new(),
+            kept: BTreeSet::new(),
+            index: 0,
+            next_look: Instant::now(),
+            has_order: false,
+            news: Vec::new(),
+            written: None,
+        }
+    }
+
+    /// The old store's index up to which everything is copied.
+    pub(super) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// What is copied.
+    pub(super) fn prefixes(&self) -> &Prefixes {
+        &self.prefixes
+    }
+
+    /// Notes for the user since the last call.
+    pub(super) fn news(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.news)
+    }
+
+    /// Copies all keys. Returns their number. `explain` says what to do about an error of the old store.
+    pub(super) async fn begin(&mut self, explain: impl Fn(ClientError) -> anyhow::Error) -> Result<usize> {
+        let mut looks = Vec::new();
+        let begun = match read(&self.new, BEGUN).await {
+            // A user who may use only some keys cannot read this one, and has written none.
+            Err(ClientError::Api { .. }) => Response::default(),
+            answer => answer.map_err(CopyError::new)?,
+        };
+        let begun = begun.node.and_then(|node| node.value).unwrap_or_default();
+        for place in self.prefixes.all() {
+            let old = read(&self.old, place).await.map_err(&explain)?;
+            self.begun = Prefixes::from_marker(&begun, &old.cluster_id);
+            self.cluster_id.clone_from(&old.cluster_id);
+            if old.node.is_none() {
+                bail!("--prefix: the old store has no key {place}");
+            }
+            let new = read(&self.new, place).await.map_err(CopyError::new)?;
+            if old.cluster_id == new.cluster_id && !old.cluster_id.is_empty() {
+                bail!(SAME_CLUSTER);
+            }
+            let there = kinds(&new).count;
+            if there > 0 && !self.may_replace(place) {
+                bail!(
+                    "the new store has {there} keys in {place} already: to replace them with those of the old store, use --overwrite"
+                );
+            }
+            looks.push(Both { old, new });
+        }
+        // The store may have forgotten the changes by which an earlier run has found hidden keys.
+        for name in self.begun.all() {
+            if matches!(self.prefixes.scope_of(name), KeyScope::Hidden(_)) {
+                self.prefixes.add(name.clone());
+            }
+        }
+        self.write_marker().await;
+        let mut copied = 0;
+        for look in &looks {
+            copied += self.make_equal(look).await?;
+        }
+        self.index = first_index(&looks);
+        copied += self.find_hidden(self.index.saturating_sub(HISTORY)).await?;
+        self.keep_order().await?;
+        self.next_look = Instant::now() + LOOK_AGAIN;
+        Ok(copied)
+    }
+
+    fn may_replace(&self, place: &str) -> bool {
+        self.overwrites || self.begun.scope_of(place) == KeyScope::Inside
+    }
+
+    /// Writes the marker, so that the command can be run again after an interruption. If that fails, the next run needs `--overwrite`.
+    async fn write_marker(&self) {
+        let value = Some(self.prefixes.to_marker(&self.cluster_id));
+        let options = PutOptions { value, ttl: Some(BEGUN_TTL_S), ..PutOptions::default() };
+        let _ = self.new.put(BEGUN, options).await;
+    }
+
+    /// Repeats the next change, or compares all keys when it is time for that.
+    pub(super) async fn follow(&mut self) -> Result<(), CopyError> {
+        let until = self.next_look.min(Instant::now() + ASK_AGAIN);
+        match tokio::time::timeout_at(until, self.next_change()).await {
+            Ok(Ok(Some(change))) => {
+                self.repeat(&change).await?;
+                self.index = change.node.map_or(self.index, |node| node.modified_index);
+            }
+            Ok(Ok(None)) => {}
+            Err(_) if until < self.next_look => {}
+            // It is time to compare, or the store no longer has the next change.
+            Err(_) | Ok(Err(CopyError { error: ClientError::Api { code: 401, .. }, .. })) => {
+                self.compare().await?;
+                self.write_marker().await;
+                self.next_look = Instant::now() + LOOK_AGAIN;
+            }
+            Ok(Err(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Copies what has changed since. Returns a key that a client has written, if there is one.
+    pub(super) async fn end(&mut self) -> Result<Option<String>, CopyError> {
+        self.compare().await?;
+        self.keep_order().await?;
+        Ok(self.written.take())
+    }
+
+    /// The first change after those that are copied.
+    async fn next_change(&self) -> Result<Option<Response>, CopyError> {
+        let (watched, next) = (self.prefixes.common(), self.index + 1);
+        let change = self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)?;
+        let is_next = |change: &Response| change.node.as_ref().is_none_or(|node| node.modified_index == next);
+        if change.as_ref().is_none_or(is_next) {
+            return Ok(change);
+        }
+        // There may be changes of hidden keys before it. Now that they have passed, the watch reports them.
+        self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)
+    }
+
+    async fn repeat(&mut self, change: &Response) -> Result<(), CopyError> {
+        let Some(node) = &change.node else { return Ok(()) };
+        match self.prefixes.scope_of(&node.key) {
+            KeyScope::Inside => match CopyStep::repeating(change) {
+                Some(step) => self.carry_out(&step).await,
+                None => Ok(()),
+            },
+            KeyScope::Hidden(name) => self.copy_hidden(name).await.map(drop),
+            KeyScope::Above(prefixes) if is_gone(change) => {
+                for place in prefixes {
+                    self.carry_out(&CopyStep::Delete(place)).await?;
+                }
+                Ok(())
+            }
+            KeyScope::Above(_) | KeyScope::Elsewhere => Ok(()),
+        }
+    }
+
+    /// Reads both stores and makes their keys equal.
+    async fn compare(&mut self) -> Result<(), CopyError> {
+        let since = self.index;
+        let mut looks = Vec::new();
+        for place in self.prefixes.all().to_vec() {
+            let look = self.look(&place).await?;
+            self.make_equal(&look).await?;
+            looks.push(look);
+        }
+        self.index = first_index(&looks);
+        self.find_hidden(since.max(self.index.saturating_sub(HISTORY))).await?;
+        Ok(())
+    }
+
+    /// Copies hidden keys that have changed after `since`. Returns the number of keys.
+    async fn find_hidden(&mut self, since: u64) -> Result<usize, CopyError> {
+        let (watched, until) = (self.prefixes.common(), self.index + 1);
+        let mut parts = Vec::new();
+        let mut from = since + 1;
+        while from < until {
+            parts.push(changed_keys(&self.old, &watched, from, until.min(from + IN_TURN)));
+            from += IN_TURN;
+        }
+        let keys: Vec<BTreeSet<String>> =
+            stream::iter(parts).buffered(AT_ONCE).try_collect().await.map_err(CopyError::old)?;
+        let mut copied = 0;
+        for key in keys.into_iter().flatten().collect::<BTreeSet<_>>() {
+            // There may be hidden keys below hidden keys.
+            while let KeyScope::Hidden(name) = self.prefixes.scope_of(&key) {
+                match self.copy_hidden(name).await? {
+                    Some(keys) => copied += keys,
+                    None => break,
+                }
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Copies a hidden key from now on. Returns the number of keys in it; `None` if it is not copied.
+    async fn copy_hidden(&mut self, name: String) -> Result<Option<usize>, CopyError> {
+        // The old store may have been the new store of an earlier migration.
+        if self.kept.contains(&name) || name == BEGUN {
+            return Ok(None);
+        }
+        let look = self.look(&name).await?;
+        if look.new.node.is_some() && !self.may_replace(&name) {
+            self.news.push(format!(
+                "{name} is not copied, because the new store has it already: to replace it, use --overwrite"
+            ));
+            self.kept.insert(name);
+            return Ok(None);
+        }
+        if look.old.node.is_none() && look.new.node.is_none() {
+            return Ok(None);
+        }
+        // First, so that it is compared again even if copying fails.
+        self.prefixes.add(name);
+        self.write_marker().await;
+        self.make_equal(&look).await.map(Some)
+    }
+
+    async fn look(&self, place: &str) -> Result<Both, CopyError> {
+        let old = read(&self.old, place).await.map_err(CopyError::old)?;
+        let new = read(&self.new, place).await.map_err(CopyError::new)?;
+        Ok(Both { old, new })
+    }
+
+    /// Makes the new keys equal to the old ones. Returns their number.
+    async fn make_equal(&mut self, look: &Both) -> Result<usize, CopyError> {
+        let nothing = Node::default();
+        let [old, new] = [&look.old, &look.new].map(|response| response.node.as_ref().unwrap_or(&nothing));
+        for step in plan(old, new) {
+            self.carry_out(&step).await?;
+        }
+        // Not keys whose times to live differ only because time has passed.
+        let newest = newest(old).filter(|node| node.modified_index > self.index);
+        self.written = newest.map(|node| node.key.clone()).or(self.written.take());
+        let kinds = kinds(&look.old);
+        self.has_order |= kinds.has_order;
+        Ok(kinds.count)
+    }
+
+    async fn carry_out(&self, step: &CopyStep) -> Result<(), CopyError> {
+        let done = match step {
+            CopyStep::Delete(key) => {
+                let options = DeleteOptions { recursive: true, dir: true, ..DeleteOptions::default() };
+                self.new.delete(key, options).await
+            }
+            CopyStep::File { key, value, ttl } => {
+                let options = PutOptions { value: Some(value.clone()), ttl: *ttl, ..PutOptions::default() };
+                self.new.put(key, options).await
+            }
+            CopyStep::Directory { key, ttl } => {
+                let make = |exists| PutOptions {
+                    dir: true,
+                    ttl: *ttl,
+                    ttl_empty: ttl.is_none() && exists,
+                    prev_exist: Some(exists),
+                    ..PutOptions::default()
+                };
+                match self.new.put(key, make(false)).await {
+                    // The directory exists already, because a key in it was written first.
+                    Err(ClientError::Api { code: 105, .. }) => self.new.put(key, make(true)).await,
+                    other => other,
+                }
+            }
+        };
+        match done {
+            // The key has expired by itself.
+            Err(ClientError::Api { code: 100, .. }) if matches!(step, CopyStep::Delete(_)) => Ok(()),
+            other => other.map(drop).map_err(CopyError::new),
+        }
+    }
+
+    /// Raises the new store's index to that of the old one, because in-order keys are named after the index: new ones must sort after
+    /// those that were copied.
+    async fn keep_order(&self) -> Result<(), CopyError> {
+        if !self.has_order {
+            return Ok(());
+        }
+        let counter = read(&self.new, COUNTER).await.map_err(CopyError::new)?;
+        let (from, until) = (counter.etcd_index, self.index);
+        if from < until {
+            // If standard output is closed, the next line reports it.
+            let _ = say(&format!(
+                "Raising the index of the new store to {until}, so that new in-order keys come after the copied ones"
+            ));
+        } else if counter.node.is_none() {
+            return Ok(());
+        }
+        let count = |_| self.new.put(COUNTER, PutOptions::default());
+        stream::iter(from..until)
+            .map(count)
+            .buffer_unordered(AT_ONCE)
+            .try_for_each(|_| async { Ok(()) })
+            .await
+            .map_err(CopyError::new)?;
+        self.new.delete(COUNTER, DeleteOptions::default()).await.map_err(CopyError::new)?;
+        Ok(())
+    }
+}
+
+/// Removes the marker from the new store, because everything is copied. If that fails, the marker expires.
+pub(in crate::data::migrate) async fn remove_marker(new: &Client) {
+    let _ = new.delete(BEGUN, DeleteOptions::default()).await;
+}
+
+/// Reads a key with all below it. The answer has no node if the store has no such key.
+async fn read(store: &Client, place: &str) -> Result<Response, ClientError> {
+    let options = GetOptions { recursive: true, quorum: true, ..GetOptions::default() };
+    match store.get(place, options).await {
+        Err(ClientError::Api { code: 100, index, .. }) => {
+            Ok(Response { etcd_index: index, ..Response::default() })
+        }
+        other => other,
+    }
+}
+
+/// The keys below a directory, also hidden ones, that changed at an index from `next` to before `end`, if the store still knows.
+async fn changed_keys(
+    store: &Client,
+    directory: &str,
+    mut next: u64,
+    end: u64,
+) -> Result<BTreeSet<String>, ClientError> {
+    let mut keys = BTreeSet::new();
+    while next < end {
+        let change = store.watch_once(directory, Some(next), true);
+        match tokio::time::timeout(TELLS_WITHIN, change).await {
+            Ok(Ok(Some(Response { node: Some(node), .. }))) if node.modified_index < end => {
+                next = node.modified_index + 1;
+                keys.insert(node.key);
+            }
+            // The store no longer has this change.
+            Ok(Err(ClientError::Api { code: 401, .. })) => next += 1,
+            Ok(Err(error)) => return Err(error),
+            Ok(Ok(_)) | Err(_) => break,
+        }
+    }
+    Ok(keys)
+}
+
+fn kinds(response: &Response) -> Kinds {
+    response.node.as_ref().map(Kinds::of).unwrap_or_default()
+}
+
+/// The index up to which all answers of the old store are complete.
+fn first_index(looks: &[Both]) -> u64 {
+    looks.iter().map(|look| look.old.etcd_index).min().unwrap_or_default()
+}

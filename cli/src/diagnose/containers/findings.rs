@@ -1,0 +1,188 @@
+//! What is missing or surprising about the hosts' containers, in words. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+
+use overlay::containers::{Container, MOST_CONTAINERS, Name, Runtime, UNIT};
+use overlay::names::ZONE;
+use serde::Serialize;
+
+use super::inventory::{Entry, Host, Inventory, is_in};
+use super::shadowed::shadowed;
+use crate::diagnose::health::section::{count, print_section, several};
+
+/// How many problems are printed at most, and how many notes. The JSON has all.
+const MOST_LINES: usize = 20;
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Findings {
+    in_overlay: usize,
+    outside: usize,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Vec<String>,
+    /// What may be meant as it is.
+    pub(super) notes: Vec<String>,
+}
+
+impl Findings {
+    pub(super) fn of(inventory: &Inventory) -> Self {
+        let entries = inventory.entries();
+        let in_overlay = entries.iter().filter(|entry| entry.inside.is_some()).count();
+        let lists = inventory.hosts.iter().flat_map(|host| {
+            of_list(host, inventory.is_managed).into_iter().map(move |problem| (problem, host))
+        });
+        let nameless = with_hosts(entries.iter().filter_map(nameless));
+        Self {
+            in_overlay,
+            outside: entries.len() - in_overlay,
+            problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
+            notes: [with_hosts(shadowed(&entries)), names_of_several_hosts(&entries), nameless].concat(),
+        }
+    }
+
+    /// Prints a line with the numbers, and one for each problem and note.
+    pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let outside = if self.outside > 0 { format!(", {} outside", self.outside) } else { String::new() };
+        let heading = format!("containers: {} in the overlay{outside}", self.in_overlay);
+        if self.problems.len() <= MOST_LINES {
+            print_section(out, &heading, &self.problems)?;
+        } else {
+            writeln!(out, "{heading}, {}", count(self.problems.len(), "problem"))?;
+            print_first(out, "", &self.problems)?;
+        }
+        print_first(out, "note: ", &self.notes)
+    }
+}
+
+fn print_first(out: &mut dyn Write, kind: &str, lines: &[String]) -> io::Result<()> {
+    lines.iter().take(MOST_LINES).try_for_each(|line| writeln!(out, "  {kind}{line}"))?;
+    match lines.len().saturating_sub(MOST_LINES) {
+        0 => Ok(()),
+        more => writeln!(out, "  and {more} more, which -o json shows"),
+    }
+}
+
+/// Hosts with the same finding share a line.
+fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
+    let mut found: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for (finding, host) in findings {
+        found.entry(finding).or_default().insert(&host.name);
+    }
+    found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
+}
+
+/// Why containers of a host may be missing.
+fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
+    if host.published.is_none() {
+        let cure =
+            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
+        return vec![format!(
+            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there; to turn them on, {cure}"
+        )];
+    }
+    let Some(list) = host.list() else {
+        return vec![format!(
+            "no list of containers, so they have no names: {UNIT} does not run; run `systemctl enable --now {UNIT}` there"
+        )];
+    };
+    let silent = |runtime| {
+        let what = if runtime == Runtime::Cni {
+            "the CNI plugin's state cannot be read"
+        } else {
+            &format!("{runtime} does not answer")
+        };
+        format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there says why")
+    };
+    let full = (list.left_out > 0).then(|| {
+        let missing = count(list.left_out, "container");
+        format!("{missing} without names: a host's list takes {MOST_CONTAINERS} containers and 4 MiB; run fewer there")
+    });
+    list.unreachable.iter().copied().map(silent).chain(full).collect()
+}
+
+/// The containers that other hosts cannot reach. A project with a part in the overlay is taken to keep the rest private on purpose.
+fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
+    let project =
+        |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let inside = entries.iter().filter(|entry| entry.inside.is_some());
+    let joined: BTreeSet<_> = inside.filter_map(|entry| Some((entry.host.subnet, project(entry)?))).collect();
+    let in_weft =
+        entries.iter().filter(|entry| entry.inside.as_ref().is_some_and(|inside| is_in(inside, "weft")));
+    let with_weft: BTreeSet<_> = in_weft.map(|entry| entry.host.subnet).collect();
+    let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| entry.is_stranded()) {
+        if project(entry).is_none_or(|project| !joined.contains(&(entry.host.subnet, project))) {
+            let has_weft = is_managed || with_weft.contains(&entry.host.subnet);
+            let group = (entry.host.subnet, project(entry), cure(entry.container, has_weft));
+            groups.entry(group).or_insert((entry.host, Vec::new())).1.push(entry.name());
+        }
+    }
+    let line = |((_, project, cure), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
+        let (who, them) = match project {
+            Some(project) => (format!("the Compose project {project} is"), "it"),
+            None if names.len() == 1 => (format!("{} is", names[0]), "it"),
+            None => (format!("{} are", several(names)), "them"),
+        };
+        (format!("{who} outside the overlay, so other hosts cannot reach {them}: {cure}"), host)
+    };
+    groups.into_iter().map(line).collect()
+}
+
+/// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.
+fn cure(container: &Container, has_weft: bool) -> &'static str {
+    match (container.runtime, container.compose.is_some()) {
+        (Runtime::Cni | Runtime::Other, _) => {
+            "make such containers anew, with addresses of the subnet that the host has now"
+        }
+        (Runtime::Docker, _) if is_in(container, "bridge") => {
+            "Docker's default network does not have this host's subnet; `cli health` has the cure below `hosts`"
+        }
+        _ if is_in(container, "weft") => {
+            "the network weft does not have this host's subnet; see `cli network show` there"
+        }
+        (Runtime::Docker, true) if !has_weft => {
+            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (docs/names.md)"
+        }
+        (Runtime::Docker, false) if !has_weft => {
+            "run `docker network connect bridge NAME`, or start without `--network`"
+        }
+        (_, true) => {
+            "add `networks: {default: {name: weft, external: true}}` to compose.yaml, and run `compose up -d` again"
+        }
+        (Runtime::Docker, false) => {
+            "start such containers with `--network weft`, or run `docker network connect weft NAME`"
+        }
+        (Runtime::Podman, false) => {
+            "start such containers with `--network weft`, or run `podman network connect weft NAME`"
+        }
+    }
+}
+
+/// A line for each set of hosts that have names in common.
+fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+    let mut users: BTreeMap<Name, BTreeSet<&str>> = BTreeMap::new();
+    for entry in entries {
+        for name in entry.inside.iter().map(Container::names).flat_map(BTreeMap::into_keys) {
+            users.entry(name).or_default().insert(&entry.host.name);
+        }
+    }
+    let mut common: BTreeMap<&BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
+    for (name, hosts) in users.iter().filter(|(_, hosts)| hosts.len() > 1) {
+        common.entry(hosts).or_default().push(name.as_str());
+    }
+    let line = |(hosts, names): (&BTreeSet<&str>, Vec<&str>)| {
+        let (what, each) = if let [name] = names[..] { ("name", name) } else { ("names", "NAME") };
+        let (hosts, names) = (several(hosts.iter().copied()), several(names));
+        format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
+    };
+    common.into_iter().map(line).collect()
+}
+
+fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+    let inside = entry.inside.as_ref()?;
+    let why = inside.name.as_ref()?.as_str().parse::<Name>().err()?;
+    Some((
+        format!("the container {} goes by its ID, because its name is none in DNS: {why}", inside.id),
+        entry.host,
+    ))
+}

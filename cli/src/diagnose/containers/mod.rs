@@ -1,0 +1,101 @@
+//! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
+//!
+//! This file reads the store. [`inventory`] puts lists and leases together, [`findings`] says what is missing or surprising, also
+//! for `cli health`, [`shadowed`] finds names that lead astray, and [`show`] prints.
+
+pub(crate) mod findings;
+mod inventory;
+mod shadowed;
+mod show;
+#[cfg(test)]
+mod tests;
+
+use std::{io::Write, time::Duration};
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
+use overlay::{
+    config::EtcdApi,
+    names,
+    registry::{self, Registry},
+    wire::lease::Lease,
+};
+use store_client::{Printable, v3::Client};
+
+use self::{findings::Findings, inventory::Inventory};
+use crate::{
+    common::{
+        exit::Exit,
+        output::{OutputFormat, say},
+    },
+    connect::{self, ConnectError, StoreArgs},
+    hosts,
+};
+
+/// Lists the containers of all hosts, with their names and addresses
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli containers
+  cli containers -o json | jq -r '.containers[] | select(.service == \"db\") | .addresses[]'
+
+Below the list are the containers outside the overlay, with how to bring them in, the names that several hosts use, and the \
+hosts whose containers are not known.
+
+Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not; 2 usage")]
+pub(crate) struct ContainersArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
+
+pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    if args.store.output == OutputFormat::Extended {
+        say("Error:  --output extended is for key commands; containers has simple and json");
+        return Ok(Exit::Usage);
+    }
+    let limit = connect::total_timeout(&args.store);
+    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
+    let store = match tokio::time::timeout(limit, connect::synced_store(&args.store)).await.map_err(slow)? {
+        Err(error @ ConnectError::Settings(_)) => {
+            say(format_args!("Error:  {error}"));
+            return Ok(Exit::Usage);
+        }
+        store => store?,
+    };
+    let read = async {
+        let prefix = args.prefix.trim_end_matches('/');
+        let no_leases = || format!("cannot read the leases under {prefix}/subnets");
+        let found = registry::find(&store, prefix, EtcdApi::Auto).await.with_context(no_leases)?;
+        let leases = Registry::new(found.keys, &found.prefix).list().await.with_context(no_leases)?.leases;
+        let published = names::read(&store, &found.prefix).await;
+        let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
+        anyhow::Ok((leases, published, found.prefix))
+    };
+    let (leases, published, prefix) = tokio::time::timeout(limit, read).await.map_err(slow)??;
+    let inventory = Inventory::new(&leases, published, &hosts::of_cluster(&store, &prefix).await);
+    let out = &mut Printable::lines(out);
+    match args.store.output {
+        OutputFormat::Json => show::json(out, &inventory)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &inventory)?,
+    }
+    Ok(Exit::Success)
+}
+
+/// The part of `cli health` about containers. None if no host gives names, or this client may not read them.
+pub(crate) async fn check(
+    store: &Client,
+    prefix: &str,
+    leases: &[Lease],
+    listed: &[hosts::Host],
+    limit: Duration,
+) -> Option<Findings> {
+    let read = async {
+        store.apis().await.ok().filter(|apis| apis.v3)?;
+        names::read(store, prefix).await.ok()
+    };
+    let inventory = Inventory::new(leases, tokio::time::timeout(limit, read).await.ok()??, listed);
+    inventory.has_names().then(|| Findings::of(&inventory))
+}

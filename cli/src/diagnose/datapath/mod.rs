@@ -1,0 +1,167 @@
+//! `cli overlay datapath`: shows which packets this host's overlayd carries and drops, and captures them.
+//!
+//! The command asks overlayd over its Unix socket ([`overlay::datapath::status`]); the store is not needed.
+
+mod number;
+mod pause;
+mod pcap;
+mod show;
+mod watch;
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use overlay::datapath::recording::Limits;
+use overlay::datapath::status::DEFAULT_SOCKET;
+use overlay::datapath::status::client::Client;
+use store_client::Printable;
+
+use crate::common::exit::Exit;
+use crate::common::output::print_json;
+
+/// Shows the overlay on this host
+#[derive(Debug, Args)]
+pub(crate) struct OverlayCommandArgs {
+    #[command(subcommand)]
+    command: OverlayCommand,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, default_value_t, value_name = "FORMAT")]
+    output: ReportFormat,
+}
+
+#[derive(Debug, Subcommand)]
+enum OverlayCommand {
+    Datapath(DatapathArgs),
+}
+
+/// How a report is printed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+enum ReportFormat {
+    /// Tables
+    #[default]
+    #[value(alias = "simple")]
+    Text,
+    /// One JSON object on one line
+    Json,
+}
+
+/// Shows which packets this host's overlayd carries and drops, or captures them
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli overlay datapath
+  cli overlay datapath -o json | jq .engine.total.drops
+  cli overlay datapath --watch 2
+  cli overlay datapath --pcap flannel.pcapng --packets 5000 --seconds 60
+  cli overlay datapath --pcap - | tcpdump -n -r -
+  cli overlay datapath --pause 5m && tcpdump -n -i flannel.1
+
+Packets that take the shortcut pass neither the containers' bridge nor the packet filter, nor flannel.1. \
+--pcap shows them all the same; --pause shows them to other programs.
+
+A capture holds frames as overlayd's data path sees them: TCP and UDP in super-frames of up to 64 KB, with \
+checksums that are not filled in yet. It ends at the first limit that is reached.
+
+Exit codes: 0 shown, saved, paused; 1 overlayd does not answer, its data path has stopped, the capture is not \
+complete, or there is no shortcut to pause; 2 usage")]
+struct DatapathArgs {
+    /// overlayd's status socket (its -status-socket)
+    #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET, value_hint = clap::ValueHint::FilePath)]
+    socket: PathBuf,
+    /// Print a line with rates every SECONDS seconds, until interrupted
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "1", conflicts_with = "pcap")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
+    watch: Option<u64>,
+    /// Save a capture as pcapng; - for stdout
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pcap: Option<PathBuf>,
+    /// Have all packets take the ordinary way for this long, such as 30s or 5m, at most 1h; 0 ends a pause
+    #[arg(long, value_name = "TIME", value_parser = pause::time, conflicts_with_all = ["pcap", "watch"])]
+    pause: Option<Duration>,
+    /// Replace FILE if it exists
+    #[arg(long, requires = "pcap")]
+    force: bool,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+/// The limits of a capture, with overlayd's defaults and bounds.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Limits of --pcap")]
+struct LimitArgs {
+    /// Number of frames [default: 1000]
+    #[arg(long, value_name = "N", requires = "pcap", value_parser = limit("packets"))]
+    packets: Option<u64>,
+    /// Size of the file in bytes [default: 16777216]
+    #[arg(long, value_name = "N", requires = "pcap", value_parser = limit("bytes"))]
+    bytes: Option<u64>,
+    /// Duration in seconds [default: 10]
+    #[arg(long, value_name = "N", requires = "pcap", value_parser = limit("seconds"))]
+    seconds: Option<u64>,
+    /// Bytes to keep of each frame [default: all]
+    #[arg(long, value_name = "N", requires = "pcap", value_parser = limit("snaplen"))]
+    snaplen: Option<u64>,
+}
+
+fn limit(name: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| Limits::value(name, text).map_err(|error| error.to_string())
+}
+
+impl LimitArgs {
+    fn limits(&self) -> Limits {
+        let default = Limits::default();
+        Limits {
+            packets: self.packets.unwrap_or(default.packets),
+            bytes: self.bytes.unwrap_or(default.bytes),
+            seconds: self.seconds.unwrap_or(default.seconds),
+            snaplen: self.snaplen.unwrap_or(default.snaplen),
+        }
+    }
+}
+
+/// Runs `cli overlay`.
+///
+/// # Errors
+/// Those of `out` and `err`. Any other error is printed and gives the exit code.
+pub(crate) async fn run(
+    args: &OverlayCommandArgs,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> io::Result<Exit> {
+    let OverlayCommand::Datapath(datapath) = &args.command;
+    let client = Client::new(&datapath.socket);
+    let err = &mut Printable::text(err);
+    if let Some(file) = &datapath.pcap {
+        let options = pcap::CaptureOptions { file, limits: datapath.limits.limits(), force: datapath.force };
+        return pcap::save(&client, &options, args.output, out, err).await;
+    }
+    let out = &mut Printable::lines(out);
+    if let Some(time) = datapath.pause {
+        return pause::ask(&client, time, args.output, out, err).await;
+    }
+    if let Some(seconds) = datapath.watch {
+        return tokio::select! {
+            ended = watch::follow(&client, Duration::from_secs(seconds), args.output, out, err) => ended,
+            _ = tokio::signal::ctrl_c() => Ok(Exit::Success),
+        };
+    }
+    let report = match client.report().await {
+        Ok(report) => report,
+        Err(error) => return failed(err, &error),
+    };
+    match args.output {
+        ReportFormat::Json => print_json(out, &report)?,
+        ReportFormat::Text => show::text(out, &report)?,
+    }
+    // overlayd restarts a data path that has stopped, or ends; a script learns of it from the exit code.
+    let works = report.engine.as_ref().is_none_or(|engine| engine.running);
+    Ok(if works { Exit::Success } else { Exit::Failure })
+}
+
+/// Prints an error; returns the exit code for it.
+fn failed(err: &mut dyn Write, error: &dyn std::fmt::Display) -> io::Result<Exit> {
+    writeln!(err, "Error:  {error}")?;
+    Ok(Exit::Failure)
+}

@@ -1,0 +1,172 @@
+//! One member of the store: asks it at the URLs that it advertises, and keeps what it answered.
+
+use store_client::{Alarm, Client, ClientError, Member};
+use time::OffsetDateTime;
+
+use super::clocks;
+use crate::{common::output, connect};
+
+/// Why a URL was left alone.
+pub(super) const NOT_ASKED: &str = "not asked, because it is not https like the --endpoints";
+/// Why a member is not asked at the Unix socket that it advertises.
+pub(super) const SOCKET_NOT_ASKED: &str =
+    "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
+
+/// The same where each host has its member at one path.
+pub(super) const SOCKET_OF_ANOTHER: &str =
+    "not asked, because another member has this Unix socket here: run this command on the member's host";
+
+/// Whether this is one of the reasons for which a URL was left alone.
+pub(super) fn is_not_asked(why: &str) -> bool {
+    [NOT_ASKED, SOCKET_NOT_ASKED, SOCKET_OF_ANOTHER].contains(&why)
+}
+
+/// Whether a member is healthy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MemberHealth {
+    /// The member reported that it is healthy, at this URL.
+    Healthy(String),
+    /// The member reported that it is not healthy, at this URL.
+    Unhealthy(String),
+    /// No URL answered, or the member advertises none because it has not started yet.
+    Unreachable,
+}
+
+/// What one member answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct MemberCheck {
+    pub(super) member: Member,
+    pub(super) status: MemberHealth,
+    /// The alarms that the member reports, its own and those of other members.
+    pub(super) alarms: Vec<Alarm>,
+    /// Why the member is not healthy, in its own words; empty if it is.
+    pub(super) reason: String,
+    /// Each URL that did not answer, or leads to another member, with the error.
+    pub(super) failures: Vec<(String, String)>,
+    /// The member that says at one of these URLs that it is healthy, if that is another one.
+    pub(super) healthy_instead: Option<String>,
+    /// The certificates that were presented at its URLs, in DER.
+    pub(super) certificates: Vec<Vec<u8>>,
+    /// The certificate that it shows to the other members.
+    pub(super) peer_certificate: Option<Vec<u8>>,
+    /// How far its clock is ahead of this machine's.
+    pub(super) ahead_s: Option<i64>,
+    /// How long its disk takes to save a write.
+    pub(super) save_time_ms: Option<u64>,
+}
+
+impl MemberCheck {
+    /// The member before it has answered.
+    pub(super) fn new(member: Member) -> Self {
+        Self {
+            member,
+            status: MemberHealth::Unreachable,
+            alarms: vec![],
+            reason: String::new(),
+            failures: vec![],
+            healthy_instead: None,
+            certificates: vec![],
+            peer_certificate: None,
+            ahead_s: None,
+            save_time_ms: None,
+        }
+    }
+
+    /// Whether none of its URLs can be used from here, so that nothing is known about its health.
+    pub(super) fn was_not_asked(&self) -> bool {
+        self.status == MemberHealth::Unreachable
+            && !self.failures.is_empty()
+            && self.failures.iter().all(|(_, why)| is_not_asked(why))
+    }
+
+    /// The member as it is named in the report.
+    pub(super) fn name(&self) -> String {
+        let Member { id, name, .. } = &self.member;
+        format!("member {}", output::name(if name.is_empty() { id } else { name }))
+    }
+}
+
+/// The given endpoint at which this member answers, where Unix sockets are involved. A member that serves on one may advertise a URL where
+/// nothing listens, and the socket that a member advertises may be on another host.
+async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String]) -> Option<&'a String> {
+    let urls = &member.client_urls;
+    let has_only_sockets = !urls.is_empty() && urls.iter().all(|url| connect::is_socket(url));
+    for url in given.iter().filter(|url| has_only_sockets || connect::is_socket(url)) {
+        if client.identity(url).await.is_ok_and(|identity| identity.member.as_ref() == Some(&member.id)) {
+            return Some(url);
+        }
+    }
+    None
+}
+
+/// Asks the member at its URLs, in order, until it answers.
+pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
+    let given = client.endpoints();
+    let urls = match given_endpoint(client, &member, &given).await {
+        Some(url) => vec![url.clone()],
+        None => member.client_urls.clone(),
+    };
+    let mut check = MemberCheck::new(member);
+    for url in urls {
+        if let Some(unused) = connect::why_not_used(&url, &given) {
+            let why = match unused {
+                connect::Unused::Plain => NOT_ASKED,
+                connect::Unused::Socket => SOCKET_NOT_ASKED,
+            };
+            check.failures.push((url, why.to_owned()));
+            continue;
+        }
+        let answers = async {
+            let health = client.health(&url).await?;
+            Ok((health, client.identity(&url).await.unwrap_or_default(), OffsetDateTime::now_utc()))
+        };
+        let (answers, presented) = tokio::join!(answers, client.presented_certificates(&url));
+        check.certificates.extend(presented.unwrap_or_default().into_iter().next());
+        let (health, identity, now) = match answers {
+            Ok(answers) => answers,
+            Err(error) => {
+                check.failures.push((url, reason(error)));
+                continue;
+            }
+        };
+        if let Some(other) = identity.member.filter(|id| *id != check.member.id) {
+            let why = if connect::is_socket(&url) {
+                SOCKET_OF_ANOTHER.to_owned()
+            } else {
+                format!(
+                    "the member {other} answers there: correct --advertise-client-urls of {}, or the proxy or DNS name in between",
+                    check.name()
+                )
+            };
+            check.failures.push((url, why));
+            check.healthy_instead = Some(other).filter(|_| health.healthy);
+            continue;
+        }
+        (check.peer_certificate, check.save_time_ms) = (identity.peer_certificate, identity.save_time_ms);
+        check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
+        check.status = if health.healthy { MemberHealth::Healthy(url) } else { MemberHealth::Unhealthy(url) };
+        (check.alarms, check.reason) = (health.alarms, health.reason);
+        break;
+    }
+    check
+}
+
+/// The error without the URL, which is printed beside it.
+fn reason(error: ClientError) -> String {
+    match error {
+        ClientError::Unavailable { attempts } => {
+            attempts.into_iter().map(|(_, why)| why).collect::<Vec<_>>().join("; ")
+        }
+        ClientError::Config { field: "tls.ca", .. } => {
+            "the CA that signed the server's certificate is not known: name its file with --ca-file"
+                .to_owned()
+        }
+        other @ (ClientError::Api { .. }
+        | ClientError::Rpc { .. }
+        | ClientError::WentBack { .. }
+        | ClientError::Unanswered { .. }
+        | ClientError::Http { .. }
+        | ClientError::Decode { .. }
+        | ClientError::Config { .. }) => other.to_string(),
+    }
+}

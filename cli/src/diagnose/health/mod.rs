@@ -1,0 +1,224 @@
+//! `cli health`: asks every member of the store whether it is healthy, as etcdctl's `cluster-health` does.
+//!
+//! The members come from the given endpoints. Each member's own `/health` is asked at the client URLs that it
+//! advertises, in order, until one answers; all members are asked at the same time. [`report`] decides what the
+//! answers mean and prints them. Then [`overlay`] looks at the overlay network's keys, if there are any, [`ask`] asks the
+//! hosts that have leases, [`nodes`] and [`encryption`] judge their reports, [`certificates`] looks at what everybody uses, [`clocks`] at everybody's clock, and [`disks`] at the
+//! members' disks. What is said of containers is from [`containers`].
+
+mod ask;
+mod certificates;
+mod clocks;
+mod disks;
+mod encryption;
+mod kube;
+mod member;
+mod nodes;
+mod overlay;
+mod renewal;
+mod report;
+pub(crate) mod section;
+
+use std::{
+    io::{self, Write},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use ::overlay::{
+    config::EtcdApi,
+    registry::{self, Keys},
+};
+use clap::Args;
+use futures_util::future::join_all;
+use store_client::{Client, Printable, pem};
+use time::OffsetDateTime;
+
+use self::{
+    certificates::{CertificateUse, Certificates},
+    clocks::ClockOffset,
+    disks::DiskLatency,
+    encryption::EncryptedPaths,
+    member::MemberCheck,
+    report::Extras,
+};
+use crate::{
+    common::{exit::Exit, output::OutputFormat},
+    connect::{self, StoreArgs},
+    diagnose::{containers, kube::KubeArgs},
+};
+
+/// Shows whether the store works, member by member
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli health
+  cli health --endpoints https://192.168.31.63:2379,https://192.168.31.65:2379 --ca-file ca.pem
+  cli health -o json
+  cli health --kubeconfig ~/.kube/config
+
+Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
+reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
+change the exit code. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
+pub(crate) struct HealthArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    /// Whether it was called as `cluster-health`, whose lines about members do not have their names.
+    #[arg(skip)]
+    pub(crate) as_etcdctl: bool,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+/// Runs `cli health`.
+///
+/// # Errors
+/// Those of `out`; everything about the store is in the report and the exit code.
+pub(crate) async fn run(
+    args: &HealthArgs,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> io::Result<Exit> {
+    let (out, err) = (&mut Printable::lines(out), &mut Printable::text(err));
+    if args.store.output == OutputFormat::Extended {
+        writeln!(err, "Error:  --output extended is for key commands; health has simple and json")?;
+        return Ok(Exit::Usage);
+    }
+    if args.kube.is_given() {
+        return kube::run(args, out, err).await;
+    }
+    let store = match connect::store(&args.store) {
+        Ok(store) => store,
+        Err(error) => {
+            writeln!(err, "Error:  {error}")?;
+            return Ok(Exit::Usage);
+        }
+    };
+    let client = store.v2();
+    let limit = connect::total_timeout(&args.store);
+    let listed = match tokio::time::timeout(limit, store.members()).await {
+        Ok(listed) => listed.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no answer within {limit:?} from {}", client.endpoints().join(","))),
+    };
+    let members = match listed {
+        Ok(members) => members,
+        Err(why) => {
+            // They may be the reason.
+            let certificates = certificates_without_members(client, &args.store).await;
+            return report::print_no_members(&why, certificates, args.store.output, out, err);
+        }
+    };
+    let checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
+    // Without a majority a read through a quorum would get no answer.
+    let (mut keys, mut prefix, mut overlay) = (Keys::V2(client.clone()), args.prefix.clone(), None);
+    if report::is_any_healthy(&checks) {
+        match tokio::time::timeout(limit, registry::find(&store, &prefix, EtcdApi::Auto)).await {
+            Ok(Ok(found)) => {
+                (keys, prefix) = (found.keys, found.prefix);
+                overlay = overlay::check(&keys, &prefix, limit).await;
+            }
+            Ok(Err(error)) => overlay = Some(overlay::unread(&prefix, Some(error), limit)),
+            Err(_) => overlay = Some(overlay::unread(&prefix, None, limit)),
+        }
+    }
+    let (mut uses, ca_file) = own_certificates(&args.store);
+    for check in &checks {
+        uses.extend(
+            check.certificates.iter().map(|der| CertificateUse { by: check.name(), der: der.clone() }),
+        );
+        let other = check.peer_certificate.as_ref().filter(|der| !check.certificates.contains(der));
+        uses.extend(
+            other.map(|der| CertificateUse { by: format!("{} (peer port)", check.name()), der: der.clone() }),
+        );
+    }
+    let disk =
+        |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
+    let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
+    let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
+    let (mut nodes, mut containers) = (None, None);
+    if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
+        let listed = crate::hosts::of_cluster(&store, &prefix).await;
+        containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
+        let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
+            Ok(answers) => {
+                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed);
+                uses.extend(hosts.certificates());
+                compared.extend(hosts.clocks());
+                hosts.judge(&overlay.needs)
+            }
+            Err(error) => nodes::not_asked(&prefix, &error),
+        };
+        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all);
+        nodes = Some(found);
+    }
+    let members = checks.iter().map(|check| &check.member);
+    let urls: Vec<String> =
+        members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
+    let extras = Extras {
+        overlay,
+        nodes,
+        containers,
+        certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
+        clocks: clocks::judge(compared),
+        disks: disks::judge(checks.iter().filter_map(disk).collect()),
+    };
+    match args.store.output {
+        OutputFormat::Json => report::print_json(out, &checks, &extras)?,
+        OutputFormat::Simple | OutputFormat::Extended => {
+            report::print_text(out, &checks, !args.as_etcdctl)?;
+            print_extras(out, &extras)?;
+        }
+    }
+    Ok(if report::is_healthy(&checks) { Exit::Success } else { Exit::Failure })
+}
+
+fn print_extras(out: &mut dyn Write, extras: &Extras) -> io::Result<()> {
+    let Extras { overlay, nodes, containers, certificates, clocks, disks } = extras;
+    overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
+    nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
+    containers.iter().try_for_each(|containers| containers.print(out))?;
+    certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+    clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+    disks.iter().try_for_each(|disks| disks::print_text(out, disks))
+}
+
+/// Whether this is a host of a cluster that `cli cluster` has made.
+fn is_managed() -> bool {
+    Path::new(crate::hosts::FILE).exists() || crate::connect::own_cluster::is_beside_list()
+}
+
+/// How long an endpoint may take to show its certificate when nothing else can be had of it.
+const SHOWN_WITHIN: Duration = Duration::from_secs(2);
+
+/// Judges the certificates of this command and those that the endpoints show.
+async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Option<Certificates> {
+    let (mut uses, ca_file) = own_certificates(args);
+    let shown = client.endpoints().into_iter().map(|url| async move {
+        let shown = tokio::time::timeout(SHOWN_WITHIN, client.presented_certificates(&url)).await;
+        let der = shown.ok()?.ok()?.into_iter().next()?;
+        Some(CertificateUse { by: format!("the member at {url}"), der })
+    });
+    uses.extend(join_all(shown).await.into_iter().flatten());
+    certificates::judge(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
+}
+
+/// The client certificate of this command, and its CA certificates. The files are those that the client has read already.
+fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUse>) {
+    let Ok(files) = connect::settings_here(args).map(|config| config.tls) else {
+        return Default::default();
+    };
+    let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {
+        let Some(file) = file.filter(|file| !crate::connect::own_cluster::is_made_here(file)) else {
+            return vec![];
+        };
+        let found = pem::certificates(&file).unwrap_or_default();
+        found
+            .into_iter()
+            .map(|der| CertificateUse { by: file.display().to_string(), der: der.to_vec() })
+            .collect()
+    };
+    (read(files.cert), read(files.ca))
+}

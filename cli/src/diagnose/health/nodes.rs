@@ -1,0 +1,269 @@
+//! Says from the hosts' reports what is wrong on which host. Pure.
+//!
+//! Any client of the store can write a report. So its texts are quoted, and [`cure`] decides which commands are shown.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use overlay::{
+    node_report::{DOCKER_BRIDGE, NodeReport, request_key},
+    runtime::Runtime,
+    types::Subnet,
+    wire::lease::{Lease, TTL_S},
+};
+use serde::Serialize;
+use store_client::ClientError;
+
+use super::{
+    ask::Answers,
+    certificates::{CertificateUse, HOST},
+    clocks::ClockOffset,
+    encryption::EncryptedPaths,
+    section::{count, print_section, several},
+};
+use crate::{
+    common::output::{self, quoted},
+    diagnose::{
+        host_names::{self, HostNames},
+        ping_mesh::{
+            cure::{self, Needs},
+            end_in_words,
+        },
+    },
+    hosts::Host,
+};
+
+/// How late a lease may be renewed before it is a problem.
+const LATE_S: u64 = 120;
+/// How many warnings of all hosts are printed at most.
+const WARNINGS: usize = 20;
+
+/// The part of the report about the nodes.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Nodes {
+    /// The nodes that have a lease, by their subnets.
+    by_subnet: BTreeMap<Subnet, NodeState>,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Vec<String>,
+    /// What else their logs warn of.
+    warnings: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) encryption: Option<EncryptedPaths>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeState {
+    /// For how long the node has not renewed its lease; `None` for a reservation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease_age_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    report: Option<NodeReport>,
+}
+
+/// The hosts that were asked, and what they have answered.
+pub(super) struct Hosts<'a> {
+    leases: &'a [Lease],
+    answers: Answers,
+    names: HostNames,
+}
+
+impl<'a> Hosts<'a> {
+    pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host]) -> Self {
+        let names = host_names::of(leases, listed, |lease| {
+            let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
+            fresh.or(answers.earlier_of(lease)).map(|report| report.hostname.as_str())
+        });
+        Self { leases, answers, names }
+    }
+
+    pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
+        self.answers.fresh.values().filter_map(|(report, _)| {
+            let der = BASE64_STANDARD.decode(report.certificate.as_ref()?).ok()?;
+            Some(CertificateUse { by: format!("{HOST}{}", self.name(report)), der })
+        })
+    }
+
+    pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
+        self.answers.fresh.values().map(|(report, read)| ClockOffset {
+            of: format!("{HOST}{}", self.name(report)),
+            ahead_s: report.time_s.saturating_sub(read.unix_timestamp()),
+        })
+    }
+
+    fn name(&self, report: &NodeReport) -> String {
+        let name = self.names.get(&report.subnet).unwrap_or(&report.hostname);
+        format!("{} ({})", output::name(name), report.public_ip)
+    }
+
+    fn reports(&self) -> impl Iterator<Item = (&Lease, &NodeReport)> {
+        self.leases.iter().filter_map(|lease| Some((lease, &self.answers.fresh.get(&lease.subnet)?.0)))
+    }
+
+    /// Finds what is wrong. Hosts with the same problem share a line.
+    pub(super) fn judge(&self, needs: &Needs) -> Nodes {
+        let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (lease, report) in self.reports() {
+            for problem in problems(lease, report, needs) {
+                found.entry(problem).or_default().insert(self.name(report));
+            }
+        }
+        let with_names = |(problem, names): (String, BTreeSet<String>)| {
+            format!("{}: {problem}", several(names.iter().map(String::as_str)))
+        };
+        let state = |lease: &Lease| {
+            let report = self.answers.fresh.get(&lease.subnet);
+            let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
+            let lease_age_s = lease.ttl_s.map(|left| TTL_S.saturating_sub(left));
+            (lease.subnet, NodeState { lease_age_s, report })
+        };
+        let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
+        let keys: Vec<_> =
+            named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
+        Nodes {
+            by_subnet: self.leases.iter().map(state).collect(),
+            problems: self.no_reports().into_iter().chain(found.into_iter().map(with_names)).collect(),
+            warnings: self.warnings(),
+            encryption: EncryptedPaths::of(&keys, self.leases.len(), needs.is_encrypted),
+        }
+    }
+
+    /// A line for each warning, with the hosts that have it, and the time of the latest.
+    fn warnings(&self) -> Vec<String> {
+        let mut found: BTreeMap<&str, BTreeMap<String, Option<u64>>> = BTreeMap::new();
+        for (_, report) in self.reports() {
+            for warning in &report.warnings {
+                found.entry(&warning.text).or_default().insert(self.name(report), warning.age_s);
+            }
+        }
+        let line = |(text, hosts): (&str, BTreeMap<String, Option<u64>>)| {
+            let age_s = hosts.values().copied().min().flatten();
+            let when = age_s.map_or_else(String::new, |age_s| format!(", {age_s} s ago"));
+            format!("{}{when}: {}", several(hosts.keys().map(String::as_str)), quoted(text))
+        };
+        found.into_iter().map(line).collect()
+    }
+
+    /// The lines about the hosts that sent no report, one for each reason.
+    fn no_reports(&self) -> Vec<String> {
+        let mut silent: BTreeMap<String, Vec<&Lease>> = BTreeMap::new();
+        let Answers { fresh, explained, .. } = &self.answers;
+        for lease in
+            self.leases.iter().filter(|it| !fresh.contains_key(&it.subnet) && !explained.contains(&it.subnet))
+        {
+            let why = match self.answers.earlier_of(lease) {
+                None => "overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(),
+                Some(report) => end_in_words(report).unwrap_or_else(|| {
+                    "overlayd has stopped there, cannot reach the store, or needs longer than --total-timeout".to_owned()
+                }),
+            };
+            silent.entry(why).or_default().push(lease);
+        }
+        silent.iter().map(|(why, leases)| self.no_report(leases, why)).collect()
+    }
+
+    fn no_report(&self, silent: &[&Lease], why: &str) -> String {
+        let name = |lease: &&Lease| {
+            let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
+            format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
+        };
+        let names: Vec<String> = silent.iter().map(name).collect();
+        let first = silent.iter().filter_map(|lease| lease.ttl_s).min();
+        let end = first.map_or_else(String::new, |left_s| {
+            let until = if left_s < 2 * 3600 {
+                format!("{} min", left_s / 60)
+            } else {
+                format!("{} h", left_s / 3600)
+            };
+            let lease = if silent.len() == 1 { "its lease" } else { "the first of their leases" };
+            format!("; {lease} expires in {until}")
+        });
+        let names = several(names.iter().map(String::as_str));
+        format!("no report from {names}: {why}; run `systemctl status overlayd` there{end}")
+    }
+}
+
+/// The part of the report if the nodes cannot be asked.
+pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
+    let problem = format!("cannot ask the hosts through the key {}: {why}", request_key(prefix));
+    Nodes { problems: vec![problem], ..Nodes::default() }
+}
+
+/// How the pods of a Node get its new subnet or MTU.
+const NEW_PODS: &str =
+    "recreate the pods there (`kubectl drain`, then `kubectl uncordon`, and delete those of DaemonSets)";
+
+/// What a node complains of. A Node's bridge keeps an earlier podCIDR until pods are made anew, and that may be another Node's by now.
+fn complaint(text: &str, needs: &Needs) -> String {
+    let complaint = cure::complaint(text, "that host", needs);
+    let has_old_pods = text.starts_with("the lease ") && text.ends_with("the network of interface cni0");
+    if needs.is_kubernetes && has_old_pods { format!("{complaint}: {NEW_PODS}") } else { complaint }
+}
+
+/// What is wrong with one node, each with what to do there.
+fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
+    let complaints = report.complaints.iter();
+    let mut problems: Vec<String> = complaints.map(|text| complaint(text, needs)).collect();
+    let subnet = report.subnet;
+    // Without a bridge there are no containers yet. Who makes it turns forwarding on.
+    if report.ip_forward == Some(false) && report.docker0.is_some() {
+        problems.push(
+            "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
+             the next boot"
+                .to_owned(),
+        );
+    }
+    if let Some(bridge) = &report.docker0 {
+        // overlayd looks after the bridges of other runtimes, and complains itself.
+        if bridge.name.is_none() && bridge.network_in(subnet).is_none() {
+            let has = if bridge.addresses.is_empty() {
+                "no address".to_owned()
+            } else {
+                let addresses = bridge.addresses.iter();
+                addresses.map(|address| output::name(address)).collect::<Vec<_>>().join(", ")
+            };
+            problems.push(format!(
+                "docker0 has {has} instead of {}/{}, so other hosts cannot reach the containers: run `systemctl restart docker` there; \
+                 if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does",
+                subnet.first_host(),
+                subnet.len()
+            ));
+        }
+        let wanted = report.mtu;
+        if let Some(mtu) = bridge.containers_mtu.filter(|mtu| *mtu > u32::from(wanted)) {
+            let cure = match Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
+                Runtime::Cni if needs.is_kubernetes => NEW_PODS.to_owned(),
+                runtime => runtime.new_mtu(wanted),
+            };
+            problems.push(format!(
+                "containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}"
+            ));
+        }
+    }
+    if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + LATE_S < report.renew_margin_s) {
+        problems.push(format!(
+            "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u overlayd` there to see why",
+            left_s / 60
+        ));
+    }
+    problems
+}
+
+/// Prints a line about all nodes, and one for each problem.
+pub(super) fn print_text(out: &mut dyn Write, nodes: &Nodes) -> io::Result<()> {
+    let Nodes { by_subnet, problems, warnings, encryption } = nodes;
+    let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
+    print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()), problems)?;
+    encryption.iter().try_for_each(|paths| paths.print_text(out))?;
+    if !warnings.is_empty() {
+        let all = if warnings.len() > WARNINGS { "; -o json has them all" } else { "" };
+        writeln!(out, "logs of overlayd: {}{all}", count(warnings.len(), "warning"))?;
+    }
+    warnings.iter().take(WARNINGS).try_for_each(|warning| writeln!(out, "  {warning}"))
+}
+
+#[cfg(test)]
+#[path = "nodes_tests.rs"]
+mod tests;

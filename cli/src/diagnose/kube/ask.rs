@@ -1,0 +1,116 @@
+//! Asks the Nodes' overlayd for reports, and fetches them through the API server's proxy.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use overlay::{
+    exchange::kube::{ANNOTATION, Answer, NodeRequest, PORT},
+    kube::{ApiError, escape},
+    mesh::{self, ProbeRequest},
+    types::Subnet,
+};
+use time::OffsetDateTime;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Api, Cluster, KubeError, nodes::LOOK_AT_POD};
+use crate::common::output::quoted;
+
+/// How many Nodes are asked at a time.
+const AT_ONCE: usize = 64;
+/// The pause before a Node is asked again. It grows as time goes by.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How long a Node may take beyond its probes, once it has said that it works.
+const WORKING: Duration = Duration::from_secs(30);
+
+/// A report's JSON and when it was read, or why there is none.
+pub(crate) type Fetched = Result<(String, OffsetDateTime), String>;
+
+/// Asks all Nodes of the network for `probes`, or else for their node reports. Returns the outcomes by the Nodes' subnets.
+pub(crate) async fn ask(
+    cluster: &Cluster,
+    probes: Option<&ProbeRequest>,
+) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
+    let (api, names) = (&cluster.api, &cluster.members.names);
+    // The same one each time, so that a request that was left behind is overwritten.
+    let Some(carrier) = names.values().min() else { return Ok(BTreeMap::new()) };
+    let id = mesh::format_id(rand::random());
+    let request =
+        NodeRequest { id: id.clone(), probes: probes.and_then(|probes| serde_json::to_value(probes).ok()) };
+    let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
+    api.in_time(api.client.annotate(carrier, &annotation(serde_json::to_string(&request).ok()))).await?;
+    let asked = Asked {
+        api,
+        id,
+        since: Instant::now(),
+        duration: probes.map(ProbeRequest::duration).unwrap_or_default(),
+    };
+    let fetches: Vec<_> = names.iter().map(|(subnet, name)| asked.fetch(*subnet, name)).collect();
+    let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
+    // If it stays, each overlayd only answers it once more when it starts.
+    let _ = api.in_time(api.client.annotate(carrier, &annotation(None))).await;
+    fetched
+}
+
+/// A request that is under way.
+struct Asked<'a> {
+    api: &'a Api,
+    id: String,
+    since: Instant,
+    /// How long its probes take at most.
+    duration: Duration,
+}
+
+impl Asked<'_> {
+    /// Fails only if no other Node could be asked either.
+    async fn fetch(&self, subnet: Subnet, name: &str) -> Result<(Subnet, Fetched), KubeError> {
+        let path = format!("/api/v1/nodes/{}:{PORT}/proxy/{}", escape(name), self.id);
+        let forgotten = self.since + Duration::from_secs(mesh::TTL_S - 2);
+        let mut end = forgotten.min(Instant::now() + self.api.limit);
+        let mut why = if Instant::now() < forgotten {
+            format!(
+                "the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall is in the way"
+            )
+        } else {
+            "it was not asked, because the other Nodes have taken too long".to_owned()
+        };
+        while let Ok(answer) = timeout_at(end, self.api.client.get(&path)).await {
+            match answer {
+                Ok(Answer::Done { report }) => return Ok((subnet, Ok((report, OffsetDateTime::now_utc())))),
+                Ok(Answer::Working) => {
+                    end = end.max(forgotten.min(self.since + self.duration + WORKING));
+                    why = format!("overlayd there has the request and has not finished: {LOOK_AT_POD}");
+                }
+                Ok(Answer::Unknown) => {
+                    why = format!(
+                        "overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}"
+                    );
+                }
+                Err(ApiError::Status { code: 429, .. }) => {
+                    "the API server is overloaded".clone_into(&mut why);
+                }
+                Err(ApiError::Status { code, message, .. }) if !matches!(code, 401 | 403) => {
+                    why = unreached(&message);
+                    break;
+                }
+                Err(ApiError::Unreadable(_)) => {
+                    why = format!("another program than overlayd answers at its TCP port {PORT}");
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            }
+            sleep(PAUSE.max(self.since.elapsed() / 8)).await;
+        }
+        Ok((subnet, Err(format!("unseen: {why}"))))
+    }
+}
+
+/// What it means that the proxy refuses with this `message`.
+fn unreached(message: &str) -> String {
+    if message.contains("connection refused") {
+        format!(
+            "it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}"
+        )
+    } else {
+        format!("the API server does not reach its TCP port {PORT}: {}", quoted(message))
+    }
+}

@@ -1,0 +1,157 @@
+//! Says which Nodes are in the overlay network, and why the others are not. Pure.
+
+use std::collections::BTreeMap;
+
+use overlay::{
+    kube::{Families, Node, Prefix, annotations},
+    lease::peers::Judgement,
+    netconf::NetworkConfig,
+    types::Subnet,
+    wire::lease::Lease,
+};
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use super::{condition, text};
+use crate::{common::output::quoted, diagnose::host_names::HostNames};
+
+/// Where to look if a Node's overlayd does not do its work.
+pub(crate) const LOOK_AT_POD: &str =
+    "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
+
+/// A Node with what its kubelet says of it.
+#[derive(Debug)]
+pub(crate) struct ListedNode {
+    pub(crate) node: Node,
+    /// Why it is not ready, if it is said not to be.
+    pub(crate) not_ready: Option<String>,
+}
+
+impl ListedNode {
+    pub(super) fn read(object: &Value) -> Option<Self> {
+        let ready = condition(object, "Ready");
+        let not_ready = (!ready.is_null() && ready["status"] != "True").then(|| text(&ready["message"]));
+        Some(Self { node: Node::deserialize(object).ok()?, not_ready })
+    }
+}
+
+/// The Nodes, sorted by whether others send packets to them.
+#[derive(Debug, Default)]
+pub(crate) struct Members {
+    pub(crate) leases: Vec<Lease>,
+    /// The names of the Nodes that hold them.
+    pub(crate) names: HostNames,
+    /// The names of the other Nodes, each with the reason and what to do.
+    pub(crate) outside: BTreeMap<String, String>,
+}
+
+impl Members {
+    pub(super) fn of(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
+        let mut members = Self::default();
+        let mut nodes: Vec<&Node> = nodes.iter().map(|listed| &listed.node).collect();
+        // Of two with the same podCIDR the older one has it.
+        nodes.sort_by_key(|node| node.created_s);
+        for node in nodes {
+            match members.lease(node, config, prefix) {
+                Ok(lease) => {
+                    members.names.insert(lease.subnet, node.name.clone());
+                    members.leases.push(lease);
+                }
+                Err(why) => drop(members.outside.insert(node.name.clone(), why)),
+            }
+        }
+        let len = members.leases.iter().map(|lease| lease.subnet.len()).min().unwrap_or_default();
+        for skipped in
+            Judgement::of_nobody(&members.leases, config.network, len, config.backend.lease_type()).skipped
+        {
+            if let Some(name) = members.names.remove(&skipped.subnet) {
+                members.outside.insert(
+                    name,
+                    format!("the other Nodes ignore it: its subnet {} {}", skipped.subnet, skipped.why),
+                );
+            }
+        }
+        members.leases.retain(|lease| members.names.contains_key(&lease.subnet));
+        members
+    }
+
+    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, String> {
+        config.networks().try_for_each(|network| check_pod_cidr(node, network))?;
+        let lease = annotations::lease(node, prefix, Families::of(config))
+            .map_err(|why| format!("the other Nodes ignore it: {}", quoted(&why)))?
+            .ok_or_else(|| {
+                format!("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")
+            })?;
+        match self.names.get(&lease.subnet) {
+            Some(other) => {
+                Err(format!("its podCIDR {} is that of {other}: delete one of the two Nodes", lease.subnet))
+            }
+            None => Ok(lease),
+        }
+    }
+}
+
+fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), String> {
+    let family = network.family();
+    match node.subnet(family) {
+        Some(subnet) if network.contains_subnet(subnet) => Ok(()),
+        Some(subnet) => Err(format!(
+            "its podCIDR {subnet} is outside the network {network}: set the network in net-conf.json to the --cluster-cidr of \
+             kube-controller-manager (kubeadm: podSubnet), and restart overlayd on all Nodes"
+        )),
+        None if !node.pod_cidrs.is_empty() => Err(format!(
+            "it has no {family} podCIDR, and a Node's podCIDRs never change: turn {family} off in net-conf.json, or add {network} to \
+             --cluster-cidr of kube-controller-manager (kubeadm: podSubnet), delete the Node and restart its kubelet"
+        )),
+        None => Err(format!(
+            "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
+             (kubeadm: podSubnet)"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(name: &str, cidr: &str, backend: Option<&str>) -> ListedNode {
+        let annotations = backend.map(|backend| {
+            let address = format!("192.168.0.{}", name.len());
+            let values =
+                [("kube-subnet-manager", "true"), ("backend-type", backend), ("public-ip", address.as_str())];
+            BTreeMap::from(values.map(|(key, value)| (Prefix::default().key(key), value.to_owned())))
+        });
+        let object =
+            json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": cidr}});
+        ListedNode::read(&object).expect("a Node")
+    }
+
+    #[test]
+    fn each_node_outside_the_network_has_its_reason() {
+        let text = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "host-gw"}}"#;
+        let (config, _) = overlay::kube::network_config(text).expect("a config");
+        let nodes = [
+            node("a", "10.244.0.0/24", Some("host-gw")),
+            node("twin", "10.244.0.0/24", Some("host-gw")),
+            node("far", "10.9.0.0/24", Some("host-gw")),
+            node("new", "", None),
+            node("six", "fd00:244::/64", None),
+            node("silent", "10.244.2.0/24", None),
+            node("tunnel", "10.244.3.0/24", Some("ipip")),
+        ];
+        let members = Members::of(&nodes, &config, &Prefix::default());
+        assert_eq!((members.leases.len(), members.names.values().next().map(String::as_str)), (1, Some("a")));
+        for (name, why) in [
+            ("twin", "is that of a:"),
+            ("far", "10.9.0.0/24 is outside the network 10.244.0.0/16"),
+            ("new", "--allocate-node-cidrs"),
+            ("six", "delete the Node and restart its kubelet"),
+            ("silent", "has announced it"),
+            ("tunnel", "the other Nodes ignore it"),
+        ] {
+            assert!(members.outside[name].contains(why), "{members:?}");
+        }
+    }
+}

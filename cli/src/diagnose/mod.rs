@@ -1,0 +1,8 @@
+//! The commands that show the state of a cluster and say what is wrong with it. They change nothing that lasts.
+
+pub(crate) mod containers;
+pub(crate) mod datapath;
+pub(crate) mod health;
+pub(crate) mod host_names;
+pub(crate) mod kube;
+pub(crate) mod ping_mesh;

@@ -1,0 +1,41 @@
+//! `cli ping-mesh --kubeconfig`: the mesh of a Kubernetes cluster's Nodes.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use overlay::mesh::ProbeRequest;
+
+use super::{
+    MeshError, PingMeshArgs, Reports, ask::parse_report, config::StoredConfig, cure::Needs, matrix::Mesh,
+};
+use crate::{
+    connect,
+    diagnose::kube::{Cluster, ask::ask, nodes::Members},
+};
+
+/// The cures name the package's service.
+const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
+
+/// Has the Nodes probe each other, and returns what they found.
+pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh, MeshError> {
+    let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
+    let Members { leases, names, outside } = &cluster.members;
+    if leases.len() < 2 {
+        return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
+    }
+    let fetched = ask(&cluster, Some(request)).await?.into_iter();
+    let reports: Reports = fetched
+        .map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))))
+        .collect();
+    let mut mesh = Mesh::named(leases, &reports, names);
+    // The addresses only order the lines, and these Nodes have announced none.
+    let places = (0u128..).map(|place| IpAddr::V6(Ipv6Addr::from(place)));
+    mesh.missing = places.zip(outside.iter().map(|(name, why)| format!("{name}: {why}"))).collect();
+    mesh.needs = Needs::of(&cluster.config).in_kubernetes();
+    if let Some(config) = StoredConfig::in_file(&cluster.config_text) {
+        mesh.add_cures(&config);
+    }
+    if mesh.problems().iter().any(|problem| problem.contains("restart overlayd")) {
+        mesh.cures.push(RESTART.to_owned());
+    }
+    Ok(mesh)
+}

@@ -1,0 +1,256 @@
+//! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
+//!
+//! The command itself talks to the store only, or by [`kube`] to Kubernetes. [`ask`] writes a request there; each node's overlayd sends the probes
+//! and writes a report back (see [`overlay::mesh`]). [`matrix`] combines leases and reports, and [`way`] finds out what is
+//! wrong between two nodes. [`problems`] and [`notes`] say it, [`cure`] and [`config`] make the commands. All of these are pure.
+
+mod ask;
+mod config;
+pub(crate) mod cure;
+#[cfg(test)]
+pub(crate) mod fixtures;
+mod kube;
+mod matrix;
+mod notes;
+mod problems;
+mod show;
+mod way;
+mod words;
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    time::Duration,
+};
+
+use clap::Args;
+use overlay::{
+    config::EtcdApi,
+    mesh::{self, ProbeReport, ProbeRequest},
+    registry::{self, Keys, Registry},
+    types::Subnet,
+};
+use store_client::{ClientError, Printable};
+
+pub(crate) use self::words::{NOT_ENCRYPTED, end_in_words};
+use self::{
+    ask::{Awaited, last_reports, request_reports},
+    config::StoredConfig,
+    cure::Needs,
+    matrix::Mesh,
+};
+use crate::{
+    common::{
+        exit::Exit,
+        output::{OutputFormat, short_error},
+    },
+    connect::{self, ConnectError, StoreArgs},
+    diagnose::{
+        host_names,
+        kube::{KubeArgs, KubeError},
+    },
+    hosts,
+};
+
+/// Probes every host from every other over the overlay and shows the matrix
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli ping-mesh
+  cli ping-mesh --endpoints https://192.168.31.63:2379 --ca-file ca.pem
+  cli ping-mesh --count 20 --interval-ms 50 -o json
+  cli ping-mesh --watch 10
+  cli ping-mesh --kubeconfig ~/.kube/config
+
+Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
+the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
+send packets as a container on each host would, short ones and full-size ones, and some by the shortcut. What does \
+not work is named, with the command that fixes it.
+
+Exit codes: 0 every host and its containers reach every other; 1 one does not, or there are fewer than two; 2 \
+usage")]
+pub(crate) struct PingMeshArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    /// Number of probes from each host to each other
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    count: u32,
+    /// Milliseconds between two probes to the same host
+    #[arg(long, value_name = "MS", default_value_t = 100)]
+    interval_ms: u64,
+    /// Milliseconds to wait for answers after the last probe
+    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    timeout_ms: u64,
+    /// Probe again every SECONDS seconds, until interrupted
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
+    watch: Option<u64>,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+/// The nodes' reports by their subnets; an error if a report cannot be read.
+type Reports = BTreeMap<Subnet, Result<ProbeReport, String>>;
+
+/// Why there are no results.
+#[derive(Debug, thiserror::Error)]
+enum MeshError {
+    #[error("{0}")]
+    Arguments(String),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("{what}: {source}")]
+    Store { what: String, source: ClientError },
+    #[error("{what}: no answer within {limit:?}; raise --total-timeout to wait longer")]
+    Slow { what: String, limit: Duration },
+    #[error(transparent)]
+    Kube(#[from] KubeError),
+    #[error(
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kubeconfig` says why a Node is not"
+    )]
+    FewNodes { inside: usize, all: usize },
+}
+
+/// Runs `cli ping-mesh`.
+///
+/// # Errors
+/// Those of `out` and `err`. Any other error is printed and gives the exit code.
+pub(crate) async fn run(
+    args: &PingMeshArgs,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> io::Result<Exit> {
+    let (out, err) = (&mut Printable::lines(out), &mut Printable::text(err));
+    let Some(seconds) = args.watch else { return once(args, out, err).await };
+    let rounds = async {
+        loop {
+            let next = tokio::time::Instant::now() + Duration::from_secs(seconds);
+            if let Exit::Usage = once(args, out, err).await? {
+                return Ok(Exit::Usage);
+            }
+            tokio::time::sleep_until(next).await;
+            if args.store.output != OutputFormat::Json {
+                writeln!(out)?;
+            }
+        }
+    };
+    tokio::select! {
+        outcome = rounds => outcome,
+        _ = tokio::signal::ctrl_c() => Ok(Exit::Success),
+    }
+}
+
+/// Probes and prints once.
+async fn once(
+    args: &PingMeshArgs,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> io::Result<Exit> {
+    let (mesh, prefix) = match gather(args).await {
+        Ok(found) => found,
+        Err(error) => {
+            writeln!(err, "Error:  {}", short_error(&error.to_string()))?;
+            return Ok(match error {
+                MeshError::Arguments(_) | MeshError::Connect(ConnectError::Settings(_)) => Exit::Usage,
+                MeshError::Connect(ConnectError::Sync(_))
+                | MeshError::Store { .. }
+                | MeshError::FewNodes { .. }
+                | MeshError::Slow { .. } => Exit::Failure,
+                MeshError::Kube(error) => error.exit(),
+            });
+        }
+    };
+    match args.store.output {
+        OutputFormat::Json => show::json(out, &mesh)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &mesh, &prefix)?,
+    }
+    out.flush()?;
+    Ok(if mesh.is_complete() { Exit::Success } else { Exit::Failure })
+}
+
+/// Reads the leases, has the nodes probe each other, and returns what they found, and the prefix of the network's keys.
+async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
+    let request = ProbeRequest {
+        version: mesh::VERSION,
+        count: args.count,
+        interval_ms: args.interval_ms,
+        timeout_ms: args.timeout_ms,
+        only: None,
+        containers: true,
+    };
+    request
+        .check()
+        .map_err(|e| MeshError::Arguments(format!("--count, --interval-ms, --timeout-ms: {e}")))?;
+    if args.store.output == OutputFormat::Extended {
+        let text = "--output extended is for key commands; ping-mesh has simple and json";
+        return Err(MeshError::Arguments(text.to_owned()));
+    }
+    if args.kube.is_given() {
+        return Ok((kube::gather(args, &request).await?, String::new()));
+    }
+    gather_from_store(args, &request).await
+}
+
+async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Result<(Mesh, String), MeshError> {
+    let limit = connect::total_timeout(&args.store);
+    let slow = |what: String| MeshError::Slow { what, limit };
+    let store = match tokio::time::timeout(limit, connect::synced_store(&args.store)).await {
+        Ok(store) => store?,
+        Err(_) => return Err(slow("the list of members".to_owned())),
+    };
+    let what = format!("the leases under {}/subnets", args.prefix.trim_end_matches('/'));
+    let read = async {
+        let found = registry::find(&store, args.prefix.trim_end_matches('/'), EtcdApi::Auto).await?;
+        let registry = Registry::new(found.keys, &found.prefix);
+        Ok((registry.list().await?, registry.keys().clone(), found.prefix))
+    };
+    let (listing, keys, prefix) = match tokio::time::timeout(limit, read).await {
+        Ok(Ok(found)) => found,
+        Ok(Err(source)) => return Err(MeshError::Store { what, source }),
+        Err(_) => return Err(slow(what)),
+    };
+    let last = tokio::time::timeout(limit, last_reports(&keys, &prefix)).await.unwrap_or_default();
+    let listed = hosts::of_cluster(&store, &prefix).await;
+    let leases = &listing.leases;
+    let mut reports = Reports::new();
+    if leases.len() > 1 {
+        let id = mesh::format_id(rand::random());
+        let answered =
+            request_reports(&keys, &prefix, &id, request, Awaited::new(leases, &last, limit)).await;
+        // The store would remove both after their TTL, so it does not matter if this fails.
+        // The request goes first: an overlayd that finds it removed writes no report.
+        let cleaning = async {
+            let _ = keys.delete_all(&mesh::request_key(&prefix, &id)).await;
+            let _ = keys.delete_all(&mesh::results_dir(&prefix, &id)).await;
+        };
+        let _ = tokio::time::timeout(limit, cleaning).await;
+        let what = format!("the probes' request and reports under {prefix}/mesh");
+        reports = answered.map_err(|source| MeshError::Store { what, source })?;
+    }
+    let names = host_names::of(leases, &listed, |lease| {
+        let now = reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
+        let before =
+            last.iter().find(|it| (it.subnet, it.public_ip) == (lease.subnet, lease.value.public_ip));
+        now.or(before.map(|report| report.hostname.as_str()))
+    });
+    let mut mesh = Mesh::named(leases, &reports, &names);
+    mesh.add_last_reports(&last);
+    mesh.add_absent(&listed);
+    if let Ok(Some(config)) = tokio::time::timeout(limit, stored_config(&keys, &prefix)).await {
+        mesh.needs = Needs::of(&config.parsed);
+        mesh.add_cures(&config);
+    }
+    Ok((mesh, prefix))
+}
+
+async fn stored_config(keys: &Keys, prefix: &str) -> Option<StoredConfig> {
+    let key = format!("{prefix}/config");
+    let write = match keys {
+        Keys::V2(_) => format!("cli set {key}"),
+        Keys::V3(_) => format!("cli kv put {key}"),
+    };
+    StoredConfig::new(&keys.get(&key).await.ok()?.node?.value?, write)
+}

@@ -1,0 +1,386 @@
+//! Prints the mesh: as a matrix with a list of problems, and as JSON.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    io::{self, Write},
+    iter::once,
+    net::IpAddr,
+};
+
+use overlay::{
+    mesh::{HostState, Rtt},
+    types::Subnet,
+};
+use serde::Serialize;
+
+use super::{
+    matrix::{Mesh, PathResult},
+    way::PathFault,
+};
+use crate::common::output;
+
+/// The most nodes of which all are in the matrix, how many are in that of a larger mesh, and the most problems that are printed.
+/// `-o json` has everything.
+const NODES: usize = 16;
+const WORST: usize = 8;
+const PROBLEMS: usize = 40;
+
+/// Prints the matrix, then the problems, then whether the mesh is complete.
+pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result<()> {
+    if mesh.nodes.len() < 2 {
+        let found = match mesh.nodes.first() {
+            None => "no lease".to_owned(),
+            Some(only) => format!("only one lease ({}, {})", only.name, only.subnet),
+        };
+        let prefix = prefix.trim_end_matches('/');
+        for line in mesh.missing.values() {
+            writeln!(out, "{line}")?;
+        }
+        return writeln!(
+            out,
+            "there is no mesh: {found} under {prefix}/subnets; on a host without one, the log of overlayd says why"
+        );
+    }
+    let shown = worst(mesh);
+    if !shown.is_empty() {
+        for line in output::table(&matrix(mesh, &shown)) {
+            writeln!(out, "{line}")?;
+        }
+    }
+    if shown.len() < mesh.nodes.len() {
+        let which =
+            if shown.is_empty() { "no host has a problem" } else { "these hosts have the most problems" };
+        writeln!(out, "{which}; -o json has all {} hosts", mesh.nodes.len())?;
+    }
+    for note in mesh.notes() {
+        writeln!(out, "{note}")?;
+    }
+    let is_large = shown.len() < mesh.nodes.len();
+    let problems = if is_large { mesh.problems_in_short() } else { mesh.problems() };
+    for problem in problems.iter().take(PROBLEMS) {
+        writeln!(out, "{problem}")?;
+    }
+    if let Some(more @ 1..) = problems.len().checked_sub(PROBLEMS) {
+        writeln!(out, "and {more} more problems; -o json has them all")?;
+    }
+    let (reached, all) = mesh.reached();
+    if mesh.is_complete() {
+        writeln!(out, "mesh is complete: {} hosts, {all} of {all} paths", mesh.nodes.len())
+    } else if mesh.needs.is_kubernetes && mesh.lacks_only_reports() {
+        writeln!(
+            out,
+            "mesh is not fully probed: {} hosts, no path has failed; {} of {all} paths are between Nodes that do not report",
+            mesh.nodes.len(),
+            all - reached
+        )
+    } else {
+        let of_all = match mesh.missing.len() {
+            0 => String::new(),
+            missing => format!(" of {}", mesh.nodes.len() + missing),
+        };
+        writeln!(out, "mesh is broken: {}{of_all} hosts, {reached} of {all} paths", mesh.nodes.len())
+    }
+}
+
+/// The nodes for the matrix: all, or of a large mesh those with the most paths that are not sound.
+fn worst(mesh: &Mesh) -> Vec<usize> {
+    if mesh.nodes.len() <= NODES {
+        return (0..mesh.nodes.len()).collect();
+    }
+    let mut problems: Vec<(usize, usize)> = (0..mesh.nodes.len()).map(|node| (0, node)).collect();
+    for (from, row) in mesh.paths.iter().enumerate() {
+        for (to, path) in row.iter().enumerate() {
+            if !path.as_ref().is_none_or(PathResult::is_sound) {
+                problems[from].0 += 1;
+                problems[to].0 += 1;
+            }
+        }
+    }
+    problems.sort_by_key(|(count, node)| (Reverse(*count), *node));
+    let worst = problems.iter().filter(|(count, _)| *count > 0).take(WORST);
+    let mut worst: Vec<usize> = worst.map(|(_, node)| *node).collect();
+    worst.sort_unstable();
+    worst
+}
+
+/// A row for each node that probes, a column for each that answers.
+fn matrix(mesh: &Mesh, shown: &[usize]) -> Vec<Vec<String>> {
+    let head = once("from \\ to".to_owned()).chain(shown.iter().map(|node| mesh.nodes[*node].name.clone()));
+    let mut rows: Vec<Vec<String>> = vec![head.collect()];
+    for from in shown {
+        let cells = shown.iter().map(|to| cell(mesh.paths[*from][*to].as_ref()));
+        rows.push(once(mesh.nodes[*from].name.clone()).chain(cells).collect());
+    }
+    rows
+}
+
+fn cell(path: Option<&PathResult>) -> String {
+    match path {
+        None => "-".to_owned(),
+        Some(PathResult::Reached { sent, received, rtt }) => {
+            let time = rtt.map_or_else(|| "?".to_owned(), |rtt| milliseconds(rtt.median));
+            match lost_percent(*sent, *received) {
+                0 => time,
+                percent => format!("{time} {percent}% lost"),
+            }
+        }
+        Some(PathResult::Cut { fault: PathFault::Length { longest, .. }, .. }) => {
+            format!(">{longest} bytes lost")
+        }
+        Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
+        Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
+        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { .. }, .. }) => "port closed".to_owned(),
+        Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
+        Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
+        Some(PathResult::NotProbed) => "not probed".to_owned(),
+        Some(PathResult::NoReport) => "no report".to_owned(),
+    }
+}
+
+fn milliseconds(us: u64) -> String {
+    format!("{}.{:03} ms", us / 1000, us % 1000)
+}
+
+/// The loss in percent, rounded; 0 and 100 only if no probe was lost and if all were.
+fn lost_percent(sent: u32, received: u32) -> u32 {
+    let lost = sent.saturating_sub(received);
+    match lost {
+        0 => 0,
+        _ if received == 0 => 100,
+        _ => (lost.saturating_mul(100).saturating_add(sent / 2) / sent).clamp(1, 99),
+    }
+}
+
+#[derive(Serialize)]
+struct MeshJson<'a> {
+    complete: bool,
+    nodes: Vec<NodeJson<'a>>,
+    paths: Vec<PathJson<'a>>,
+    problems: Vec<String>,
+    notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct NodeJson<'a> {
+    /// As the problems call it.
+    name: &'a str,
+    public_ip: IpAddr,
+    subnet: Subnet,
+    hostname: Option<&'a str>,
+    reported: bool,
+    host: Option<&'a HostState>,
+    /// What differs by IPv6, in a dual-stack network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ipv6_host: Option<&'a HostState>,
+}
+
+#[derive(Serialize)]
+struct PathJson<'a> {
+    from: IpAddr,
+    from_subnet: Subnet,
+    to: IpAddr,
+    to_subnet: Subnet,
+    status: &'static str,
+    sent: u32,
+    received: u32,
+    lost_percent: u32,
+    rtt_us: Option<Rtt>,
+    error: Option<&'a str>,
+    /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
+    fault: Option<&'static str>,
+    longest_packet: Option<u16>,
+    /// Whether its packets were seen encrypted.
+    encrypted: bool,
+}
+
+/// Prints one JSON object on one line.
+pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
+    let nodes = mesh.nodes.iter().map(|node| NodeJson {
+        name: &node.name,
+        public_ip: node.public_ip,
+        subnet: node.subnet,
+        hostname: node.hostname.as_deref(),
+        reported: node.no_report.is_none(),
+        host: node.host.as_ref(),
+        ipv6_host: mesh.ipv6.as_ref().zip(node.ipv6).and_then(|(ipv6, at)| ipv6.nodes[at].host.as_ref()),
+    });
+    let subnets = |(from, to): &(usize, usize)| (mesh.nodes[*from].subnet, mesh.nodes[*to].subnet);
+    let encrypted: BTreeSet<(Subnet, Subnet)> = mesh.encrypted.iter().map(subnets).collect();
+    let paths = mesh.pairs().map(|(from, to, path)| {
+        let (status, sent, received, rtt_us, error) = match path {
+            PathResult::Reached { sent, received, rtt } => ("reached", *sent, *received, *rtt, None),
+            PathResult::Cut { sent, received, rtt, .. } => {
+                ("unreachable", *sent, *received, *rtt, Some("containers' packets are lost"))
+            }
+            PathResult::Unreachable { sent, why, .. } => ("unreachable", *sent, 0, None, why.as_deref()),
+            PathResult::NotProbed => ("not probed", 0, 0, None, None),
+            PathResult::NoReport => ("no report", 0, 0, None, from.no_report.as_deref()),
+        };
+        PathJson {
+            from: from.public_ip,
+            from_subnet: from.subnet,
+            to: to.public_ip,
+            to_subnet: to.subnet,
+            status,
+            sent,
+            received,
+            lost_percent: lost_percent(sent, received),
+            rtt_us,
+            error,
+            fault: path.fault().map(PathFault::stage),
+            encrypted: encrypted.contains(&(from.subnet, to.subnet)),
+            longest_packet: match path.fault() {
+                Some(PathFault::Length { longest, .. }) => Some(longest),
+                _ => None,
+            },
+        }
+    });
+    let report = MeshJson {
+        complete: mesh.is_complete(),
+        nodes: nodes.collect(),
+        paths: paths.collect(),
+        problems: mesh.problems(),
+        notes: mesh.notes(),
+    };
+    output::print_json(out, &report)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+    use crate::diagnose::ping_mesh::{
+        Reports,
+        fixtures::{lease, probe, report},
+    };
+
+    fn shown(mesh: &Mesh) -> String {
+        let mut out = Vec::new();
+        text(&mut out, mesh, "/coreos.com/network/").unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn the_matrix_lines_up() {
+        let reports = [
+            report(63, vec![probe(65, 3, 3), probe(66, 3, 2)]),
+            report(65, vec![probe(63, 3, 3), probe(66, 3, 0)]),
+        ]
+        .into();
+        assert_eq!(
+            shown(&Mesh::new(&[lease(63), lease(65), lease(66)], &reports)),
+            "\
+from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
+192.168.31.63              -       0.365 ms  0.366 ms 33% lost
+192.168.31.65       0.363 ms              -        unreachable
+192.168.31.66      no report      no report                  -
+no container's packets probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
+192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
+192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel answers only a few in a second
+192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
+mesh is broken: 3 hosts, 4 of 6 paths
+"
+        );
+    }
+
+    #[test]
+    fn paths_between_nodes_with_flanneld_are_unknown_and_not_broken() {
+        let with = |received| {
+            let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, received)])].into();
+            let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
+            mesh.needs = mesh.needs.clone().in_kubernetes();
+            shown(&mesh)
+        };
+        let unknown = "\nmesh is not fully probed: 3 hosts, no path has failed; 2 of 6 paths are between Nodes that do not report\n";
+        assert!(with(3).ends_with(unknown), "{}", with(3));
+        assert!(with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths\n"), "{}", with(0));
+    }
+
+    #[test]
+    fn a_whole_mesh_and_none_end_in_their_sentence() {
+        let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
+        assert!(
+            shown(&Mesh::new(&[lease(1), lease(2)], &reports))
+                .ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n")
+        );
+        assert_eq!(
+            shown(&Mesh::new(&[], &Reports::new())),
+            "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, the log of overlayd says why\n"
+        );
+        assert_eq!(
+            shown(&Mesh::new(&[lease(1)], &Reports::new())),
+            "there is no mesh: only one lease (192.168.31.1, 172.17.1.0/24) under /coreos.com/network/subnets; on a host \
+             without one, the log of overlayd says why\n"
+        );
+    }
+
+    #[test]
+    fn of_a_large_mesh_the_worst_is_shown() {
+        let nodes = 1..=100;
+        let leases: Vec<_> = nodes.clone().map(lease).collect();
+        let probes = |from| nodes.clone().filter(|to| *to != from).map(|to| probe(to, 3, 3)).collect();
+        let mut reports: Reports = nodes.clone().map(|from| report(from, probes(from))).collect();
+        assert_eq!(
+            shown(&Mesh::new(&leases, &reports)),
+            "\
+no host has a problem; -o json has all 100 hosts
+no container's packets probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and 95 more: \
+overlayd there is of an earlier release
+mesh is complete: 100 hosts, 9900 of 9900 paths
+"
+        );
+        for broken in 50..=99 {
+            reports.remove(&lease(broken).subnet);
+        }
+        let text = shown(&Mesh::new(&leases, &reports));
+        assert!(text.starts_with("from \\ to      192.168.31.50  192.168.31.51  "), "{text}");
+        assert!(text.contains("\nthese hosts have the most problems; -o json has all 100 hosts\n"), "{text}");
+        assert!(
+            text.contains("\nand 10 more problems; -o json has them all\nmesh is broken: 100 hosts, "),
+            "{text}"
+        );
+        assert!(text.lines().count() < 64 && text.lines().all(|line| line.len() < 280), "{text}");
+    }
+
+    #[test]
+    fn a_node_that_nobody_reaches_has_one_line_in_a_large_mesh() {
+        let nodes = 1..=100;
+        let leases: Vec<_> = nodes.clone().map(lease).collect();
+        let answered = |from, to| if from == 50 || to == 50 { 0 } else { 3 };
+        let probes = |from: u8| {
+            nodes.clone().filter(|to| *to != from).map(|to| probe(to, 3, answered(from, to))).collect()
+        };
+        let reports: Reports = nodes.clone().map(|from| report(from, probes(from))).collect();
+        let text = shown(&Mesh::new(&leases, &reports));
+        let line = "\n192.168.31.1 -> 192.168.31.50: unreachable: none of 3 probes answered; and 197 more paths from or to \
+                    192.168.31.50\nmesh is broken: 100 hosts, 9702 of 9900 paths\n";
+        assert!(text.ends_with(line), "{text}");
+    }
+
+    #[test]
+    fn loss_is_never_rounded_to_nothing_or_all() {
+        for (sent, received, percent) in
+            [(3, 3, 0), (3, 2, 33), (3, 1, 67), (3, 0, 100), (1000, 999, 1), (1000, 1, 99), (0, 0, 0)]
+        {
+            assert_eq!(lost_percent(sent, received), percent, "{received} of {sent}");
+        }
+    }
+
+    #[test]
+    fn json_holds_every_pair_once() {
+        let reports = [report(1, vec![probe(2, 4, 3)])].into();
+        let mut out = Vec::new();
+        json(&mut out, &Mesh::new(&[lease(1), lease(2)], &reports)).unwrap();
+        let value: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        assert_eq!(value["complete"], true, "the second one may be a flannel");
+        assert_eq!(value["nodes"][1]["reported"], false);
+        assert_eq!(value["paths"].as_array().unwrap().len(), 2);
+        let path = &value["paths"][0];
+        assert_eq!(
+            (&path["status"], &path["lost_percent"], &path["rtt_us"]["median"]),
+            (&"reached".into(), &25.into(), &302.into())
+        );
+        assert_eq!(value["paths"][1]["status"], "no report");
+    }
+}

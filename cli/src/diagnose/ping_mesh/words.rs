@@ -1,0 +1,213 @@
+//! Says in words what is wrong at a node or between two, and what mends it. Pure.
+
+use overlay::{
+    mesh::Unprobed,
+    node_report::{ENDED, NodeReport, STOPPED},
+    runtime::Runtime,
+    types::Wrapping,
+};
+
+use super::{
+    cure::{self, Needs},
+    matrix::MeshNode,
+    way::PathFault,
+};
+use crate::common::output::{self, quoted};
+
+/// What there is to say of a node that does not answer, unless it has said itself why.
+pub(super) const NO_REPORT: &str =
+    "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
+
+/// What is said wherever "encrypted" is.
+pub(crate) const NOT_ENCRYPTED: &str =
+    "not covered: published ports, and other packets to or from addresses outside the leased subnets";
+
+/// Why a host's overlayd has ended, if its last report says so.
+pub(crate) fn end_in_words(report: &NodeReport) -> Option<String> {
+    let why = report.complaints.first()?;
+    let error = why.strip_prefix(ENDED).map(|error| format!("{ENDED}{}", quoted(error)));
+    error.or_else(|| (why == STOPPED).then(|| why.clone()))
+}
+
+/// Why no container's packets were probed at a node that does not say why.
+pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
+
+/// The first few names, and how many more there are.
+pub(super) fn some(names: &[&str]) -> String {
+    const NAMED: usize = 5;
+    match names.len().checked_sub(NAMED) {
+        Some(more @ 1..) => format!("{} and {more} more", names[..NAMED].join(", ")),
+        _ => names.join(", "),
+    }
+}
+
+impl MeshNode {
+    /// With the address and the subnet.
+    pub(super) fn whole_name(&self) -> String {
+        if self.is_named {
+            return format!("{} at {} ({})", self.name, self.public_ip, self.subnet);
+        }
+        if self.name.contains('(') { self.name.clone() } else { format!("{} ({})", self.name, self.subnet) }
+    }
+
+    /// What keeps containers' packets from passing through this node, with what mends it.
+    pub(super) fn faults(&self, needs: &Needs) -> Vec<String> {
+        let Some(host) = &self.host else { return Vec::new() };
+        let found = host.faults.iter().map(|fault| cure::fault(fault, &self.name, needs));
+        let elsewhere = host.unprobed.iter().filter_map(|unprobed| match unprobed {
+            Unprobed::OtherAddress { bridge, addresses } => {
+                let wanted = self.subnet.first_host();
+                let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+                let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
+                let has = if addresses.is_empty() { "no address".to_owned() } else { some(&addresses) };
+                let cure = match Runtime::of_bridge(bridge) { Runtime::Docker => {
+                    let host = &self.name;
+                    format!("let docker take its options from subnet.env, and run on {host}: systemctl restart docker")
+                }
+                    other => other.new_subnet().to_owned(),
+                };
+                let bridge = output::name(bridge);
+                Some(format!(
+                    "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {cure}"
+                ))
+            }
+            _ => None,
+        });
+        elsewhere.chain(found).map(|what| format!("{}: {what}", self.whole_name())).collect()
+    }
+
+    /// Whether it has found out for certain that something keeps packets from passing there.
+    pub(super) fn has_found_a_fault(&self) -> bool {
+        self.host.as_ref().is_some_and(|host| {
+            matches!(host.unprobed, Some(Unprobed::OtherAddress { .. }))
+                || host.faults.iter().any(|fault| !fault.is_guess)
+        })
+    }
+
+    /// Whether something keeps packets from some containers there, which no probe would show.
+    pub(super) fn is_cut_off_in_part(&self) -> bool {
+        self.host.as_ref().is_some_and(|host| host.faults.iter().any(|fault| fault.concerns_some))
+    }
+
+    /// Whether its overlayd has been there, and does not answer.
+    pub(super) fn has_lost_overlayd(&self) -> bool {
+        self.no_report.is_some() && self.hostname.is_some()
+    }
+
+    /// Why no container's packets were probed at this node, if that is no fault.
+    pub(super) fn unprobed(&self, is_kubernetes: bool) -> Option<String> {
+        let Some(host) = &self.host else {
+            return Some(EARLIER_RELEASE.to_owned());
+        };
+        Some(match host.unprobed.as_ref()? {
+            Unprobed::OtherAddress { .. } => return None,
+            Unprobed::NoBridge if is_kubernetes => {
+                "no bridge has the Node's podCIDR yet; the next pod that starts there sets it up".to_owned()
+            }
+            Unprobed::NoBridge => {
+                "there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container".to_owned()
+            }
+            Unprobed::Taken { address } => {
+                format!("a container has the address {address}, which the probes need")
+            }
+            Unprobed::Failed { error } if error == EARLIER_RELEASE => error.clone(),
+            Unprobed::Failed { error } => quoted(error),
+            Unprobed::Unknown => {
+                "overlayd there is of a later release and gives a reason that is not known here".to_owned()
+            }
+        })
+    }
+}
+
+/// What is wrong on the way between two nodes, and what to do about it if neither node has found that out.
+pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -> String {
+    let is_explained = [from, to].iter().any(|node| node.has_found_a_fault());
+    match fault {
+        // An earlier release does not tell how its host is.
+        PathFault::Down if to.no_report.is_none() => String::new(),
+        PathFault::Down => format!("{} does not answer a ping on the underlay either", to.name),
+        PathFault::Ports { here, there } => format!(
+            "the tunnel uses UDP port {here} at {} and {there} at {}; to have both take the port of the network config, run \
+             on both: systemctl restart overlayd",
+            from.name, to.name
+        ),
+        PathFault::Vnis { here, there } => format!(
+            "the tunnel has the VNI {here} at {} and {there} at {}; to have both take that of the network config, run on both: \
+             systemctl restart overlayd",
+            from.name, to.name
+        ),
+        PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
+        PathFault::OnlyAnswers { port } => {
+            let host = &to.name;
+            let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
+            format!(
+                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{}",
+                if to.has_found_a_fault() { "" } else { &cure }
+            )
+        }
+        PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
+        PathFault::NoRoute { is_back: true, is_in_lan } => no_route(to, from, is_in_lan),
+        PathFault::NoRoute { is_back: false, is_in_lan } => no_route(from, to, is_in_lan),
+        PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that may last 3 \
+                            minutes; if the network config has changed, run on both: systemctl restart overlayd"
+            .to_owned(),
+        PathFault::Port { wrapping, is_back, no_ping } => {
+            let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
+            let (sender, receiver) = (&sender.name, &receiver.name);
+            let address = format!(
+                "; pings are not answered either, so if {receiver} has several networks, make sure that this is its address in \
+                 the right one (overlayd's -iface there)"
+            );
+            let shut = match wrapping {
+                Wrapping::Udp(port) => format!("UDP port {port} is closed"),
+                Wrapping::IpInIp => "packets of IP protocol 4 are lost".to_owned(),
+                Wrapping::Bare => "packets with containers' addresses are lost".to_owned(),
+            };
+            // Each host would have named a rule of its own.
+            format!(
+                "{shut} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
+                 router){}",
+                if no_ping { &address } else { "" }
+            )
+        }
+        PathFault::Tunnel => String::new(),
+        PathFault::Forwarding { is_back } => {
+            let (lost, direction) =
+                if is_back { ("answers are", [to, from]) } else { ("packets are", [from, to]) };
+            let [sender, receiver] = direction.map(|node| &node.name);
+            format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
+        }
+        PathFault::Told => "containers cannot reach each other".to_owned(),
+        PathFault::Length { longest, mtu } => {
+            format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
+        }
+        PathFault::Shortcut { here, there } => {
+            let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
+            let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
+            format!(
+                "the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart overlayd on \
+                 {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                hosts.join(" and ")
+            )
+        }
+        PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
+    }
+}
+
+/// What to do where the operator's routes do not take the packets of `sender` to the subnet of `receiver`.
+fn no_route(sender: &MeshNode, receiver: &MeshNode, is_in_lan: bool) -> String {
+    let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
+    let cure = if is_in_lan {
+        format!(
+            "if there is none, until the next boot, run on {host}: ip route replace {subnet} via {address}"
+        )
+    } else {
+        format!("{host} and the routers behind it need one that leads to {address}")
+    };
+    format!("the backend leaves the route to {subnet} to you; {cure}")
+}
+
+/// overlayd's reason in parentheses; nothing for `no answer`, which the line says already.
+pub(super) fn in_parentheses(why: Option<&String>) -> String {
+    why.filter(|why| *why != "no answer").map_or_else(String::new, |why| format!(" ({})", quoted(why)))
+}

@@ -1,0 +1,92 @@
+//! `cli network keep`: makes the named networks again whenever something that they depend on has changed.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::Result;
+use overlay::{
+    net::netlink::Netlink,
+    node_report::DOCKER_BRIDGE,
+    slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
+};
+
+use super::{docker, podman, read_layout, settings::Layout};
+use crate::common::output::{say, with_causes};
+
+/// How often the host is looked at, which starts no program.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// After so many looks a failure is tried again, and the packet filter is checked.
+const RETRY: u32 = 40;
+
+/// What shows cheaply that a network may have to be made again.
+#[derive(Debug, PartialEq, Eq)]
+struct Signs {
+    layout: Layout,
+    process: Option<PathBuf>,
+    /// The index of each bridge that is there.
+    bridges: Vec<Option<u32>>,
+    file: Option<Vec<u8>>,
+}
+
+impl Signs {
+    fn new(layout: &Layout, bridges: &[&str]) -> Self {
+        let bridges = bridges.iter().map(|name| nix::net::if_::if_nametoindex(*name).ok()).collect();
+        Self { layout: *layout, process: None, bridges, file: None }
+    }
+}
+
+/// One runtime's network, or the settings for both.
+#[derive(Debug, Default)]
+struct Kept {
+    /// At the last attempt.
+    signs: Option<Signs>,
+    failure: Option<String>,
+}
+
+impl Kept {
+    fn is_due(&mut self, signs: Signs, retries: bool) -> bool {
+        let has_changed = self.signs.as_ref() != Some(&signs);
+        self.signs = Some(signs);
+        has_changed || retries && self.failure.is_some()
+    }
+
+    /// Logs a failure once.
+    fn note<T>(&mut self, subject: &str, outcome: Result<T>) -> Option<T> {
+        let failure = outcome.as_ref().err().map(with_causes);
+        if let Some(text) = failure.as_ref().filter(|_| failure != self.failure) {
+            say(format_args!("{subject}: {text}"));
+        }
+        self.failure = failure;
+        outcome.ok()
+    }
+}
+
+/// Runs until the process is ended.
+pub(super) async fn keep(netlink: &Netlink) {
+    let [mut settings, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
+    let mut dockerd: Option<PathBuf> = None;
+    for look in (0..RETRY).cycle() {
+        let retries = look == 0;
+        if let Some(layout) = settings.note("waiting", read_layout()) {
+            let signs = Signs::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
+            if layout.settings.network.docker && signs.bridges[0].is_some() {
+                // Going through all processes is not cheap.
+                let search = || (look % 4 == 0).then(docker::process).flatten();
+                dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
+                if dockerd.is_some() && of_docker.is_due(Signs { process: dockerd.clone(), ..signs }, retries)
+                {
+                    of_docker.note("Docker", docker::apply(&layout).await);
+                }
+            }
+            if layout.settings.network.podman {
+                let signs = Signs {
+                    file: fs::read(podman::FILE).ok(),
+                    ..Signs::new(&layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
+                };
+                if of_podman.is_due(signs, retries) || retries && podman::lacks_rules().await {
+                    of_podman.note("podman", podman::apply(&layout, netlink).await);
+                }
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

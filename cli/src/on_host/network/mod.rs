@@ -1,0 +1,146 @@
+//! `cli network`: the named network `weft`, by which Compose projects and podman's containers join the overlay.
+//!
+//! | file | does | pure |
+//! |---|---|---|
+//! | [`settings`] | says which slices of the host's subnet the runtimes get | yes |
+//! | [`docker_network`] | says how Docker's network should be | yes |
+//! | [`docker`], [`podman`] | look at a runtime's network, make it and remove it | |
+//! | [`keeper`] | does so whenever something has changed | |
+
+pub(crate) mod docker;
+mod docker_network;
+mod keeper;
+mod podman;
+pub(crate) mod settings;
+
+use std::{
+    fs,
+    io::{self, Write},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Subcommand;
+use nix::unistd::geteuid;
+use overlay::{net::netlink::Netlink, slices::Slice};
+
+use self::settings::{Layout, Settings};
+use crate::common::{
+    exit::Exit,
+    output::{say, with_causes},
+};
+
+/// What users call the network.
+pub(crate) const NAME: &str = "weft";
+/// The service that runs `cli network keep`.
+pub(crate) const UNIT: &str = "weft-network";
+const SUBNET_ENV: &str = "/run/flannel/subnet.env";
+const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+
+/// The network `weft` of this host, which Compose projects and podman's containers join
+#[derive(Debug, Subcommand)]
+pub(crate) enum NetworkCommand {
+    /// Checks the network, and prints which addresses may be given as fixed ones
+    #[command(after_help = "\
+Examples:
+  cli network show
+
+Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
+    Show,
+    /// Makes the network, and makes it again when it is gone or out of date. weft-network.service runs this
+    #[command(after_help = "Examples:\n  cli network keep")]
+    Keep,
+    /// Removes the network. Docker's containers go on without it, and podman's are stopped
+    #[command(after_help = "Examples:\n  systemctl disable --now weft-network && cli network remove")]
+    Remove,
+    /// Prints variables for Docker's unit
+    #[command(hide = true)]
+    DockerEnv,
+}
+
+pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
+    ensure!(geteuid().is_root(), "only root sees the runtimes' networks: run it with sudo");
+    match command {
+        NetworkCommand::Show => return show(&read_layout()?, out).await,
+        NetworkCommand::Keep => keeper::keep(&Netlink::open()?).await,
+        NetworkCommand::Remove => remove().await?,
+        NetworkCommand::DockerEnv => out.write_all(docker_variables()?.as_bytes())?,
+    }
+    Ok(Exit::Success)
+}
+
+fn read_layout() -> Result<Layout> {
+    let text = match fs::read_to_string(settings::FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            bail!(
+                "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see docs/compose.md",
+                settings::FILE
+            )
+        }
+        read => read.context(settings::FILE)?,
+    };
+    Layout::new(Settings::parse(&text)?, &fs::read_to_string(SUBNET_ENV).unwrap_or_default())
+}
+
+/// dockerd does not start if it gets an option that its file has too, and that may have been added since the settings were written.
+fn docker_variables() -> Result<String> {
+    let mut layout = read_layout()?;
+    let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
+    let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
+    if layout.settings.names.docker && own.get("dns").is_some() {
+        say(format_args!(
+            "{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"
+        ));
+        layout.settings.names.docker = false;
+    }
+    Ok(layout.docker_variables())
+}
+
+/// A runtime, and the addresses of its network or what is wrong with that.
+type Checked = (&'static str, Result<Vec<Slice>>);
+
+/// Checks the networks, but not that of a Docker that is stopped or not installed yet.
+pub(crate) async fn check_running() -> Result<Vec<Checked>> {
+    check(&read_layout()?, docker::process().is_some()).await
+}
+
+async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
+    let mut found = Vec::new();
+    if layout.settings.network.docker && asks_docker {
+        found.push(("Docker", docker::check(layout).await.map(|wanted| wanted.slices)));
+    }
+    if layout.settings.network.podman {
+        found.push(("podman", podman::check(layout, &Netlink::open()?).await.map(|()| layout.podman())));
+    }
+    Ok(found)
+}
+
+async fn show(layout: &Layout, out: &mut dyn Write) -> Result<Exit> {
+    let mut exit = Exit::Success;
+    for (runtime, found) in check(layout, true).await? {
+        match found {
+            Ok(slices) => {
+                for slice in slices {
+                    let ([first, last], [from, to]) = (slice.automatic_range(), slice.fixed_range());
+                    writeln!(
+                        out,
+                        "{runtime}: {NAME} has {}: automatic addresses {first} to {last}, fixed ones {from} to {to}",
+                        slice.subnet
+                    )?;
+                }
+            }
+            Err(error) => {
+                writeln!(out, "{runtime}: {}", with_causes(&error))?;
+                exit = Exit::Failure;
+            }
+        }
+    }
+    Ok(exit)
+}
+
+/// Removes the networks. The service must have ended, or it makes them again.
+pub(crate) async fn remove() -> Result<()> {
+    if docker::process().is_some() {
+        docker::remove().await.context("Docker")?;
+    }
+    podman::remove(&Netlink::open()?).await.context("podman")
+}

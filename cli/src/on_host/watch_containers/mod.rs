@@ -1,0 +1,150 @@
+//! `cli watch-containers`: keeps the list of this host's containers in a file, for overlayd.
+//!
+//! It is a process of its own because a runtime's socket is as good as root. It needs no network, only reads, and hands on nothing
+//! but [`overlay::containers::List`].
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`engine`] | follows Docker or podman, by events |
+//! | [`api`] | their HTTP API on a Unix socket |
+//! | [`activation`] | keeps a question from starting a Docker that was stopped |
+//! | [`cni`] | follows what our CNI plugin has noted |
+
+mod activation;
+mod api;
+mod cni;
+mod engine;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use overlay::containers::file::{DEFAULT_PATH, Writer};
+use overlay::containers::{Container, List, Runtime};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::{common::output::say, on_host::flannel_plugin};
+
+/// How long the first list waits for all runtimes. overlayd keeps the list of a process that has just ended for longer.
+const FIRST_LIST: Duration = Duration::from_secs(3);
+/// Changes that follow each other this closely are written together.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Keeps the list of this host's containers in a file, from which overlayd gives them names
+#[derive(Debug, Args)]
+#[command(after_help = "\
+weft-containers.service runs it. The list counts only while it runs. A runtime that is not there is waited for.
+
+Exit codes: 1 the list cannot be written; 2 usage")]
+pub(crate) struct WatchContainersArgs {
+    /// File to write, as overlayd's -containers-file
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_PATH)]
+    list: PathBuf,
+    /// Docker's socket; '' for none
+    #[arg(long, value_name = "SOCKET", default_value = "/run/docker.sock")]
+    docker: String,
+    /// podman's socket; '' for none
+    #[arg(long, value_name = "SOCKET", default_value = "/run/podman/podman.sock")]
+    podman: String,
+    /// The dataDir of the CNI plugin; '' for none
+    #[arg(long, value_name = "DIR", default_value = flannel_plugin::DATA_DIR)]
+    cni_state: String,
+}
+
+/// What is known of one runtime.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Part {
+    containers: Vec<Container>,
+    is_unreachable: bool,
+}
+
+/// In the order in which they know best: podman also stands in for Docker's socket, and calls CNI plugins.
+const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
+
+/// A part for each of [`RUNTIMES`], once it is known.
+type Parts = [Option<Part>; RUNTIMES.len()];
+
+/// Runs until the list cannot be written.
+pub(crate) async fn run(args: &WatchContainersArgs) -> Result<Infallible> {
+    let failed = || format!("cannot keep the list of containers in {}", args.list.display());
+    let writer = Writer::new(&args.list).with_context(failed)?;
+    let (sender, parts) = watch::channel(Parts::default());
+    let follow = |place: usize, path: &str| {
+        let (sender, path) = (&sender, PathBuf::from(path));
+        let report = move |part: Part| {
+            sender.send_if_modified(|parts| parts[place].replace(part.clone()) != Some(part));
+        };
+        async move { follow(RUNTIMES[place], &path, &report).await }
+    };
+    tokio::select! {
+        never = follow(0, &args.podman) => Ok(never),
+        never = follow(1, &args.docker) => Ok(never),
+        never = follow(2, &args.cni_state) => Ok(never),
+        written = write(writer, parts) => written.with_context(failed),
+    }
+}
+
+async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(Part)) -> Infallible {
+    if path.as_os_str().is_empty() {
+        report(Part::default());
+        std::future::pending().await
+    } else if runtime == Runtime::Cni {
+        cni::follow(path, report).await
+    } else {
+        engine::follow(runtime, path, report).await
+    }
+}
+
+async fn write(mut writer: Writer, mut parts: watch::Receiver<Parts>) -> Result<Infallible> {
+    let _ = timeout(FIRST_LIST, parts.wait_for(|parts| parts.iter().all(Option::is_some))).await;
+    let mut left_out = 0;
+    loop {
+        let list = merge(&parts.borrow_and_update());
+        writer.write(&list)?;
+        if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
+            say(format_args!(
+                "the list is full with {} containers: the others get no names",
+                list.containers.len()
+            ));
+        }
+        sleep(PAUSE).await;
+        parts.changed().await?;
+    }
+}
+
+fn merge(parts: &Parts) -> List {
+    let mut ids = BTreeSet::new();
+    let all = parts.iter().flatten().flat_map(|part| &part.containers);
+    let containers = all.filter(|container| ids.insert(&container.id)).cloned().collect();
+    let silent = RUNTIMES
+        .into_iter()
+        .zip(parts)
+        .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
+    List::new(containers, silent.map(|(runtime, _)| runtime).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay::containers::{Health, Text};
+
+    use super::*;
+
+    #[test]
+    fn a_container_that_two_sources_know_is_listed_once_and_a_silent_runtime_is_named() {
+        let container = |runtime| Container {
+            id: Text::lossy("0123456789ab"),
+            runtime,
+            name: None,
+            compose: None,
+            health: Health::Unchecked,
+            networks: vec![],
+        };
+        let part = |runtime| Some(Part { containers: vec![container(runtime)], is_unreachable: false });
+        let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
+        assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));
+    }
+}
