@@ -31,7 +31,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory as _, Parser as _, Subcommand as _, error::ContextKind};
+use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::ContextKind};
 
 use args::{Cli, Command};
 use common::{
@@ -46,20 +46,20 @@ use diagnose::{containers, datapath, health, ping_mesh};
 use etcdctl::{v2, v3};
 use on_host::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
 
-/// The whole program: the process's arguments in, its exit code out.
-pub fn main() -> ExitCode {
+/// The whole program: the process's arguments in, its exit code out. `--version` prints `version`.
+pub fn main(version: &'static str) -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let api = std::env::var("ETCDCTL_API").unwrap_or_default();
     match (program_name(&words), api.as_str()) {
         (Some("etcdctl"), "3") => v3::etcdctl(&words),
         (Some("etcdutl"), _) => v3::etcdutl(&words),
         (Some("flannel" | "weft"), _) => flannel_plugin::main(),
-        (Some("etcdctl"), "") | (_, "2") => run(&words, Api::V2),
+        (Some("etcdctl"), "") | (_, "2") => run(&words, Api::V2, version),
         (Some("etcdctl"), _) => {
             let _ = writeln!(io::stderr(), "ETCDCTL_API={api}: unsupported API version: set it to 2 or 3");
             Exit::Failure.into()
         }
-        _ => run(&words, Api::V3),
+        _ => run(&words, Api::V3, version),
     }
 }
 
@@ -77,7 +77,7 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
 
 /// Runs a command line of `cli`, or of another program that its commands stand in for. Both APIs have users, with commands of the same
 /// names: `users` says which are meant.
-fn run(words: &[OsString], users: Api) -> ExitCode {
+fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
     let words = command_line::for_clap(words, &Cli::command());
     let command = command_name(&words).unwrap_or_default();
     if users == Api::V2 && v2::is_users_command(command) {
@@ -86,7 +86,8 @@ fn run(words: &[OsString], users: Api) -> ExitCode {
     if command == "member" && v3::names_format(&words) {
         return v3::etcdctl(&words);
     }
-    let done = match Cli::try_parse_from(&words) {
+    let matches = Cli::command().version(version).try_get_matches_from(&words);
+    let done = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(mut cli) => {
             if let Command::Health(args) = &mut cli.command {
                 args.as_etcdctl = command == "cluster-health";

@@ -19,7 +19,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
         Ok(Command::Version) => {
-            eprintln!("v{}", env!("CARGO_PKG_VERSION"));
+            eprintln!("v{}", env!("WEFT_VERSION"));
             return ExitCode::SUCCESS;
         }
         Ok(Command::Help) => {

@@ -43,12 +43,11 @@ pub mod voters;
 pub mod wire;
 
 /// What `--version` prints: etcd's four lines, so that whatever parses them goes on working. The first names
-/// the version of etcd whose API is served.
-pub fn version_text() -> String {
+/// the version of etcd whose API is served, and the second has `version`, which is Weft's.
+pub fn version_text(version: &str) -> String {
     format!(
-        "etcd Version: {}\nGit SHA: weft-store-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
+        "etcd Version: {}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
         server::clients::api::ETCD_VERSION,
-        env!("CARGO_PKG_VERSION"),
         std::env::consts::OS,
         match std::env::consts::ARCH {
             "x86_64" => "amd64",

@@ -25,6 +25,14 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     installed.sort();
     ensure!(installed == ["cli", "overlayd", "store"], "installed: {installed:?}");
 
+    let commit =
+        command::run(Command::new("git").current_dir(root).args(["rev-parse", "HEAD"]))?.ok()?.to_owned();
+    let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), &commit[..9]);
+    for program in installed {
+        let out = command::run(Command::new(bin.join(program)).arg("--version"))?;
+        ensure!(out.to_string().contains(&version), "not {version}: {out}");
+    }
+
     let empty = tempfile::tempdir()?;
     let mut demo = Command::new(bin.join("cli"));
     demo.arg("demo").current_dir(empty.path()).env_clear().env("PATH", "/nonexistent");

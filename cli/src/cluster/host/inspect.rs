@@ -261,7 +261,8 @@ async fn installed() -> Installed {
     Installed {
         sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
-        version: version.map(|text| text.trim().to_owned()),
+        // Without the commit: `sums` tells the builds of one version apart.
+        version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
         files: SEEN.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
         has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
         running,

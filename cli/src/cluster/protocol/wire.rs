@@ -295,7 +295,7 @@ pub(crate) struct DockerOption {
 /// What a host has of Weft.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Installed {
-    /// The first line of `weft-cli --version`, if all programs are there.
+    /// What `weft-cli --version` prints before the commit, if all programs are there.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub(crate) version: Option<String>,
     /// Settings, certificates and what else a cluster's host has, by path. Never a private key.
