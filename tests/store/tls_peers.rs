@@ -4,6 +4,7 @@
 //! Members 1 and 2 are good; member 3 gets the certificate in question. Certificates are made by openssl here,
 //! so that our own library cannot make the same mistake on both sides.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -16,6 +17,7 @@ use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::http::{self, Request};
 use weft_tests::programs;
+use weft_tests::wait::wait_for;
 
 const SOON: Duration = Duration::from_secs(60);
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
@@ -292,6 +294,25 @@ fn a_certificate_for_servers_only_is_refused() -> Result<()> {
     run(&case, |good, third| make_server(third, good, GOOD_SANS, "serverAuth", false))
 }
 
+/// Writes through every member, and so over every link, until each link has moved to the new certificates.
+fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
+    // The outer result is tried again; a failed write is not.
+    wait_for("the renewal of all links", SOON, || {
+        for member in &mut cluster.members {
+            if let Err(error) = member.endpoint().set("/x", "renewing") {
+                return Ok(Err(error));
+            }
+        }
+        for member in &mut cluster.members {
+            let log = member.process()?.log();
+            let peers = log.lines().filter_map(|line| line.split_once("uses the new certificates"));
+            let peers: BTreeSet<&str> = peers.map(|(_, peer)| peer).collect();
+            ensure!(peers.len() == 2, "{}: {log}", member.name);
+        }
+        Ok(Ok(()))
+    })?
+}
+
 /// The order of steps is that of docs/pki.md: both CAs are trusted, then the certificates change, then the old CA goes.
 #[test]
 fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
@@ -306,6 +327,15 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, &live)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--peer-client-cert-auth"));
     cluster.start()?;
+    // A link that came up later would have the new certificates from the start.
+    for member in &cluster.members {
+        wait_for("links to both peers", SOON, || {
+            let metrics = member.endpoint().get("/metrics")?.text();
+            let is_up = |line: &&str| line.starts_with("weft_store_peer_linked{") && line.ends_with(" 1");
+            ensure!(metrics.lines().filter(is_up).count() == 2, "{metrics}");
+            Ok(())
+        })?;
+    }
     let replace = |name: &str, text: &str| -> Result<()> {
         let next = live.join("next");
         fs::write(&next, text)?;
@@ -325,6 +355,13 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
             let member = &cluster.members[n % 3];
             member.endpoint().set("/x", &format!("{step} {n}")).with_context(|| format!("after {name}"))?;
         }
+        if *name == "server.pem" {
+            write_until_links_are_renewed(&mut cluster)?;
+        }
+    }
+    for member in &mut cluster.members {
+        let log = member.process()?.log();
+        ensure!(!log.contains("no longer counts"), "a link was cut with the old CA: {log}");
     }
     // New connections, which see the new certificates only.
     for member in [0, 1, 2] {

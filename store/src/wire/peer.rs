@@ -8,14 +8,15 @@
 //! dialler:   hello   = "WEFT" version:u8 cluster:u64 from:u64 to:u64 purpose:u8   (30 bytes)
 //! acceptor:  verdict = "WEFT" version:u8 code:u8                                  (6 bytes)
 //! dialler:   frame   = length:u32 kind:u8 body[length - 1]     repeated
-//! acceptor:  frame                                             repeated, purpose 2 only
+//! acceptor:  frame                                             purposes 2 and 3; for purpose 0 see kind 0
 //!
 //! purpose 0  messages: what raft sends, for as long as both are there
 //! purpose 1  the dialler's raft log is still empty; it asks whether it may start and sends no frames
 //! purpose 2  one snapshot
 //! purpose 3  the dialler is to join and asks who belongs to the cluster; the ids in its hello are 0
 //!
-//! kind 0  keep-alive, empty: sent after a second without another frame
+//! kind 0  keep-alive, empty: sent after a second without another frame. From the acceptor it asks for a new
+//!         connection, because its certificate was replaced; releases before 0.2.0 ignore that
 //! kind 1  a raft message (eraftpb.Message, protobuf), at most 16 MiB; purpose 0
 //! kind 2 to 6  the parts of a snapshot: see crate::wire::transfer; purpose 2
 //! kind 7  the cluster and its members, in JSON; the answer to purpose 3

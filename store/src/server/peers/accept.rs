@@ -179,10 +179,12 @@ async fn serve(
     waiting: DoorPlace,
     id: &mut Option<u64>,
 ) -> Result<(), LinkError> {
+    let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
+    let mut shown_version = certificate_version();
     let greeted = tokio::select! {
         // A connection that has just said hello is not closed for a new one.
         biased;
-        greeted = timeout(DIAL_TIMEOUT, greet(tcp, from, tls, acceptor, id)) => greeted,
+        greeted = timeout(DIAL_TIMEOUT, greet(tcp, from, tls.clone(), acceptor, id)) => greeted,
         () = waiting.until_needed() => {
             let why = "closed: too many connections have not said hello yet, and this is the oldest of them";
             return Err(LinkError::Refused(why));
@@ -202,6 +204,11 @@ async fn serve(
     let mut stream = BufReader::with_capacity(WRITE_BUFFER, stream);
     loop {
         let Some((kind, body)) = read_frame(&mut stream).await? else { return Ok(()) };
+        let version = certificate_version();
+        if std::mem::replace(&mut shown_version, version) != version {
+            // Asks the peer for a new connection. If it is gone already, what it has sent is still read.
+            let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[]).await;
+        }
         match kind {
             PeerFrameKind::Raft => {}
             PeerFrameKind::KeepAlive => continue,

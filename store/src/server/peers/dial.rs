@@ -35,6 +35,11 @@ impl Dialler {
     pub fn new(tls: Option<ClientTls>) -> Dialler {
         Dialler { cluster: 0, me: 0, tls }
     }
+
+    /// Changes when the certificate is replaced that this member shows.
+    pub(super) fn certificate_version(&self) -> usize {
+        self.tls.as_ref().map_or(0, ClientTls::certificate_version)
+    }
 }
 
 /// Another member, to be linked to.

@@ -10,11 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
-use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -29,6 +30,8 @@ pub(super) const QUEUE: usize = 4096;
 pub(super) const QUEUE_BYTES: usize = 64 << 20;
 /// Bytes written at one time: the raft thread and the task wait for each other.
 const TURN_BYTES: usize = 4 * WRITE_BUFFER;
+/// How often [`Lane::switch_to`] checks whether the old connection has taken its last frame.
+const SWITCH_RETRY: Duration = Duration::from_millis(5);
 
 /// The queue and connection to one peer. The raft thread sends on it; a task writes what does not go at once.
 #[derive(Default)]
@@ -60,6 +63,8 @@ struct LaneState {
     seen: u64,
     /// Why the connection is broken.
     fault: Option<LinkError>,
+    /// The peer has asked for a new connection.
+    is_redial_requested: bool,
 }
 
 impl Lane {
@@ -125,6 +130,35 @@ impl Lane {
         }
     }
 
+    /// Whether the peer has asked for a new connection, because its certificate was replaced.
+    pub(super) fn is_redial_requested(&self) -> bool {
+        self.inner.lock().is_redial_requested
+    }
+
+    /// Replaces the connection between two frames, so that no message is lost. Returns when the peer has read the old one to its end.
+    /// [`Lane::serve`] must be running.
+    pub(super) async fn switch_to(&self, stream: Box<dyn PeerStream>) {
+        let old = loop {
+            {
+                let mut inner = self.inner.lock();
+                if !inner.blocked && inner.frames.is_empty() {
+                    inner.is_redial_requested = false;
+                    break inner.stream.replace(stream);
+                }
+            }
+            tokio::time::sleep(SWITCH_RETRY).await;
+        };
+        // The task still waits for the old connection to close.
+        self.turn.notify_one();
+        let Some(mut old) = old else { return };
+        // Closing a socket with unread data resets it, which discards what is not sent yet.
+        let close = async {
+            old.shutdown().await?;
+            tokio::io::copy(&mut old, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(SILENCE, close).await;
+    }
+
     /// Writes what is queued, however long it takes, as long as the connection takes something all along.
     async fn drain(&self) -> Result<(), LinkError> {
         let mut total = self.inner.lock().total;
@@ -170,14 +204,14 @@ impl LaneState {
     }
 
     /// Ready when the other side has closed the connection, as the kernel does for a member that was killed. What is written
-    /// after that is lost without an error at first. The other side has nothing to say on this connection.
+    /// after that is lost without an error at first. The only thing that the peer sends here is a request to redial.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<LinkError> {
         let mut room = [0; 64];
         while let Some(stream) = &mut self.stream {
             let mut read = ReadBuf::new(&mut room);
             match ready!(Pin::new(stream).poll_read(cx, &mut read)) {
                 Ok(()) if read.filled().is_empty() => return Poll::Ready(LinkError::End),
-                Ok(()) => {}
+                Ok(()) => self.is_redial_requested = true,
                 Err(error) => return Poll::Ready(error.into()),
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, Message, MessageType};
-use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -191,4 +191,29 @@ async fn a_broken_connection_ends_the_service() {
     let error = timeout(SOON, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::End), "{error}");
     assert!(lane.enqueue(message(2, 1)), "thrown away");
+}
+
+#[tokio::test]
+async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
+    let mut stage = stage(1 << 10).await;
+    stage.far.write_all(&[0]).await.unwrap();
+    while !stage.lane.is_redial_requested() {
+        tokio::task::yield_now().await;
+    }
+    // More than the pipe holds, so the switch is due in the middle of a frame.
+    assert!(stage.send(message(1, 1 << 14)));
+    let (near, far) = duplex(1 << 10);
+    let lane = Arc::clone(&stage.lane);
+    let switch = tokio::spawn(async move { lane.switch_to(Box::new(near)).await });
+    assert_eq!(stage.next().await, message(1, 1 << 14));
+    while let Some((kind, _)) = read_frame(&mut stage.far).await.unwrap() {
+        assert_eq!(kind, PeerFrameKind::KeepAlive);
+    }
+    stage.far = far;
+    switch.await.unwrap();
+    assert!(!stage.lane.is_redial_requested());
+    assert!(stage.send(message(2, 10)));
+    assert_eq!(stage.next().await, message(2, 10));
+    drop(stage.far);
+    timeout(SOON, stage.task).await.unwrap().unwrap();
 }

@@ -1,6 +1,7 @@
 //! Keeps a connection to each other member, with its [queue](super::lane), and opens another for each snapshot.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant};
@@ -26,6 +27,8 @@ use crate::wire::peer::LinkPurpose;
 const SETTLED: Duration = Duration::from_secs(10);
 /// Pause before the raft thread's queue is tried again.
 const RETRY: Duration = Duration::from_millis(20);
+/// How often a link checks whether it needs a new connection.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The sending side of all links.
 pub struct Peers {
@@ -183,11 +186,17 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, lane: Arc<Lane>, inputs: 
     let PeerLink { id, urls, stats } = peer;
     let mut words = Words { peer: format!("{id:x}"), complaints: LogThrottle::new() };
     loop {
+        let certificate_version = dialler.certificate_version();
         match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
                 let told = words.log_link(now(), &url);
                 let _linked = stats.linked();
-                let mut link = std::pin::pin!(lane.serve(stream));
+                let mut link = std::pin::pin!(async {
+                    tokio::select! {
+                        error = lane.serve(stream) => error,
+                        never = keep_renewed(id, &urls, &dialler, &lane, certificate_version) => match never {},
+                    }
+                });
                 let error = if let Ok(error) = timeout(SETTLED, &mut link).await {
                     error
                 } else {
@@ -201,6 +210,38 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, lane: Arc<Lane>, inputs: 
         }
         let _ = inputs.try_send(Input::Unreachable(id));
         tokio::time::sleep(REDIAL).await;
+    }
+}
+
+/// Moves a link to a new connection whenever either member's certificate is replaced. `shown_version` is that of our certificate on the
+/// present connection.
+///
+/// A connection is cut when the CA of its certificates is removed from the CA file. Raft does not resend a proposal that a follower has
+/// forwarded, so a client whose write is on that connection would time out. After a renewal nothing depends on the old CA.
+async fn keep_renewed(
+    id: u64,
+    urls: &[Url],
+    dialler: &Dialler,
+    lane: &Lane,
+    mut shown_version: usize,
+) -> Infallible {
+    let mut words = Words { peer: format!("{id:x}"), complaints: LogThrottle::new() };
+    loop {
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        let version = dialler.certificate_version();
+        if version == shown_version && !lane.is_redial_requested() {
+            continue;
+        }
+        match dial(id, urls, dialler, LinkPurpose::Messages).await {
+            Ok((stream, url)) => {
+                shown_version = version;
+                lane.switch_to(stream).await;
+                tracing::info!(peer = %words.peer, %url, "the link to peer uses the new certificates");
+            }
+            Err((url, error)) => {
+                words.log_fault(now(), "the link to peer cannot use the new certificates", &url, &error);
+            }
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, Resumption};
@@ -59,6 +60,8 @@ pub struct TlsSide<C> {
     pub(in crate::server) config: Arc<C>,
     /// `None` if the other side is not verified.
     open: Option<Arc<OpenCertificates>>,
+    /// `None` if this side shows no certificate.
+    own: Option<Arc<OwnCertificate>>,
 }
 
 /// That of a listener.
@@ -68,13 +71,20 @@ pub type ClientTls = TlsSide<ClientConfig>;
 
 impl<C> Clone for TlsSide<C> {
     fn clone(&self) -> Self {
-        TlsSide { config: Arc::clone(&self.config), open: self.open.clone() }
+        TlsSide { config: Arc::clone(&self.config), open: self.open.clone(), own: self.own.clone() }
     }
 }
 
 impl<C> TlsSide<C> {
-    fn new(config: C, trust: Option<Arc<Trust>>) -> Self {
-        TlsSide { config: Arc::new(config), open: trust.map(OpenCertificates::new) }
+    fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
+        let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
+        TlsSide { config: Arc::new(config), open, own }
+    }
+
+    /// A number that changes when this side's own certificate is replaced. Reads no files: where the other side is verified, a task
+    /// checks them every second.
+    pub(in crate::server) fn certificate_version(&self) -> usize {
+        self.own.as_ref().map_or(0, |own| own.version.load(Ordering::Relaxed))
     }
 
     /// Whether the other side has to show a certificate that a CA has signed.
@@ -114,25 +124,36 @@ impl ClientTls {
 
 /// This member's certificate and its key.
 #[derive(Debug)]
-struct OwnCertificate(FromFiles<Arc<CertifiedKey>>);
+struct OwnCertificate {
+    files: FromFiles<Arc<CertifiedKey>>,
+    /// How often the files were loaded.
+    version: Arc<AtomicUsize>,
+}
 
 impl OwnCertificate {
     fn open(cert: &Path, key: &Path) -> Result<Arc<OwnCertificate>, FileError> {
         let (cert, key) = (cert.to_owned(), key.to_owned());
         let files = vec![cert.clone(), key.clone()];
-        Ok(Arc::new(OwnCertificate(FromFiles::open(files, move || load(&cert, &key))?)))
+        let version = Arc::new(AtomicUsize::new(0));
+        let loads = Arc::clone(&version);
+        let files = FromFiles::open(files, move || {
+            load(&cert, &key).inspect(|_| {
+                loads.fetch_add(1, Ordering::Relaxed);
+            })
+        })?;
+        Ok(Arc::new(OwnCertificate { files, version }))
     }
 }
 
 impl ResolvesServerCert for OwnCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.current())
+        Some(self.files.current())
     }
 }
 
 impl ResolvesClientCert for OwnCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.current())
+        Some(self.files.current())
     }
 
     fn has_certs(&self) -> bool {
@@ -230,14 +251,15 @@ pub fn server_config(
         Some(trust) => builder.with_client_cert_verifier(trust),
         None => builder.with_no_client_auth(),
     };
-    let mut config = builder.with_cert_resolver(OwnCertificate::open(cert, key)?);
+    let own = OwnCertificate::open(cert, key)?;
+    let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     if demands {
         // A resumed session is not verified again: a certificate that has expired since would go on being good.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Some(TlsSide::new(config, trust)))
+    Ok(Some(TlsSide::new(config, trust, Some(own))))
 }
 
 /// What dialling another member needs: its CA, and our own certificate if there is one. Members that make their certificates
@@ -260,13 +282,14 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
         .with_custom_certificate_verifier(verifier);
     let own =
         tls.as_client.as_ref().map(|(cert, key)| (cert, key)).or(tls.cert.as_ref().zip(tls.key.as_ref()));
-    let mut config = match own {
-        Some((cert, key)) => builder.with_client_cert_resolver(OwnCertificate::open(cert, key)?),
+    let own = own.map(|(cert, key)| OwnCertificate::open(cert, key)).transpose()?;
+    let mut config = match own.clone() {
+        Some(own) => builder.with_client_cert_resolver(own),
         None => builder.with_no_client_auth(),
     };
     // As on the other side: every link verifies anew.
     config.resumption = Resumption::disabled();
-    Ok(Some(TlsSide::new(config, trust)))
+    Ok(Some(TlsSide::new(config, trust, own)))
 }
 
 /// The name to verify for a host of a URL.

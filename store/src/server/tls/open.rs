@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::OwnCertificate;
 use super::revoked::RevocationList;
 use super::trust::{Trust, identity};
 
@@ -32,6 +33,8 @@ const FILES_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct OpenCertificates {
     trust: Arc<Trust>,
+    /// Reloaded with the other files, so that peer links learn of a new certificate without a handshake.
+    own: Option<Arc<OwnCertificate>>,
     /// By the hash of their chains.
     open: Mutex<HashMap<Vec<u8>, Weak<OpenCertificate>>>,
     task: Once,
@@ -88,8 +91,8 @@ impl OpenCertificate {
 }
 
 impl OpenCertificates {
-    pub(super) fn new(trust: Arc<Trust>) -> Arc<OpenCertificates> {
-        Arc::new(OpenCertificates { trust, open: Mutex::default(), task: Once::new() })
+    pub(super) fn new(trust: Arc<Trust>, own: Option<Arc<OwnCertificate>>) -> Arc<OpenCertificates> {
+        Arc::new(OpenCertificates { trust, own, open: Mutex::default(), task: Once::new() })
     }
 
     /// The guard for a connection whose handshake is done. Must be called on a runtime.
@@ -141,8 +144,14 @@ impl OpenCertificates {
             self.open.lock().retain(|_, known| known.upgrade().map(|known| open.push(known)).is_some());
             open.retain(|certificate| certificate.refusal().is_none());
             if !open.is_empty() {
-                let trust = Arc::clone(&self.trust);
-                let _ = tokio::task::spawn_blocking(move || check_by_files(&trust, &open)).await;
+                let (trust, own) = (Arc::clone(&self.trust), self.own.clone());
+                let check = move || {
+                    check_by_files(&trust, &open);
+                    if let Some(own) = own {
+                        own.files.current();
+                    }
+                };
+                let _ = tokio::task::spawn_blocking(check).await;
             }
             let _ = timeout(FILES_INTERVAL, revocations.changed()).await;
         }
