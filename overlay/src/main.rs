@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use overlay::config::{self, Command, Config};
 use overlay::daemon;
-use overlay::log::Log;
+use overlay::daemon::log::Log;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -19,8 +19,8 @@ use tracing::warn;
 use super::device::retry_while_taken;
 use crate::datapath::kernel::shared_files;
 use crate::datapath::kernel::socket_holder::{self, SocketHolder};
-use crate::iface::Interface;
 use crate::types::{Vni, number};
+use crate::underlay::iface::Interface;
 
 /// Longest name of an abstract socket.
 const NAME_BYTES: usize = 107;

@@ -12,15 +12,15 @@ use tracing::{debug, info, warn};
 
 use crate::datapath::kernel::socket::SocketError;
 use crate::datapath::kernel::tap::{self, TapError};
-use crate::iface::External;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
 use crate::plan::{
     Change, Desired, KindSpec, KindState, LinkSpec, LinkState, Observed, additions, incompatibility, plan,
 };
-use crate::repeated_warning::should_log;
+use crate::telemetry::repeated_warning::should_log;
+use crate::telemetry::vitals;
 use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
-use crate::vitals;
+use crate::underlay::iface::External;
 
 /// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing
 /// the device up or replacing it made the kernel drop what hung on it.

@@ -37,12 +37,12 @@ pub use self::routed::remove_devices;
 pub use self::status::DualStack;
 use self::vxlan::Vxlan;
 pub use self::vxlan::VxlanConfig;
-use self::vxlan::rust::{HostOptions, RustVxlan};
+use self::vxlan::userspace::{HostOptions, RustVxlan};
 use crate::datapath::status::Source;
-use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::shortcut::Reach;
 use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Routing, Subnet, TypeError, Vni, Wrapping};
+use crate::underlay::iface::External;
 use crate::wire::config_keys::likely_backend;
 use crate::wire::gojson;
 

@@ -15,14 +15,14 @@ use super::claim::of_other_networks;
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
 use crate::datapath::status::Source;
-use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::net::own_routes::OwnRoute;
-use crate::networks::is_overlay_device;
 use crate::plan::Route;
-use crate::repeated_warning::Troubles;
 use crate::shortcut::Reach;
+use crate::telemetry::repeated_warning::Troubles;
 use crate::types::{Mtu, Peer, Subnet, Vni};
+use crate::underlay::iface::External;
+use crate::underlay::networks::is_overlay_device;
 
 /// How packets reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

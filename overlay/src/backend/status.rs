@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use crate::datapath::capture::Capture;
 use crate::datapath::status::{Kind, Report, Source};
-use crate::mutex::lock;
 use crate::plan::LinkSpec;
+use crate::system::mutex::lock;
 use crate::types::{Mtu, Subnet, Vni};
 
 /// The part of the report that every data path has.

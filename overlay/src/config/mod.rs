@@ -28,8 +28,8 @@ use known::{REFUSED, asks_for_nothing, flag};
 pub use kube::{KubeOptions, NodeName};
 pub use names::NamesOptions;
 
-use crate::iface::public_ip_flag;
 use crate::types::Family;
+use crate::underlay::iface::public_ip_flag;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
 pub const ENV_PREFIX: &str = "FLANNELD";

@@ -14,12 +14,12 @@ use tracing::{debug, info, warn};
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::file::{read, remove, write_atomically};
+use crate::mesh::node_report::DOCKER_BRIDGE;
 use crate::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
-use crate::node_report::DOCKER_BRIDGE;
-use crate::repeated_warning::{RepeatedWarning, log_warn};
+use crate::system::file::{read, remove, write_atomically};
+use crate::telemetry::repeated_warning::{RepeatedWarning, log_warn};
 use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
 
 /// How often the lists are compared with what they should be, and a bridge with an earlier subnet is looked at.

@@ -7,17 +7,17 @@ use store_client::ClientError;
 
 use crate::backend::DeviceError;
 use crate::backend::claim::VniTaken;
+use crate::daemon::twin::TwinError;
 use crate::datapath::status::server::StatusError;
-use crate::endpoint::Endpoint;
-use crate::iface::InterfaceError;
 use crate::kube::own_node::NoSubnet;
 use crate::kube::{AccessError, Prefix, annotations};
 use crate::lease::{LeaseError, Loss};
 use crate::net::netlink::NetlinkError;
-use crate::networks::Reached;
 use crate::registry::RegistryError;
-use crate::twin::TwinError;
 use crate::types::{Family, Subnet};
+use crate::underlay::endpoint::Endpoint;
+use crate::underlay::iface::InterfaceError;
+use crate::underlay::networks::Reached;
 
 /// Why the daemon stopped; all of these are exit code 1.
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,5 @@
 //! Says in the store why this host's overlayd has ended, so that `cli ping-mesh` can tell: the reason stands in this host's last report
-//! ([`crate::node_report`]).
+//! ([`crate::mesh::node_report`]).
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::config::Config;
-use crate::file;
+use crate::mesh::node_report::{NodeReport, REPORT_TTL_S, report_key};
 use crate::net::sysctl;
-use crate::node_report::{NodeReport, REPORT_TTL_S, report_key};
 use crate::registry::{self, Condition};
+use crate::system::file;
 use crate::types::Family;
 use crate::wire::env::Previous;
 

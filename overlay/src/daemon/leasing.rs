@@ -9,13 +9,13 @@ use super::start::{Resumed, Start};
 use super::surroundings::HostWatch;
 use crate::backend::claim::VniClaim;
 use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
+use crate::daemon::twin::Claim;
 use crate::datapath::status::server::StatusServer;
-use crate::endpoint::Endpoint;
-use crate::file::Directory;
 use crate::lease::KeeperSettings;
-use crate::networks::HostNetworks;
-use crate::twin::Claim;
+use crate::system::file::Directory;
 use crate::types::{Family, HostId, VtepMac};
+use crate::underlay::endpoint::Endpoint;
+use crate::underlay::networks::HostNetworks;
 use crate::wire::env::Previous;
 use crate::wire::lease::{LeaseName, LeaseValue};
 

@@ -14,7 +14,7 @@ use super::source::Upkeep;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
 use crate::lease::events::LeaseEvent;
 use crate::registry::Update;
-use crate::service_manager::tell;
+use crate::system::service_manager::tell;
 use crate::wire::lease::{Lease, LeaseName};
 
 /// Delay after a change to the device, so that changes that follow each other are repaired together.

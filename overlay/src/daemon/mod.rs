@@ -21,6 +21,8 @@ mod cni;
 mod error;
 mod last_report;
 mod leasing;
+pub mod leftovers;
+pub mod log;
 mod main_loop;
 mod network_config;
 mod peer_log;
@@ -34,6 +36,7 @@ mod stack;
 mod start;
 mod surroundings;
 mod tunnel_filter;
+pub mod twin;
 mod upkeep;
 
 use sd_notify::NotifyState;
@@ -48,10 +51,10 @@ pub use self::tunnel_filter::set_saved_filter;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
 use crate::datapath::kernel::left;
+use crate::mesh::node_report::{ENDED, STOPPED};
 use crate::names::Names;
-use crate::node_report::{ENDED, STOPPED};
-use crate::recent_warnings;
-use crate::service_manager::tell;
+use crate::system::service_manager::tell;
+use crate::telemetry::recent_warnings;
 
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
 ///

@@ -9,10 +9,10 @@ use tracing::{info, warn};
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::file::{read, write_secret};
 use crate::netconf::NetworkConfig;
 use crate::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
-use crate::repeated_warning::{RepeatedWarning, log_only};
+use crate::system::file::{read, write_secret};
+use crate::telemetry::repeated_warning::{RepeatedWarning, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! Tells `cli health` how this node is, when it asks ([`crate::node_report`]).
+//! Tells `cli health` how this node is, when it asks ([`crate::mesh::node_report`]).
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -11,20 +11,20 @@ use tracing::{debug, warn};
 
 use crate::backend::claim::is_of_another_network;
 use crate::exchange::Exchange;
-use crate::iface::External;
+use crate::mesh::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
-use crate::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S};
 use crate::probe::examine::connections;
 use crate::probe::forwarding::shut_devices;
 use crate::probe::watch::in_words;
 use crate::probe::{Identity, encryption};
-use crate::recent_warnings;
-use crate::repeated_warning::standing;
-use crate::runtime::Runtime;
-use crate::slices::{self, NAMED_BRIDGE, PODMAN_BRIDGE};
+use crate::runtimes::Runtime;
+use crate::runtimes::slices::{self, NAMED_BRIDGE, PODMAN_BRIDGE};
+use crate::telemetry::recent_warnings;
+use crate::telemetry::repeated_warning::standing;
 use crate::types::Family;
+use crate::underlay::iface::External;
 
 /// How long the comparison of the kernel with the leases may take. After that the report has the last one's outcome.
 const COMPARISON: Duration = Duration::from_millis(500);

@@ -15,7 +15,6 @@ use tracing::{debug, info, warn};
 use super::cni;
 use super::surroundings::HostWatch;
 use crate::config::Config;
-use crate::file::{self, write_atomically};
 use crate::lease::Held;
 use crate::masq::FirewallConfig;
 use crate::masq::basis::BasisChoice;
@@ -24,8 +23,9 @@ use crate::net::firewall::Firewall;
 use crate::net::netlink::Netlink;
 use crate::net::own_routes::OwnRoute;
 use crate::netconf::NetworkConfig;
-use crate::networks::{HostNetworks, Reached, ReachedBy};
+use crate::system::file::{self, write_atomically};
 use crate::types::{DeviceName, Family, Routing};
+use crate::underlay::networks::{HostNetworks, Reached, ReachedBy};
 use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
 

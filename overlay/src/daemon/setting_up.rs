@@ -21,9 +21,9 @@ use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::netconf::NetworkConfig;
 use crate::probe::{ProbeContext, SharedSenders};
-use crate::repeated_warning::log_only;
-use crate::runtime::Runtime;
+use crate::runtimes::Runtime;
 use crate::shortcut::{self, Half, Reach};
+use crate::telemetry::repeated_warning::log_only;
 use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
 use crate::wire::env::Previous;
 

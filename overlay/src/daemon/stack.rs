@@ -15,9 +15,9 @@ use crate::lease::peers::{Skipped, ThisHost};
 use crate::lease::table::{LeaseTable, News};
 use crate::masq::basis::BasisChoice;
 use crate::mesh::ProbeTarget;
-use crate::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
+use crate::telemetry::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
+use crate::telemetry::vitals;
 use crate::types::{Family, Peer, Subnet};
-use crate::vitals;
 use crate::wire::lease::{Lease, LeaseName};
 
 /// How often the kernel is compared with what should be there.

@@ -1,5 +1,5 @@
 //! Looks at the host again and again: whether its address on the underlay is still there, and which networks it reaches
-//! without the overlay. [`endpoint`](crate::endpoint) and [`networks`](crate::networks) decide what that means.
+//! without the overlay. [`endpoint`](crate::underlay::endpoint) and [`networks`](crate::underlay::networks) decide what that means.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -13,16 +13,16 @@ use super::DaemonError;
 use crate::backend::Backend;
 use crate::backend::claim::of_other_networks;
 use crate::config::Config;
-use crate::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
-use crate::iface::{Interface, public_ip_flag};
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
-use crate::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
-use crate::recent_warnings::{log_lasting, withdraw};
 use crate::registry::addresses;
-use crate::repeated_warning::RepeatedWarning;
+use crate::telemetry::recent_warnings::{log_lasting, withdraw};
+use crate::telemetry::repeated_warning::RepeatedWarning;
+use crate::telemetry::vitals;
 use crate::types::{Family, Peer, Routing, Subnet, Vni};
-use crate::vitals;
+use crate::underlay::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
+use crate::underlay::iface::{Interface, public_ip_flag};
+use crate::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::wire::env::Previous;
 
 /// How long a look at the host is good for while leases come one after the other: with thousands of routes it takes longer than

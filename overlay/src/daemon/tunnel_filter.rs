@@ -12,9 +12,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{debug, info, warn};
 
 use super::{DaemonError, read_config};
-use crate::alloc::Range;
 use crate::config::Config;
-use crate::file;
+use crate::lease::alloc::Range;
 use crate::masq::tunnel_only::TunnelOnly;
 use crate::mesh::ProbeTarget;
 use crate::net::firewall::tunnel_only::{self, Installer};
@@ -22,12 +21,13 @@ use crate::net::hooks;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::notifications::WiringChanges;
 use crate::netconf::NetworkConfig;
-use crate::networks::{Reached, ReachedBy};
-use crate::recent_warnings::{log_lasting, withdraw};
 use crate::registry::addresses;
-use crate::repeated_warning::{RepeatedWarning, log_info};
+use crate::system::file;
+use crate::telemetry::recent_warnings::{log_lasting, withdraw};
+use crate::telemetry::repeated_warning::{RepeatedWarning, log_info};
+use crate::telemetry::vitals;
 use crate::types::{Family, Subnet, Vni};
-use crate::vitals;
+use crate::underlay::networks::{Reached, ReachedBy};
 
 /// The least time between two checks, where rules or interfaces change all the time.
 const SPACING: Duration = Duration::from_millis(200);

@@ -176,10 +176,10 @@ mod tests {
     use store_client::{Client, Config};
 
     use super::*;
-    use crate::alloc::Range;
-    use crate::networks::HostNetworks;
+    use crate::lease::alloc::Range;
     use crate::registry::Keys;
     use crate::types::{HostId, VtepMac};
+    use crate::underlay::networks::HostNetworks;
     use crate::wire::lease::LeaseValue;
 
     #[tokio::test]

@@ -7,8 +7,8 @@ use super::drops::Stage;
 use crate::masq::docker_table::DOCKER_TABLE;
 use crate::masq::{FirewallConfig, nftables, tunnel_only};
 use crate::mesh::{Fault, PORT, UNTIL_BOOT};
-use crate::networks::is_overlay_device;
 use crate::types::{Family, Wrapping};
+use crate::underlay::networks::is_overlay_device;
 
 /// The cure where our own rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";

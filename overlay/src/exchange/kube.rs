@@ -27,8 +27,8 @@ use tokio::sync::{Notify, mpsc};
 
 use super::Request;
 use crate::mesh::{self, TTL_S};
-use crate::mutex::lock;
-use crate::repeated_warning::RepeatedWarning;
+use crate::system::mutex::lock;
+use crate::telemetry::repeated_warning::RepeatedWarning;
 
 /// The annotation that holds the latest request.
 pub const ANNOTATION: &str = "weft/request";
@@ -183,7 +183,7 @@ impl Mailbox {
             let answer = mailbox.requests().answer(&path, Instant::now());
             std::future::ready(response(&answer))
         };
-        crate::http::serve(listener, "server of reports", respond).await;
+        crate::system::http::serve(listener, "server of reports", respond).await;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::types::Subnet;
 /// What `cli` asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// A [`crate::node_report`]. The number tells one request from the next.
+    /// A [`crate::mesh::node_report`]. The number tells one request from the next.
     Report(u64),
     /// Probes, by a [`crate::mesh::ProbeRequest`] that is not checked yet. It may come more than once.
     Probes { id: u64, text: String },

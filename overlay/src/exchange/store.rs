@@ -1,4 +1,4 @@
-//! Requests and reports as keys in the store. [`crate::mesh`] and [`crate::node_report`] name the keys.
+//! Requests and reports as keys in the store. [`crate::mesh`] and [`crate::mesh::node_report`] name the keys.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use tracing::debug;
 
 use super::Request;
 use crate::mesh;
-use crate::node_report::{REPORT_TTL_S, report_key, request_key};
+use crate::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
 use crate::registry::{Changes, Condition, Keys, is_gap};
-use crate::repeated_warning::log_warn;
+use crate::telemetry::repeated_warning::log_warn;
 use crate::types::Subnet;
 
 const RETRY: Duration = Duration::from_secs(1);

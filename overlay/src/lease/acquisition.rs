@@ -5,9 +5,9 @@ use std::time::Instant;
 use tracing::{info, warn};
 
 use super::{Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, peers};
-use crate::alloc::{self, Range};
-use crate::networks::HostNetworks;
+use crate::lease::alloc::{self, Range};
 use crate::types::{HostId, Subnet};
+use crate::underlay::networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, TTL_S};
 
 impl Keeper {

@@ -1,7 +1,7 @@
 //! The requests, replies and events of [`Keeper`](super::Keeper), and the reasons for which a lease fails or is lost.
 
-use crate::networks::Reached;
 use crate::types::Subnet;
+use crate::underlay::networks::Reached;
 use crate::wire::lease::{Lease, LeaseName};
 
 /// What the shell is asked to do at the store.

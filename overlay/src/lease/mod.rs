@@ -31,6 +31,7 @@
 //! matter; when the answer to a write is lost, the key is read.
 
 mod acquisition;
+pub mod alloc;
 pub mod events;
 mod messages;
 pub mod peers;
@@ -41,10 +42,10 @@ use std::time::{Duration, Instant};
 
 pub use self::messages::{LeaseError, LeaseRequest, Loss, Reply, Seen};
 use self::peers::Skipped;
-use crate::alloc::Range;
-use crate::networks::HostNetworks;
-use crate::repeated_warning::Recent;
+use crate::lease::alloc::Range;
+use crate::telemetry::repeated_warning::Recent;
 use crate::types::{HostId, Subnet};
+use crate::underlay::networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 
 /// How often another host may win the race for a subnet before this host gives up.
@@ -115,7 +116,7 @@ pub struct Keeper {
     /// Whether the host has its address, and whether it had when the request under way was made.
     has_address: bool,
     had_address: bool,
-    /// When the first listing was written to last. In that, [`crate::twin`] has looked for other hosts that have our addresses.
+    /// When the first listing was written to last. In that, [`crate::daemon::twin`] has looked for other hosts that have our addresses.
     examined: Option<u64>,
     /// When our lease was made; 0 if it was there.
     created_index: u64,

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::networks::HostNetworks;
 use crate::types::{HostId, Peer, Subnet, not_of_a_host};
+use crate::underlay::networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
 /// The shortest prefix that a subnet from the store can have: there is room for four.

@@ -116,8 +116,8 @@ mod tests {
 
     use super::super::peers::tests::{any_lease, mac, us, vxlan};
     use super::*;
-    use crate::networks::{HostNetworks, Reached, ReachedBy};
     use crate::types::HostId;
+    use crate::underlay::networks::{HostNetworks, Reached, ReachedBy};
 
     #[test]
     fn a_lease_that_no_host_can_have_does_not_end_a_good_one() {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::networks::{Reached, ReachedBy};
 use crate::types::VtepMac;
+use crate::underlay::networks::{Reached, ReachedBy};
 use crate::wire::lease::{Ipv6Half, Lease};
 
 const DAY: Duration = Duration::from_secs(TTL_S);

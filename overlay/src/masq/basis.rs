@@ -4,8 +4,8 @@
 use std::iter::once;
 
 use super::FirewallConfig;
-use crate::networks::{HostNetworks, Reached, is_overlay_device};
 use crate::types::{Family, Subnet};
+use crate::underlay::networks::{HostNetworks, Reached, is_overlay_device};
 
 /// Matches the packets that kube-proxy is going to masquerade.
 pub(super) const KUBE_PROXY_MARK: &str = "-m mark --mark 0x4000/0x4000";

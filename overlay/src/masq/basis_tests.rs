@@ -8,8 +8,8 @@ use super::iptables::{covers, is_named};
 use super::nftables;
 use super::tests::{apply, settle, wanted};
 use super::*;
-use crate::networks::{HostNetworks, Reached, ReachedBy};
 use crate::types::Subnet;
+use crate::underlay::networks::{HostNetworks, Reached, ReachedBy};
 
 const BY_SUBNET: Basis = Basis::Subnet { former: None };
 

@@ -17,8 +17,8 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::FirewallConfig;
-use crate::networks::is_overlay_device;
 use crate::types::{DeviceName, Subnet, Vni};
+use crate::underlay::networks::is_overlay_device;
 
 /// dockerd's table, of family `ip`.
 pub const DOCKER_TABLE: &str = "docker-bridges";

@@ -24,7 +24,7 @@
 //! | | | `-s N -i D -j ACCEPT` |
 //! | | | `-d N -o D -j ACCEPT` |
 //! | filter DOCKER-USER, raw PREROUTING | `-s N -d S -i D -j ACCEPT` | the same |
-//! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](crate::slices) | the same |
+//! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](crate::runtimes::slices) | the same |
 //! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
 //! Where packets come from hosts in the same LAN without a tunnel, the one for `-d S -i D` is there for the uplink, too. If there is no tunnel at all, D is the
@@ -56,9 +56,9 @@
 //! rules when `-ip-masq` is taken away; overlayd removes them. It also restores the order of its rules.
 
 use crate::names;
-use crate::networks::is_overlay_device;
-use crate::slices;
+use crate::runtimes::slices;
 use crate::types::{DeviceName, Subnet, Vni};
+use crate::underlay::networks::is_overlay_device;
 
 pub mod basis;
 #[cfg(test)]

@@ -24,9 +24,9 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::nftables;
-use crate::alloc::Range;
-use crate::networks::{HostNetworks, RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device};
+use crate::lease::alloc::Range;
 use crate::types::Subnet;
+use crate::underlay::networks::{HostNetworks, RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device};
 
 /// The table of nftables, in the families `ip` and `ip6`.
 pub const TABLE: &str = "overlayd-tunnel-only";

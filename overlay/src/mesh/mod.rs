@@ -18,6 +18,7 @@ pub mod crossing;
 mod echo;
 pub mod heard;
 mod host;
+pub mod node_report;
 pub mod port_test;
 mod round;
 pub mod station;

@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::message::{Query, Transport, code};
-use crate::mutex::lock;
-use crate::repeated_warning::log_only;
+use crate::system::mutex::lock;
+use crate::telemetry::repeated_warning::log_only;
 use crate::types::Family;
 
 /// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.

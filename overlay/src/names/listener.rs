@@ -15,8 +15,8 @@ use tracing::info;
 use super::message::Transport;
 use super::port_holder;
 use super::server::Server;
-use crate::repeated_warning::Troubles;
-use crate::service_manager;
+use crate::system::service_manager;
+use crate::telemetry::repeated_warning::Troubles;
 
 /// How often a port that is taken is tried again.
 const RETRY: Duration = Duration::from_secs(2);

@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use super::records::Records;
 use super::table::Table;
-use crate::file;
-use crate::repeated_warning::Troubles;
+use crate::system::file;
+use crate::telemetry::repeated_warning::Troubles;
 use crate::types::Subnet;
 
 /// The least time between two writes.

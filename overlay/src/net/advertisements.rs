@@ -12,8 +12,8 @@ use super::decode::{interface, output_interface};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 use super::sysctl;
-use crate::networks::is_overlay_device;
 use crate::types::Family;
+use crate::underlay::networks::is_overlay_device;
 
 impl Netlink {
     /// Sets `accept_ra=2` at `uplink`, and at the other interfaces that listen to routers. Logs what it does and what fails.

@@ -14,7 +14,7 @@ use nix::libc::MSG_DONTWAIT;
 
 use super::answers::{DONE, ERROR, messages};
 use super::requests::{List, Requests};
-use crate::mutex::lock;
+use crate::system::mutex::lock;
 use crate::types::Family;
 
 /// How many requests one call brings. Answers to all of them fit into the socket's buffer by its default size (208 KiB;

@@ -1,4 +1,4 @@
-//! Converts rtnetlink messages into the types of [`crate::plan`] and [`crate::iface`]. No I/O.
+//! Converts rtnetlink messages into the types of [`crate::plan`] and [`crate::underlay::iface`]. No I/O.
 
 use std::net::IpAddr;
 
@@ -11,9 +11,9 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, Rout
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::Nla;
 
-use crate::iface::Interface;
 use crate::plan::{KindState, LinkState, Route, TapState, VxlanState};
 use crate::types::{Family, Subnet, VtepMac};
+use crate::underlay::iface::Interface;
 
 pub(super) fn interface(link: &LinkMessage) -> Interface {
     let mut interface =

@@ -12,11 +12,11 @@ use netlink_packet_route::route::{
 use super::decode::{interface, is_main, lasting_address, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::own_routes;
-use crate::endpoint::HostInterfaces;
-use crate::iface::Interface;
-use crate::networks::{Reached, ReachedBy, is_overlay_device};
 use crate::plan::{Change, Route};
 use crate::types::{Family, Subnet};
+use crate::underlay::endpoint::HostInterfaces;
+use crate::underlay::iface::Interface;
+use crate::underlay::networks::{Reached, ReachedBy, is_overlay_device};
 
 impl Netlink {
     /// Reads the host's state, with the addresses of both families; `can_reach` is the address that `-iface-can-reach` names. Of the routes it lists those

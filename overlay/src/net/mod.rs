@@ -1,4 +1,4 @@
-//! Reads and changes the kernel's network state. What to change is decided in [`crate::plan`], [`crate::iface`] and
+//! Reads and changes the kernel's network state. What to change is decided in [`crate::plan`], [`crate::underlay::iface`] and
 //! [`crate::masq`]; setting up and repairing the data path is the work of [`crate::backend`].
 
 mod advertisements;

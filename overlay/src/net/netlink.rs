@@ -19,9 +19,9 @@ use super::decode::{
 };
 use super::requests::List;
 use super::sysctl;
-use crate::iface::Interface;
 use crate::plan::{KindState, LinkState, Observed};
 use crate::types::{Family, Subnet, VtepMac};
+use crate::underlay::iface::Interface;
 
 /// A netlink request that failed.
 #[derive(Debug, thiserror::Error)]

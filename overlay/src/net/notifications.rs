@@ -13,7 +13,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
-use crate::recent_warnings::log_lasting;
+use crate::telemetry::recent_warnings::log_lasting;
 
 use super::decode::interface;
 

@@ -33,7 +33,7 @@ use crate::net::firewall::named;
 use crate::net::sysctl;
 use crate::net::trace::{TraceScope, Tracing};
 use crate::net::trace_events::{RuleId, TraceEvent};
-use crate::repeated_warning::standing;
+use crate::telemetry::repeated_warning::standing;
 use crate::types::{Family, Routing, Subnet, VtepMac};
 
 /// How long answers may take.

@@ -12,8 +12,8 @@ use crate::mesh::{Fault, UNTIL_BOOT};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
-use crate::networks::{ReachedBy, is_runtime_bridge};
 use crate::types::{Family, Subnet};
+use crate::underlay::networks::{ReachedBy, is_runtime_bridge};
 
 /// What there is to say where the kernel forwards nothing.
 pub(super) fn not_forwarding(family: Family) -> Fault {

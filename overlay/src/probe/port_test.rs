@@ -20,8 +20,8 @@ use tracing::debug;
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
 use crate::mesh::port_test::{PortProbe, PortTest};
 use crate::mesh::{MAGIC, MAX_DURATION};
-use crate::mutex::lock;
-use crate::rate_limit::RateLimit;
+use crate::system::mutex::lock;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::types::Family;
 
 /// Time between two datagrams to the same host.

@@ -21,16 +21,16 @@ use crate::backend::claim::is_of_another_network;
 use crate::datapath::kernel::tap::{self, TapError};
 use crate::mesh::crossing::Crossings;
 use crate::mesh::heard::Senders;
+use crate::mesh::node_report::DOCKER_BRIDGE;
 use crate::mesh::station::{FrameMeaning, Station};
 use crate::mesh::train::{Hops, Trains};
 use crate::mesh::{Crossing, Echo, Unprobed};
-use crate::mutex::lock;
 use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
-use crate::node_report::DOCKER_BRIDGE;
-use crate::rate_limit::RateLimit;
-use crate::slices::{is_named_bridge, last_gateway};
+use crate::runtimes::slices::{is_named_bridge, last_gateway};
+use crate::system::mutex::lock;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::types::{Family, Subnet};
 
 /// How long a container that has the address may take to say so.
@@ -52,7 +52,7 @@ pub(super) enum Place {
     /// The one with the subnet's last addresses, to which the other hosts send their echoes.
     #[default]
     Last,
-    /// docker0, where that has only a [slice](crate::slices) of the subnet.
+    /// docker0, where that has only a [slice](crate::runtimes::slices) of the subnet.
     First,
 }
 

@@ -13,7 +13,7 @@ use tracing::info;
 use super::way::Prober;
 use crate::mesh::{FIX, Fault, ProbeTarget, with_purpose};
 use crate::net::hooks;
-use crate::repeated_warning::{Trouble, log_warn, standing};
+use crate::telemetry::repeated_warning::{Trouble, log_warn, standing};
 
 /// How long after a change to look: overlayd puts its own rules right first.
 const DELAY: Duration = Duration::from_secs(2);

@@ -34,9 +34,9 @@ pub use self::search::{FoundNetwork, find};
 use crate::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use crate::lease::{LeaseRequest, Reply};
 use crate::netconf::NetworkConfig;
-use crate::repeated_warning::{RepeatedWarning, log_info, log_only};
+use crate::telemetry::repeated_warning::{RepeatedWarning, log_info, log_only};
+use crate::telemetry::vitals::{heard, measured};
 use crate::types::Subnet;
-use crate::vitals::{heard, measured};
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
 

@@ -21,7 +21,7 @@ use crate::net::notifications::WiringChanges;
 use crate::net::traffic_control::{Side, Slot};
 use crate::net::wiring::Wired;
 use crate::net::{conntrack, sysctl};
-use crate::repeated_warning::{log_info, log_warn};
+use crate::telemetry::repeated_warning::{log_info, log_warn};
 use crate::types::{Family, Subnet};
 
 /// How often it looks at what the kernel does not report, and tells the programs that it has.

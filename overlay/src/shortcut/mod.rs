@@ -27,7 +27,7 @@ use crate::net::netlink::Netlink;
 use crate::net::notifications::WiringChanges;
 use crate::net::traffic_control::{Side, Slot};
 use crate::net::wiring::Wired;
-use crate::recent_warnings::log_lasting;
+use crate::telemetry::recent_warnings::log_lasting;
 use crate::types::{Subnet, Vni};
 
 /// How far a data path lets the shortcut take packets.

@@ -9,7 +9,7 @@ use super::Half;
 use crate::datapath::kernel::shortcut::Program;
 use crate::net::traffic_control::Side;
 use crate::net::wiring::Wired;
-use crate::slices::is_named_bridge;
+use crate::runtimes::slices::is_named_bridge;
 
 /// A container that has sent so many packets is running. Its kernel sends fewer by itself while the network is set up.
 const RUNNING: u64 = 24;

@@ -11,8 +11,8 @@ use overlay_bpf::shortcut::Settings;
 use crate::datapath::capture::Capture;
 use crate::datapath::kernel::shortcut::Programs;
 use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
-use crate::mutex::lock;
-use crate::repeated_warning::log_warn;
+use crate::system::mutex::lock;
+use crate::telemetry::repeated_warning::log_warn;
 
 /// For how long the programs go on learning after overlayd has last looked. Without it nobody would see a port being shaped.
 const TRUST: Duration = Duration::from_secs(2);

@@ -16,15 +16,15 @@ use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
 use overlay::backend::vxlan as carrier;
-use overlay::backend::vxlan::rust::{HostOptions, RustVxlan};
+use overlay::backend::vxlan::userspace::{HostOptions, RustVxlan};
 use overlay::backend::vxlan::waiting::Waiting;
 use overlay::backend::vxlan::{Vxlan, VxlanConfig};
 use overlay::backend::{DataPath, Place};
 use overlay::config::DatapathOptions;
 use overlay::datapath::status::{Kind, Report};
-use overlay::iface::External;
 use overlay::net::netlink::Netlink;
 use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
+use overlay::underlay::iface::External;
 use overlay::wire::handover::Handover;
 use weft_test_support::wait::eventually;
 

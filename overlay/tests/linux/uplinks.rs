@@ -1,8 +1,8 @@
 //! What the kernel says of a host's uplinks, and what they keep when the host begins to forward IPv6.
 
-use overlay::endpoint::{Wishes, choose};
 use overlay::net::netlink::Netlink;
 use overlay::types::Family;
+use overlay::underlay::endpoint::{Wishes, choose};
 
 use crate::namespace::{in_own_namespace, sh};
 

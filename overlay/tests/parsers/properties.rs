@@ -84,7 +84,7 @@ fn network_config(data: &[u8]) {
     assert!(range.len > config.network.len() && range.len <= 30);
     let mut taken: Vec<Subnet> = Vec::new();
     for random in [0, 7, u64::MAX] {
-        let Some(subnet) = overlay::alloc::choose(&range, &taken, random) else { break };
+        let Some(subnet) = overlay::lease::alloc::choose(&range, &taken, random) else { break };
         assert!(
             range.fits(subnet)
                 && config.network.contains(subnet.base())

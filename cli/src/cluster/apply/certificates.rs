@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay::networks::{RUNTIME_BRIDGES, is_overlay_device};
+use overlay::underlay::networks::{RUNTIME_BRIDGES, is_overlay_device};
 use pki::identity::HostIdentity;
 
 use super::steps::Cluster;

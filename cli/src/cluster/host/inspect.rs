@@ -14,11 +14,11 @@ use std::{
 use anyhow::{Context as _, Result};
 use nix::sys::statvfs::statvfs;
 use overlay::{
-    endpoint::{Wishes, choose},
     net::{netlink::Netlink, sysctl, wireguard},
-    networks::{RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device},
     plan::KindState,
     types::{Family, Subnet},
+    underlay::endpoint::{Wishes, choose},
+    underlay::networks::{RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device},
     wire::saved_subnet::SavedSubnet,
 };
 

@@ -28,7 +28,7 @@ use nix::{
     unistd::geteuid,
 };
 use overlay::{
-    leftovers,
+    daemon::leftovers,
     net::netlink::Netlink,
     types::{Family, Vni},
 };

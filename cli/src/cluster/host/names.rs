@@ -3,7 +3,7 @@
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{containers, net::netlink::Netlink, slices::PODMAN_BRIDGE};
+use overlay::{containers, net::netlink::Netlink, runtimes::slices::PODMAN_BRIDGE};
 use tokio::net::UdpSocket;
 
 use super::{

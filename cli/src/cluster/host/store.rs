@@ -18,7 +18,7 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::{join_all, select_ok};
 use overlay::{
     config::EtcdApi,
-    node_report::{NodeReport, reports_dir},
+    mesh::node_report::{NodeReport, reports_dir},
     registry::{self, Keys},
     wire::lease::{LeaseValue, leases_dir},
 };

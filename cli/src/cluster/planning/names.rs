@@ -1,6 +1,6 @@
 //! Names and the network `weft` in the plan: what a host can have of them, and what is left to do for that. Pure.
 
-use overlay::slices::Runtimes;
+use overlay::runtimes::slices::Runtimes;
 
 use super::{
     checks::{Finding, InspectedHost},

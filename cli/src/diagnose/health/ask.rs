@@ -1,4 +1,4 @@
-//! Asks every overlayd for a report through the store. [`overlay::node_report`] defines request and report.
+//! Asks every overlayd for a report through the store. [`overlay::mesh::node_report`] defines request and report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay::{
-    node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
+    mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
     registry::{Condition, Keys},
     types::Subnet,
     wire::lease::Lease,

@@ -5,7 +5,7 @@ use std::{
     io::{self, Write},
 };
 
-use overlay::{node_report::NodeReport, types::Subnet, wire::config_keys::unknown_keys};
+use overlay::{mesh::node_report::NodeReport, types::Subnet, wire::config_keys::unknown_keys};
 use serde::Serialize;
 
 use super::{

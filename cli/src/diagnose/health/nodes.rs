@@ -9,8 +9,8 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use overlay::{
-    node_report::{DOCKER_BRIDGE, NodeReport, request_key},
-    runtime::Runtime,
+    mesh::node_report::{DOCKER_BRIDGE, NodeReport, request_key},
+    runtimes::Runtime,
     types::Subnet,
     wire::lease::{Lease, TTL_S},
 };

@@ -2,7 +2,7 @@
 //! What is said of nodes.
 
 use overlay::{
-    node_report::{Containers, STOPPED, Warning},
+    mesh::node_report::{Containers, STOPPED, Warning},
     wire::lease::LeaseValue,
 };
 use time::macros::datetime;

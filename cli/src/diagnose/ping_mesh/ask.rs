@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay::{
+    mesh::node_report::{NodeReport, reports_dir},
     mesh::{self, ProbeReport, ProbeRequest},
-    node_report::{NodeReport, reports_dir},
     registry::{Condition, Keys},
     types::Subnet,
     wire::lease::{Lease, parse_subnet_key},

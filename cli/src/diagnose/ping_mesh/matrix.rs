@@ -7,8 +7,8 @@ use std::{
 };
 
 use overlay::{
+    mesh::node_report::{ENDED, NodeReport},
     mesh::{HostState, Probe, ProbeReport, Rtt, Unprobed},
-    node_report::{ENDED, NodeReport},
     types::{Family, Subnet},
     wire::lease::Lease,
 };

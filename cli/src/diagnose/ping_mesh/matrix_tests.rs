@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay::{
+    mesh::node_report::STOPPED,
     mesh::{Crossing, Encryption, PathDetails},
-    node_report::STOPPED,
     wire::lease::{Ipv6Half, LeaseValue},
 };
 use proptest::prelude::*;

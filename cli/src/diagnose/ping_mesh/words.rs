@@ -2,8 +2,8 @@
 
 use overlay::{
     mesh::Unprobed,
-    node_report::{ENDED, NodeReport, STOPPED},
-    runtime::Runtime,
+    mesh::node_report::{ENDED, NodeReport, STOPPED},
+    runtimes::Runtime,
     types::Wrapping,
 };
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
 use overlay::{
-    slices::{NAMED_BRIDGE, Slice},
+    runtimes::slices::{NAMED_BRIDGE, Slice},
     types::{Subnet, number},
 };
 use serde::{Deserialize, Serialize};

@@ -4,9 +4,9 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use overlay::{
+    mesh::node_report::DOCKER_BRIDGE,
     net::netlink::Netlink,
-    node_report::DOCKER_BRIDGE,
-    slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
+    runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
 };
 
 use super::{docker, podman, read_layout, settings::Layout};

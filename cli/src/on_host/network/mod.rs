@@ -21,7 +21,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use nix::unistd::geteuid;
-use overlay::{net::netlink::Netlink, slices::Slice};
+use overlay::{net::netlink::Netlink, runtimes::slices::Slice};
 
 use self::settings::{Layout, Settings};
 use crate::common::{

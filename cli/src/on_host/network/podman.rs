@@ -8,8 +8,8 @@ use std::{fmt::Write as _, fs, io, path::Path};
 use anyhow::{Context as _, Result, ensure};
 use overlay::{
     net::netlink::Netlink,
-    runtime::Runtime,
-    slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice},
+    runtimes::Runtime,
+    runtimes::slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice},
 };
 use serde_json::{Value, json};
 

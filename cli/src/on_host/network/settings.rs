@@ -4,7 +4,7 @@ use std::{fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail};
 use overlay::{
-    slices::{Runtimes, Slice, Slices},
+    runtimes::slices::{Runtimes, Slice, Slices},
     types::{Family, Subnet},
     wire::env::{Previous, variables},
 };

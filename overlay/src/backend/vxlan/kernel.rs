@@ -34,13 +34,13 @@ use crate::datapath::counters::DropReason;
 use crate::datapath::kernel::tunnel::{PeerMap, ProgramJob, Tunnel};
 use crate::datapath::kernel::{observer, socket};
 use crate::datapath::status::{self, Engine, Kind, Report, Source};
-use crate::iface::External;
-use crate::mutex::lock;
 use crate::net::netlink::Netlink;
 use crate::plan::{KindSpec, LinkSpec, VxlanSpec};
-use crate::repeated_warning::should_log;
 use crate::shortcut::Reach;
+use crate::system::mutex::lock;
+use crate::telemetry::repeated_warning::should_log;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
+use crate::underlay::iface::External;
 use crate::wire::vxlan::LINUX_PORT;
 
 /// A `flannel.<VNI>` device and what hangs on it.

@@ -5,7 +5,7 @@
 //! | `before_linux_6` | whether our programs can guide the device of an older kernel |
 //! | `config` | the options in the network config |
 //! | [`kernel`] | the kernel's VXLAN device |
-//! | [`rust`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
+//! | [`userspace`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
 //! | `queues` | opens and tests the queues and sockets of our own data path |
 //! | `status` | what the status socket reports |
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
@@ -14,8 +14,8 @@ mod before_linux_6;
 mod config;
 pub mod kernel;
 mod queues;
-pub mod rust;
 mod status;
+pub mod userspace;
 pub mod waiting;
 
 use std::fmt;
@@ -27,19 +27,19 @@ use tracing::{info, warn};
 
 pub use self::config::VxlanConfig;
 use self::kernel::KernelVxlan;
-use self::rust::{HostOptions, RustVxlan};
+use self::userspace::{HostOptions, RustVxlan};
 use super::routed::{Routed, Way};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
 use crate::datapath::kernel::tunnel::PeerMap;
-use crate::file;
-use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
-use crate::recent_warnings::log_lasting;
-use crate::service_manager;
+use crate::system::file;
+use crate::system::service_manager;
+use crate::telemetry::recent_warnings::log_lasting;
 use crate::types::{
     DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac, Wrapping,
 };
+use crate::underlay::iface::External;
 use crate::wire::lease::VXLAN;
 
 /// The backend, with what the devices of a network's two address families have in common.

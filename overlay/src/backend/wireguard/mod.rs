@@ -33,7 +33,7 @@ use crate::datapath::status::{PeerReport, Report, Source};
 use crate::net::netlink::Netlink;
 use crate::net::wireguard::{self, DeviceChange};
 use crate::plan::{Change, KindSpec, LinkSpec};
-use crate::recent_warnings::log_lasting;
+use crate::telemetry::recent_warnings::log_lasting;
 use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey, Wrapping};
 use crate::wire::gojson;
 use crate::wire::lease::WIREGUARD;

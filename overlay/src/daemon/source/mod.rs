@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 
 use super::DaemonError;
 use crate::config::Config;
+use crate::daemon::twin::Claim;
 use crate::exchange::Exchange;
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, KeeperSettings};
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
 use crate::registry::{Keys, Update};
-use crate::twin::Claim;
 use crate::types::{Family, Subnet, VtepMac};
 use crate::wire::lease::LeaseName;
 

@@ -8,13 +8,13 @@ use tracing::info;
 use super::{Acquired, Connected, LeaseSource, Leases};
 use crate::config::Config;
 use crate::daemon::network_config::{client, wait_for_config};
+use crate::daemon::twin::{self, Claim, TwinError};
 use crate::daemon::upkeep::StoreUpkeep;
 use crate::daemon::{DaemonError, last_report, saved_subnet};
 use crate::exchange::{Exchange, StoreKeys};
 use crate::lease::{KeeperSettings, peers};
 use crate::net::netlink::Netlink;
 use crate::registry::{Keys, Registry, Update};
-use crate::twin::{self, Claim, TwinError};
 use crate::types::Subnet;
 
 pub(super) struct Store {

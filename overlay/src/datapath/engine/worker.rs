@@ -30,7 +30,7 @@ use crate::datapath::packet::decap::{self, Datagram, Decap, DecapSettings};
 use crate::datapath::packet::encap::{self, Encap, EncapSettings, Pushed};
 use crate::datapath::packet::forwarding::{ForwardingTable, Shared};
 use crate::datapath::packet::vnet::{LEN as VNET_BYTES, Vnet};
-use crate::rate_limit::RateLimit;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::wire::vxlan;
 
 /// Frames read from the TAP before they are sent.

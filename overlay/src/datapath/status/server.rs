@@ -34,8 +34,8 @@ use tracing::{debug, info, warn};
 
 use super::Source;
 use crate::datapath::capture::recording::{Limits, Recording};
-use crate::file::Directory;
-use crate::repeated_warning::log_warn;
+use crate::system::file::Directory;
+use crate::telemetry::repeated_warning::log_warn;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 16;

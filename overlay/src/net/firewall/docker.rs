@@ -4,7 +4,7 @@ use tracing::info;
 
 use super::{Firewall, FirewallError, remove_table, run};
 use crate::masq::docker_table::{self, DOCKER_TABLE, Mark};
-use crate::repeated_warning::{log_info, should_log};
+use crate::telemetry::repeated_warning::{log_info, should_log};
 use crate::types::Family;
 
 impl Firewall {

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::program::run;
 use crate::masq::nftables;
 use crate::net::sysctl;
-use crate::repeated_warning::RepeatedWarning;
+use crate::telemetry::repeated_warning::RepeatedWarning;
 use crate::types::Family;
 
 /// Whether the host has the rules of kube-proxy, in any of its modes.

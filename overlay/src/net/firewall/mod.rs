@@ -23,11 +23,11 @@ use crate::masq::basis::{Basis, BasisChoice};
 use crate::masq::iptables::{ChainRules, IptablesCall, RuleListing, fix};
 use crate::masq::nftables;
 use crate::masq::{FirewallConfig, chains, dockerd_drops};
-use crate::networks::is_overlay_device;
-use crate::recent_warnings::log_lasting;
-use crate::repeated_warning::{RepeatedWarning, log_info, should_log};
+use crate::telemetry::recent_warnings::log_lasting;
+use crate::telemetry::repeated_warning::{RepeatedWarning, log_info, should_log};
+use crate::telemetry::vitals;
 use crate::types::{Family, Subnet, Vni};
-use crate::vitals;
+use crate::underlay::networks::is_overlay_device;
 
 /// How long after a change the rules are checked, so that changes that follow each other are looked at together.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);

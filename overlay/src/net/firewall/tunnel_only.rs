@@ -9,7 +9,7 @@ use tracing::debug;
 use super::program::{FirewallError, find, run};
 use crate::masq::nftables;
 use crate::masq::tunnel_only::{Installed, Rule, TABLE, TunnelOnly, removal_from_iptables};
-use crate::repeated_warning::log_warn;
+use crate::telemetry::repeated_warning::log_warn;
 use crate::types::{Family, Subnet};
 
 /// What the kernel has of the filter.

@@ -7,7 +7,7 @@ use tracing::warn;
 
 use super::PublicIps;
 use crate::config::Config;
-use crate::file;
+use crate::system::file;
 
 const PUBLIC_IPS: &str = "public-ips.json";
 

@@ -19,7 +19,7 @@ use crate::kube::own_node::{Announced, Need, network_available};
 use crate::kube::{ApiError, Node, annotations};
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, Loss};
-use crate::repeated_warning::{RepeatedWarning, Troubles, log_warn};
+use crate::telemetry::repeated_warning::{RepeatedWarning, Troubles, log_warn};
 use crate::types::Subnet;
 
 /// The least time between two repairs: another daemon may take this Node for its own, and repair it too.

@@ -21,8 +21,8 @@ use super::retry::Retry;
 use crate::kube::table::NodeTable;
 use crate::kube::{ApiError, Node, NodeEvent, NodeWatch};
 use crate::registry::Update;
-use crate::repeated_warning::log_info;
-use crate::vitals;
+use crate::telemetry::repeated_warning::log_info;
+use crate::telemetry::vitals;
 
 /// How long a watch may bring nothing. Bookmarks come about once a minute.
 const SILENCE: Duration = Duration::from_secs(150);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::kube::ApiError;
-use crate::repeated_warning::RepeatedWarning;
+use crate::telemetry::repeated_warning::RepeatedWarning;
 
 const FIRST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(15);

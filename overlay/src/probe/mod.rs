@@ -45,10 +45,10 @@ use crate::mesh::{
     VERSION,
 };
 use crate::net::netlink::{Netlink, NetlinkError};
-use crate::networks::is_overlay_device;
-use crate::rate_limit::RateLimit;
-use crate::repeated_warning::{log_warn, should_log};
+use crate::telemetry::rate_limit::RateLimit;
+use crate::telemetry::repeated_warning::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
+use crate::underlay::networks::is_overlay_device;
 
 /// The most echoes answered in a second.
 pub const REPLIES_PER_S: u32 = 5_000;
@@ -178,7 +178,7 @@ pub struct ProbeContext {
 }
 
 /// Performs the requests of `cli`, until the task is aborted. A network with both families has a second prober, for IPv6.
-/// `asked` is told the number of each request for a [`crate::node_report`].
+/// `asked` is told the number of each request for a [`crate::mesh::node_report`].
 pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
     for prober in &probers {

@@ -20,7 +20,7 @@ use tracing::{Event, Level, Subscriber, warn};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use crate::node_report::Warning;
+use crate::mesh::node_report::Warning;
 
 /// How long a warning is kept that is not logged again.
 const KEPT: Duration = Duration::from_secs(300);
@@ -28,7 +28,7 @@ const KEPT: Duration = Duration::from_secs(300);
 const MOST: usize = 20;
 const LONGEST: usize = 1000;
 /// The modules that say themselves what is to be kept.
-const OWN_TARGETS: [&str; 2] = [module_path!(), "overlay::repeated_warning"];
+const OWN_TARGETS: [&str; 2] = [module_path!(), "overlay::telemetry::repeated_warning"];
 
 static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings(BTreeMap::new()));
 
@@ -114,7 +114,7 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt as _;
 
     use super::*;
-    use crate::repeated_warning::{RepeatedWarning, log_only};
+    use crate::telemetry::repeated_warning::{RepeatedWarning, log_only};
 
     #[test]
     fn a_warning_goes_unless_it_lasts_or_comes_again() {

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use crate::repeated_warning::RepeatedWarning;
+use crate::telemetry::repeated_warning::RepeatedWarning;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 64;

@@ -1,9 +1,11 @@
 //! The container runtimes, and what makes each of them take new settings of the overlay. No I/O.
 
-use crate::networks::is_runtime_bridge;
-use crate::node_report::DOCKER_BRIDGE;
-use crate::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+pub mod slices;
+
+use crate::mesh::node_report::DOCKER_BRIDGE;
+use crate::runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Subnet;
+use crate::underlay::networks::is_runtime_bridge;
 
 const RESTART_PODMANS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
 

@@ -4,6 +4,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
+mod metrics;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,10 +20,10 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use crate::datapath::status::Source;
-use crate::metrics::render;
+use crate::health::metrics::render;
 use crate::net::netlink::Netlink;
-use crate::repeated_warning::standing;
-use crate::vitals;
+use crate::telemetry::repeated_warning::standing;
+use crate::telemetry::vitals;
 
 pub struct Health {
     listener: TcpListener,
@@ -61,7 +63,7 @@ impl Health {
                 }
             }
         };
-        crate::http::serve(self.listener, "health server", answer).await;
+        crate::system::http::serve(self.listener, "health server", answer).await;
     }
 }
 

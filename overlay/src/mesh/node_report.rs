@@ -93,11 +93,13 @@ pub struct Containers {
 }
 
 impl Containers {
-    /// The bridge's network, if that is `subnet` or a [slice](crate::slices) of it.
+    /// The bridge's network, if that is `subnet` or a [slice](crate::runtimes::slices) of it.
     pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
         let networks = self.addresses.iter().filter_map(|address| address.parse::<Subnet>().ok());
         let mut inside = networks.filter(|network| subnet.contains_subnet(*network));
-        inside.find(|network| *network == subnet || crate::slices::has_size_of_slice(*network, subnet.len()))
+        inside.find(|network| {
+            *network == subnet || crate::runtimes::slices::has_size_of_slice(*network, subnet.len())
+        })
     }
 }
 

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE, has_size_of_slice};
+use crate::runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE, has_size_of_slice};
 use crate::types::{Peer, Subnet};
 
 /// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
@@ -201,7 +201,7 @@ impl HostNetworks {
         ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
     }
 
-    /// Whether the runtimes' bridges have [slices](crate::slices) of the subnet `own`.
+    /// Whether the runtimes' bridges have [slices](crate::runtimes::slices) of the subnet `own`.
     pub fn is_divided(&self, own: Subnet) -> bool {
         self.of_runtime_bridges()
             .any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))

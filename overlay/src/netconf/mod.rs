@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use crate::alloc::Range;
 use crate::backend::{self, Backend, BackendError};
+use crate::lease::alloc::Range;
 use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
 use crate::wire::gojson;
 pub use crate::wire::gojson::JsonError;
@@ -264,5 +264,4 @@ fn backend(map: &Map<String, Value>) -> Result<(Arc<dyn Backend>, Option<Datapat
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-#[path = "netconf_tests.rs"]
 mod tests;

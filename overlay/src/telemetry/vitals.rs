@@ -12,7 +12,7 @@ use store_client::ClientError;
 use tracing::{debug, info};
 
 use crate::plan::Change;
-use crate::repeated_warning::should_log;
+use crate::telemetry::repeated_warning::should_log;
 
 static VITALS: Mutex<Vitals> = Mutex::new(Vitals::new());
 

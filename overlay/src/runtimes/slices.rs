@@ -10,8 +10,8 @@
 
 use std::net::IpAddr;
 
-use crate::node_report::{Containers, DOCKER_BRIDGE};
-use crate::runtime::Runtime;
+use crate::mesh::node_report::{Containers, DOCKER_BRIDGE};
+use crate::runtimes::Runtime;
 use crate::types::{Subnet, number};
 
 /// The bridge of Docker's network `weft`.

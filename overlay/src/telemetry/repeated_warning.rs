@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use crate::recent_warnings;
+use crate::telemetry::recent_warnings;
 
 /// How often the same line is logged at most.
 const REPEAT: Duration = Duration::from_secs(30);

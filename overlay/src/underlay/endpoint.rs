@@ -1,6 +1,6 @@
 //! Decides which interface and addresses this host uses on the underlay, and when they must change. No I/O and no clock.
 //!
-//! [`iface::select`](crate::iface::select) picks the interface. `-public-ip` has a say as well:
+//! [`iface::select`](crate::underlay::iface::select) picks the interface. `-public-ip` has a say as well:
 //!
 //! | `-public-ip` is | packets leave from |
 //! |---|---|
@@ -21,9 +21,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::config::InterfaceChoice;
-use crate::iface::{External, Interface, InterfaceError, external, select};
-use crate::networks::{Reached, ReachedBy};
 use crate::types::Family;
+use crate::underlay::iface::{External, Interface, InterfaceError, external, select};
+use crate::underlay::networks::{Reached, ReachedBy};
 
 /// How long a new address must stay the one to use before it is: programs that configure a network remove and add
 /// addresses and routes one by one.

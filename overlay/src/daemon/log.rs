@@ -23,9 +23,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry};
 
 use crate::config::{Config, LogFormat};
-use crate::file;
-use crate::recent_warnings::Keeper;
-use crate::service_manager::{self, tell};
+use crate::system::file;
+use crate::system::service_manager::{self, tell};
+use crate::telemetry::recent_warnings::Keeper;
 
 const PROGRAM: &str = "overlayd";
 /// For how many seconds a start counts as said.

@@ -592,5 +592,4 @@ fn differences<'a, K: Ord, V: PartialEq>(
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-#[path = "plan_tests.rs"]
 mod tests;

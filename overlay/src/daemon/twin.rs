@@ -26,14 +26,14 @@ use store_client::ClientError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::file;
 use crate::lease::peers;
 use crate::mesh::{self, ProbeReport, ProbeRequest};
 use crate::net::arp::{self, CardMac};
 use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::registry::{Condition, Keys, Registry};
-use crate::repeated_warning::RepeatedWarning;
+use crate::system::file;
+use crate::telemetry::repeated_warning::RepeatedWarning;
 use crate::types::{Family, HostId, Subnet};
 use crate::wire::lease::Lease;
 use crate::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};

@@ -10,7 +10,7 @@
 //!
 //! This is done for each address family that the overlay has. Where an address of the other one is asked for, its interface counts.
 //!
-//! What `-public-ip` adds to this is in [`crate::endpoint`].
+//! What `-public-ip` adds to this is in [`crate::underlay::endpoint`].
 //!
 //! Departure from flannel v0.10: a regular expression is matched against all addresses of an interface, not only the
 //! first.

@@ -26,13 +26,13 @@ use crate::datapath::engine::{Engine, EngineSettings, Queue};
 use crate::datapath::kernel::tap;
 use crate::datapath::packet::forwarding::{Entry, ForwardingTable};
 use crate::datapath::status::{self, Kind, Source};
-use crate::file::{self, write_atomically};
-use crate::iface::External;
 use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
-use crate::repeated_warning::{log_warn, should_log};
+use crate::system::file::{self, write_atomically};
+use crate::telemetry::repeated_warning::{log_warn, should_log};
+use crate::telemetry::vitals;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
-use crate::vitals;
+use crate::underlay::iface::External;
 use crate::wire::handover::Handover;
 
 /// This host's settings for the data path.

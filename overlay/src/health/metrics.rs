@@ -6,7 +6,7 @@ use std::time::Instant;
 use netlink_packet_route::link::Stats64;
 
 use crate::datapath::status::{PeerReport, Report, ShortcutReport};
-use crate::vitals::{REPAIRS, Vitals};
+use crate::telemetry::vitals::{REPAIRS, Vitals};
 
 /// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
 type OfPeer = (&'static str, &'static str, fn(&PeerReport) -> u64);

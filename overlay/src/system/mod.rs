@@ -1,0 +1,6 @@
+//! Small services of the operating system and the process, for all other folders: files, locks, an HTTP port, systemd.
+
+pub(crate) mod file;
+pub(crate) mod http;
+pub(crate) mod mutex;
+pub(crate) mod service_manager;
