@@ -5,3 +5,4 @@ mod image;
 mod install_guide;
 mod kernel_modules;
 mod package;
+mod release;

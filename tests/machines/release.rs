@@ -1,0 +1,189 @@
+//! What is tried by hand before a release: a cluster of the previous release is upgraded while it works, and the tarball makes a cluster.
+#![allow(clippy::print_stdout, reason = "whoever runs these reads the counts")]
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::Output;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::machine::Machine;
+use weft_tests::operator::{Operator, boot, host_disks};
+use weft_tests::wait::wait_for;
+use weft_tests::{prepared, programs};
+
+const LIMIT: Duration = Duration::from_secs(900);
+/// A host without a member of the store.
+const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
+const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
+
+/// The users of docs/users.md in both APIs, and `shop`, who logs in with a password.
+const USERS: &str = "
+    for user in root shop; do echo secret | cli user add $user; done
+    for user in admin overlay; do cli user add $user --no-password; done
+    cli user grant-role admin root
+    cli role add overlay; cli role grant-permission overlay readwrite /coreos.com/network/ --prefix; cli user grant-role overlay overlay
+    cli role add shop; cli role grant-permission shop readwrite /shop/ --prefix; cli user grant-role shop shop
+    cli auth enable
+    export ETCDCTL_API=2
+    for user in root admin overlay; do cli user add $user:secret; done
+    cli user grant admin --roles root
+    cli role add overlay; cli role grant overlay --path '/coreos.com/*' --readwrite; cli user grant overlay --roles overlay
+    cli auth enable
+    cli -u root:secret role revoke guest --path '/*' --readwrite";
+
+/// A client that is not upgraded: the previous `cli`, with the first host's settings.
+const CLIENT: &str = r#"
+    scp -qr root@192.168.31.63:/etc/weft/ssl .
+    { echo '#!/bin/sh'; ssh -n root@192.168.31.63 cat /etc/profile.d/weft-cli.sh | sed s,/etc/weft/,,; echo "exec $old/cli \"\$@\""; } >client
+    chmod +x client"#;
+
+/// Writes keys by both APIs until the shell ends, and lists those that the store has confirmed.
+const WRITER: &str = r#"
+    rm -f stop; touch v2 v3 failed
+    while [ ! -e stop ]; do
+        key=/shop/$(date +%s%N)
+        if ./client kv put --user shop:secret $key $key >/dev/null 2>>errors; then echo $key >>v3; else echo $key >>failed; fi
+        if ./client set $key $key >/dev/null 2>>errors; then echo $key >>v2; else echo $key >>failed; fi
+        sleep 0.1
+    done </dev/null &
+    trap 'touch stop; wait' EXIT"#;
+
+#[test]
+#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
+    let old =
+        std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the programs of the previous release")?;
+    let fabric = Fabric::new(&[&HOSTS[..], &[FOURTH]].concat())?;
+    let operator = Operator::new(&fabric)?;
+    let disks = host_disks(&operator, &["debian-docker"; 4])?;
+    for disk in &disks {
+        std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+    }
+    let machines = boot(&fabric, &disks)?;
+    let new = programs::directory()?.display();
+    let types = |script: &str| operator.types(&format!("set -e; old={old} new={new}\n{script}"), LIMIT);
+    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 60").ok();
+    upgrade(&machines, &types)
+        .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
+}
+
+fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+    says(&types(&format!("$old/cli {UP} root@{FOURTH} --encrypt"))?, "mesh is complete: 4 hosts")?;
+    machines[0].run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
+    types(CLIENT)?.ok()?;
+    start_traffic(machines)?;
+    nothing_is_lost(machines, "before")?;
+
+    // `up` adds what a new cluster would have, as docs/upgrading.md tells.
+    for command in ["upgrade", "up"] {
+        let done = types(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
+        println!("{done}");
+        says(&done, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        nothing_is_lost(machines, command)?;
+        no_key_is_lost(types)?;
+    }
+
+    let version = types("$new/cli --version")?.ok()?.trim().trim_start_matches("cli ").to_owned();
+    for (at, machine) in machines.iter().enumerate() {
+        for service in if at < HOSTS.len() { &["store", "overlayd"][..] } else { &["overlayd"] } {
+            says(&machine.run(&format!("/proc/$(pidof {service})/exe --version 2>&1"))?, &version)?;
+        }
+    }
+    let checked = types("$new/cli cluster check")?;
+    says(&checked, "cluster is healthy")?;
+    says(&types("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")?;
+    let refused = types("./client kv put --user shop:secret /other 1")?;
+    ensure!(refused.stderr.contains("permission denied"), "{refused}");
+    // The previous release may not be able to read the data any more.
+    let back = types("$old/cli cluster upgrade --yes")?;
+    ensure!(back.code == Some(3) && back.stdout.contains("run the `cli` of that release"), "{back}");
+    Ok(())
+}
+
+/// On each host, `ping` and `source` send numbered echoes and lines of one TCP connection to `sink` on the next host.
+fn start_traffic(machines: &[Machine]) -> Result<()> {
+    for (server, client) in machines.iter().zip(machines.iter().cycle().skip(1)) {
+        let sink = "docker run --detach --interactive --name sink busybox busybox nc -l -p 7000 >/dev/null
+            docker exec sink hostname -i";
+        let address = server.run(sink)?.ok()?.trim().to_owned();
+        let start = format!(
+            "docker run --detach --name ping busybox ping -i 0.02 {address}
+            docker run --detach --name source busybox sh -c \
+                'n=0; while echo seq=$n; do n=$((n + 1)); sleep 0.1; done | busybox nc {address} 7000'"
+        );
+        client.run(&start)?.ok()?;
+    }
+    Ok(())
+}
+
+/// Checks that all of the traffic still flows, and that no number is missing so far.
+fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
+    for (host, machine) in (1..).zip(machines) {
+        for container in ["ping", "sink"] {
+            let arrived = || -> Result<BTreeSet<usize>> {
+                let log = machine.run(&format!("docker logs {container}"))?;
+                let words = log.ok()?.split_whitespace();
+                Ok(words.filter_map(|word| word.strip_prefix("seq=")?.parse().ok()).collect())
+            };
+            let sent = arrived()?.last().map_or(0, |last| last + 1);
+            let what = format!("{stage}: all numbers at `{container}` on web{host}");
+            wait_for(&what, Duration::from_secs(60), || {
+                let arrived = arrived()?;
+                let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
+                let lost: Vec<usize> = (0..last).filter(|number| !arrived.contains(number)).collect();
+                ensure!(lost.is_empty(), "{} of {last} are lost: {lost:?}", lost.len());
+                println!("{stage}: `{container}` on web{host} has all of {}", arrived.len());
+                Ok(())
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// A write may fail while the leader changes. One that was confirmed must be there.
+fn no_key_is_lost(types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+    for (api, list) in [("v3", "kv get --user shop:secret /shop/ --prefix --keys-only"), ("v2", "ls /shop")] {
+        let (confirmed, stored) = (types(&format!("cat {api}"))?, types(&format!("./client {list}"))?);
+        let confirmed: BTreeSet<&str> = confirmed.ok()?.lines().collect();
+        let lost = &confirmed - &stored.ok()?.lines().collect::<BTreeSet<_>>();
+        ensure!(confirmed.len() >= 10 && lost.is_empty(), "{api}: of {} lost: {lost:?}", confirmed.len());
+        println!("{api}: the store has all of {} confirmed keys", confirmed.len());
+    }
+    println!("failed writes: {}", types("wc -l <failed; cat errors")?.ok()?);
+    Ok(())
+}
+
+/// The operator has only the tarball. One host has the package already, one the tarball, and one nothing.
+#[test]
+#[ignore = "boots three more machines"]
+fn the_tarball_makes_a_cluster() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let operator = Operator::new(&fabric)?;
+    let disks = host_disks(&operator, &["debian-docker"; 3])?;
+    let package = prepared::package()?;
+    std::fs::copy(&package.deb, disks[0].file("/root/weft.deb"))?;
+    std::fs::copy(&package.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
+    let machines = boot(&fabric, &disks)?;
+    machines[0].run("dpkg -i /root/weft.deb")?.ok()?;
+    let manual = include_str!("../../docs/install/manual.md");
+    let unpack = manual.split("```sh\n").find(|block| block.starts_with("tar ")).context("the commands")?;
+    machines[1].run(&format!("cd /root\n{}", unpack.split("```").next().unwrap_or_default()))?.ok()?;
+
+    let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
+    says(&operator.types(&up, LIMIT)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    machines[0].run("docker run --detach --name hello busybox sleep 600")?.ok()?;
+    for machine in &machines[1..] {
+        says(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
+        wait_for("an echo from hello", Duration::from_secs(120), || {
+            says(&machine.run("docker run --rm busybox ping -c 1 hello")?, "1 packets received")
+        })?;
+    }
+    Ok(())
+}
+
+fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.ok()?.contains(words), "no `{words}` in {output}");
+    Ok(())
+}
