@@ -69,6 +69,15 @@ fn what_a_package_needs_is_asked_for_first() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_tag_that_is_not_the_version_is_no_release() -> Result<()> {
+    let release = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/release");
+    let out = command::run(Command::new(release).arg("v0.1.0"))?;
+    let cure = concat!("use the tag v", env!("CARGO_PKG_VERSION"), "\n");
+    ensure!(out.code == Some(1) && out.stderr.ends_with(cure), "{out}");
+    Ok(())
+}
+
 /// systemd before 239 refuses a program without its directory.
 #[test]
 fn older_systemds_find_every_program() -> Result<()> {

@@ -14,9 +14,9 @@ fn root() -> &'static Path {
 /// How the names of pages in Chinese end.
 const CHINESE: &str = ".zh.md";
 
-/// The README in both languages and every page below `docs`, from the root of the repository.
+/// The pages at the top and every page below `docs`, from the root of the repository.
 fn pages() -> Result<Vec<PathBuf>> {
-    let mut pages = vec![PathBuf::from("README.md"), PathBuf::from("README.zh.md")];
+    let mut pages = ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
     let mut dirs = vec![PathBuf::from("docs")];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(root().join(&dir)).with_context(|| dir.display().to_string())? {
