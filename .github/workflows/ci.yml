@@ -1,0 +1,71 @@
+# Runs .ci/run for every change, and drafts a release for a tag. actionlint accepts this file, but it has not run on GitHub yet.
+name: CI
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    # .ci/run ends itself after an hour.
+    timeout-minutes: 70
+    # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init --cgroupns=host --volume /tmp --volume /lib/modules:/lib/modules:ro
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # A test installs from this clone with `cargo install --git`.
+          fetch-depth: 0
+          persist-credentials: false
+      # The checkout belongs to the runner's user, and git would refuse it.
+      - run: chown -R root .
+      - run: .ci/run
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # The images take packages of both processors from this system's apt sources, and Ubuntu's have only one.
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: chown -R root .
+      - run: >-
+          apt-get update && apt-get install -y --no-install-recommends
+          debhelper help2man python3-venv qemu-user-static binutils-aarch64-linux-gnu libc6-arm64-cross libgcc-s1-arm64-cross
+      - run: packaging/release "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/packages/weft-*/
+          if-no-files-found: error
+
+  # A job of its own, so that no build script runs with the right to write.
+  draft:
+    needs: release
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - run: gh release create "$GITHUB_REF_NAME" weft-*/* --draft --verify-tag --notes "Before you upgrade, read docs/upgrading.md."
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
