@@ -1,6 +1,7 @@
 //! The build script of the three programs. It gives them `WEFT_VERSION`, such as `0.2.0 (d4b854e40)`, for `--version`.
 //!
 //! No library has this value, so a new commit rebuilds only the three `main.rs`.
+#![allow(clippy::print_stdout, reason = "Cargo reads a build script's output")]
 
 use std::fs;
 use std::path::Path;

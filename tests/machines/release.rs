@@ -53,8 +53,8 @@ const WRITER: &str = r#"
 #[test]
 #[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
 fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
-    let old =
-        std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the programs of the previous release")?;
+    let old = std::env::var("WEFT_OLD_BIN_DIR")
+        .context("WEFT_OLD_BIN_DIR: the programs of the previous release")?;
     let fabric = Fabric::new(&[&HOSTS[..], &[FOURTH]].concat())?;
     let operator = Operator::new(&fabric)?;
     let disks = host_disks(&operator, &["debian-docker"; 4])?;

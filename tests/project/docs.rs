@@ -16,7 +16,8 @@ const CHINESE: &str = ".zh.md";
 
 /// The pages at the top and every page below `docs`, from the root of the repository.
 fn pages() -> Result<Vec<PathBuf>> {
-    let mut pages = ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
+    let mut pages =
+        ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
     let mut dirs = vec![PathBuf::from("docs")];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(root().join(&dir)).with_context(|| dir.display().to_string())? {
