@@ -14,6 +14,7 @@ use crate::backup::Fingerprint;
 use crate::client::Printable;
 use crate::config::{self, Invocation};
 use crate::dump::{self, DumpError, KeyFormat};
+use crate::flags::help::Help;
 use crate::flags::{self, Flag, FlagError, Kind, Parsed};
 use crate::server::clock;
 use crate::server::data_dir::{offline, restore};
@@ -178,7 +179,17 @@ impl ToolCommand {
     }
 }
 
-/// Says that a member's log is missing. The keys go to where others read them.
+fn write_help(
+    out: &mut dyn Write,
+    usage: &str,
+    about: &str,
+    env_prefix: &str,
+    flags: &[Flag],
+) -> io::Result<()> {
+    write!(out, "{}", Help { about, usage: &[usage], env_prefix, flags, ..Help::default() })
+}
+
+/// Warns that a member's log is missing: on standard error, because the keys go to standard output.
 fn warn_of(lost_log: Option<PathBuf>) {
     let Some(log) = lost_log else { return };
     let _ = writeln!(
@@ -192,9 +203,8 @@ fn warn_of(lost_log: Option<PathBuf>) {
 fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
     let parsed = match flags::parse(DUMP_FLAGS, "ETCD", args, &|name| env.get(name).cloned()) {
         Err(FlagError::Help) => {
-            let about =
-                "store dump [FLAGS] DATA-DIR\n\nPrints all keys in a data directory, without changing it.";
-            return Ok(out.write_all(flags::usage("store dump", about, "ETCD", DUMP_FLAGS).as_bytes())?);
+            let about = "Prints all keys in a data directory, without changing it.";
+            return Ok(write_help(out, "store dump [FLAGS] DATA-DIR", about, "ETCD", DUMP_FLAGS)?);
         }
         parsed => parsed?,
     };
@@ -223,9 +233,8 @@ fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -
 
 fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
     let usage = |out: &mut dyn Write| {
-        let about =
-            "store gateway start [FLAGS]\n\nPasses connections on to the members of a store, as they are.";
-        out.write_all(flags::usage("store gateway start", about, "ETCD_GATEWAY", GATEWAY_FLAGS).as_bytes())
+        let about = "Forwards TCP connections to the members of a store.";
+        write_help(out, "store gateway start [FLAGS]", about, "ETCD_GATEWAY", GATEWAY_FLAGS)
     };
     // Its flags may come first.
     let Some(start) = args.iter().position(|word| word == "start") else {
@@ -326,10 +335,10 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     let mut config = match config::file::load(&args.for_member, &env)? {
         Invocation::Run(config) => *config,
         Invocation::Help | Invocation::Version => {
-            let about = "store restore [FLAGS] FILE\n\nCreates a member's data directory for a new cluster from a backup. Flags of a \
+            let about = "Creates a member's data directory for a new cluster from a backup. Flags of a \
                          member count too: --name, --data-dir, --wal-dir, --initial-advertise-peer-urls, --initial-cluster and \
                          --initial-cluster-token.";
-            return Ok(out.write_all(flags::usage("store restore", about, "ETCD", RESTORE_FLAGS).as_bytes())?);
+            return Ok(write_help(out, "store restore [FLAGS] FILE", about, "ETCD", RESTORE_FLAGS)?);
         }
     };
     let (file, skipped) = (args.file()?, args.skipped_revisions()?);

@@ -8,7 +8,7 @@ pub(super) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
     Flag { name, kind, default, help }
 }
 
-/// The flags that do something.
+/// The flags that are accepted.
 pub const FLAGS: &[Flag] = &[
     flag(
         "etcd-endpoints",

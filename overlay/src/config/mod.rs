@@ -18,11 +18,13 @@ use regex::Regex;
 use store_client::TlsFiles;
 
 mod datapath;
+mod help;
 mod known;
 mod kube;
 mod names;
 
 pub use datapath::DatapathOptions;
+pub use help::usage;
 pub use known::FLAGS;
 use known::{REFUSED, asks_for_nothing, flag};
 pub use kube::{KubeOptions, NodeName};
@@ -164,12 +166,6 @@ pub enum UsageError {
     /// One of certificate and key without the other.
     #[error("flag -{given} needs -{missing} as well: a client certificate and its key come together")]
     TlsPair { given: &'static str, missing: &'static str },
-}
-
-/// The text that `-help` prints.
-pub fn usage() -> String {
-    let about = "Joins this host to a flannel network, so that its containers reach those of the other hosts";
-    flags::usage("overlayd", about, ENV_PREFIX, FLAGS)
 }
 
 /// Reads the command line (without the program's name) and the environment.

@@ -7,11 +7,11 @@
 //! standard library, as etcd 3.4 and flanneld 0.10 use it.
 
 pub mod duration;
+pub mod help;
 pub mod text;
 pub mod url;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 /// What a flag takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,21 +205,6 @@ pub fn parse(
         parsed.values.insert(flag.name, (Source::Env, vec![value]));
     }
     Ok(parsed)
-}
-
-/// The usage text: what the program is, then each flag with its default and its help.
-pub fn usage(program: &str, about: &str, env_prefix: &str, flags: &[Flag]) -> String {
-    let mut text = format!(
-        "{about}\n\nUsage: {program} [flags]\n\nFlags are written -flag=value or -flag value, with one or two dashes. \
-         Each can be given as a variable: --log-level as {env_prefix}_LOG_LEVEL.\n\nFlags:\n"
-    );
-    for flag in flags {
-        let value = if flag.kind == Kind::Bool { "" } else { " VALUE" };
-        let default =
-            if flag.default.is_empty() { String::new() } else { format!(" (default {})", flag.default) };
-        let _ = writeln!(text, "  --{}{value}\n        {}{default}", flag.name, flag.help);
-    }
-    text
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 mod cluster;
 pub mod file;
+mod help;
 mod jwt;
 mod ports;
 mod proxy;
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use self::cluster::{Discovery, parse_cluster};
+pub use self::help::usage;
 pub use self::jwt::Jwt;
 pub use self::proxy::ProxySettings;
 pub use self::registry::Registry;
@@ -204,12 +206,6 @@ pub enum Note {
     Info(String),
     /// Someone should look.
     Warn(String),
-}
-
-/// The usage text.
-pub fn usage() -> String {
-    let about = "A member of Weft's replicated key-value store, which speaks etcd's v2 and v3 APIs";
-    flags::usage("store", about, "ETCD", &table::flags())
 }
 
 fn log_format(parsed: &Parsed) -> Result<LogFormat, ConfigError> {

@@ -26,7 +26,7 @@ const PINGS: Support =
 
 const POLLS: Support = NoEffect("discovery asks every second, within --discovery-request-timeout");
 
-/// Name, kind, default, support, help.
+/// Name, kind, default, support, help. Flags without effect need no help.
 pub(super) type FlagRow = (&'static str, Kind, &'static str, Support, &'static str);
 
 #[rustfmt::skip]
@@ -40,7 +40,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("listen-metrics-urls", Kind::Value, "", Full, "Comma list of more URLs that answer /metrics and /health only; http there needs no certificate."),
     ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma list of this member's URLs for the other members."),
     ("advertise-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma list of this member's URLs for clients."),
-    ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, or with state 'existing' some of those to join: name=url,name=url; this member alone if empty."),
+    ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, as name=url,name=url; this member alone if empty. With state 'existing': members of the cluster to join."),
     ("discovery", Kind::Value, "", Full, "URL of a directory in another store by which the first members find each other."),
     ("discovery-proxy", Kind::Value, "", Full, "HTTP proxy that leads to --discovery."),
     ("discovery-fallback", Kind::Value, "proxy", Full, "If the cluster is already full: run as a 'proxy', or 'exit'."),
@@ -48,55 +48,55 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("discovery-srv-name", Kind::Value, "", Full, "Suffix of the services in those records."),
     ("discovery-token", Kind::Value, "", Full, "Token under which the first members find each other in the v3 keys of another store."),
     ("discovery-endpoints", Kind::Value, "", Full, "Comma list of that store's client URLs."),
-    ("discovery-cacert", Kind::Value, "", Full, "CA that signs its certificates, PEM."),
-    ("discovery-cert", Kind::Value, "", Full, "Certificate shown to it, PEM."),
-    ("discovery-key", Kind::Value, "", Full, "Its key, PEM."),
+    ("discovery-cacert", Kind::Value, "", Full, "CA that signs that store's certificates, PEM."),
+    ("discovery-cert", Kind::Value, "", Full, "Certificate shown to that store, PEM."),
+    ("discovery-key", Kind::Value, "", Full, "Key of --discovery-cert, PEM."),
     ("discovery-insecure-transport", Kind::Bool, "true", Full, "Use http for endpoints without a scheme, unless a certificate or CA is given."),
     ("discovery-user", Kind::Value, "", Full, "User in that store: NAME or NAME:PASSWORD."),
     ("discovery-password", Kind::Value, "", Full, "Password of that user."),
-    ("discovery-dial-timeout", Kind::Value, "2s", Full, "Time for a connection to that store."),
-    ("discovery-request-timeout", Kind::Value, "5s", Full, "Time for each of its answers."),
-    ("proxy", Kind::Value, "off", Full, "'on' or 'readonly': be no member, and pass clients on to the members that --initial-cluster names."),
+    ("discovery-dial-timeout", Kind::Value, "2s", Full, "Timeout for connecting to that store."),
+    ("discovery-request-timeout", Kind::Value, "5s", Full, "Timeout for each request to that store."),
+    ("proxy", Kind::Value, "off", Full, "'on' or 'readonly': run as a proxy, which forwards clients to the members that --initial-cluster names."),
     ("proxy-dial-timeout", Kind::Value, "1000", Full, "Milliseconds for a proxy's connection to a member."),
     ("proxy-failure-wait", Kind::Value, "5000", Full, "Milliseconds for which a proxy avoids a member that it could not reach."),
-    ("proxy-refresh-interval", Kind::Value, "30000", Full, "Milliseconds between a proxy's questions for the members."),
+    ("proxy-refresh-interval", Kind::Value, "30000", Full, "Milliseconds after which a proxy rereads the list of members."),
     ("initial-cluster-state", Kind::Value, "new", Full, "'new', or 'existing' for a member that was added to a running cluster."),
     ("initial-cluster-token", Kind::Value, "etcd-cluster", Full, "Token that goes into the ids of a new cluster."),
     ("heartbeat-interval", Kind::Value, "100", Full, "Milliseconds between a leader's heartbeats."),
     ("election-timeout", Kind::Value, "1000", Full, "Milliseconds without a leader before an election."),
     ("snapshot-count", Kind::Value, "100000", Full, "Applied entries after which the log is compacted."),
     ("experimental-corrupt-check-time", Kind::Value, "10s", Full, "Time between comparisons of the members' states, such as 1m; 0 for none."),
-    ("max-request-bytes", Kind::Value, "1572864", Full, "Bytes of a request to the v3 API."),
+    ("max-request-bytes", Kind::Value, "1572864", Full, "Largest request to the v3 API, in bytes."),
     ("bcrypt-cost", Kind::Value, "10", Full, "How expensive it is to hash a user's password, from 4 to 31: each step doubles it."),
     ("auth-token", Kind::Value, "simple", Full, "'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
-    ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which a user's token ends that is not used."),
-    ("max-txn-ops", Kind::Value, "128", Full, "Operations of a transaction of the v3 API."),
+    ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which an unused token expires."),
+    ("max-txn-ops", Kind::Value, "128", Full, "Most operations in one transaction of the v3 API."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
     ("v2-deprecation", Kind::Value, "not-yet", Full, "'not-yet'; 'write-only', 'write-only-drop-data' and 'gone' mean --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),
-    ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "How often watches of the v3 API that ask for it are told that nothing has happened."),
+    ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "Time between progress notifications, for v3 watches that ask for them."),
     ("mirror-overlay", Kind::Value, "", Full, "Prefix of a flannel network whose keys are kept equal in the v2 and the v3 keyspace."),
     ("cert-file", Kind::Value, "", Full, "Certificate shown to clients, PEM."),
-    ("key-file", Kind::Value, "", Full, "Its key, PEM."),
+    ("key-file", Kind::Value, "", Full, "Key of --cert-file, PEM."),
     ("trusted-ca-file", Kind::Value, "", Full, "CA that signs clients' certificates, PEM."),
     ("client-cert-auth", Kind::Bool, "false", Full, "Demand a certificate from clients."),
-    ("host-whitelist", Kind::Value, "", Full, "Comma list of names, beside localhost, for http URLs of a loopback address; '*' for any."),
+    ("host-whitelist", Kind::Value, "", Full, "Comma list of more host names by which web pages may reach http URLs of a loopback address; '*' for any."),
     ("cors", Kind::Value, "", Full, "Comma list of sites whose web pages may read answers, such as https://example.com; '*' for all."),
     ("client-crl-file", Kind::Value, "", Full, "List of clients' certificates that were revoked, PEM or DER."),
     ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma list of host names: clients' certificates must be valid for one."),
     ("auto-tls", Kind::Bool, "false", Unless("cert-file"), "Make a self-signed certificate for clients, unless --cert-file is given."),
     ("cipher-suites", Kind::Value, "", Full, "Comma list of cipher suites of TLS 1.2 that may be used."),
-    ("tls-min-version", Kind::Value, "TLS1.2", Full, "'TLS1.2' or 'TLS1.3'."),
-    ("tls-max-version", Kind::Value, "", Full, "'TLS1.2' or 'TLS1.3'."),
+    ("tls-min-version", Kind::Value, "TLS1.2", Full, "Oldest version allowed: 'TLS1.2' or 'TLS1.3'."),
+    ("tls-max-version", Kind::Value, "", Full, "Newest version allowed: 'TLS1.2' or 'TLS1.3'."),
     ("ca-file", Kind::Value, "", Full, "Deprecated: --trusted-ca-file and --client-cert-auth together."),
     ("peer-cert-file", Kind::Value, "", Full, "Certificate shown to members, PEM."),
-    ("peer-key-file", Kind::Value, "", Full, "Its key, PEM."),
+    ("peer-key-file", Kind::Value, "", Full, "Key of --peer-cert-file, PEM."),
     ("peer-trusted-ca-file", Kind::Value, "", Full, "CA that signs members' certificates, PEM."),
     ("peer-client-cert-auth", Kind::Bool, "false", Full, "Demand a certificate from members; always so with https."),
     ("peer-crl-file", Kind::Value, "", Full, "List of members' certificates that were revoked, PEM or DER."),
     ("peer-cert-allowed-cn", Kind::Value, "", Full, "Comma list of common names: members' certificates must have one."),
     ("peer-client-cert-file", Kind::Value, "", Full, "Certificate shown to members that are dialled, PEM; --peer-cert-file if empty."),
-    ("peer-client-key-file", Kind::Value, "", Full, "Its key, PEM."),
+    ("peer-client-key-file", Kind::Value, "", Full, "Key of --peer-client-cert-file, PEM."),
     ("peer-cert-allowed-hostname", Kind::Value, "", Full, "Comma list of host names: members' certificates must be valid for one."),
     ("peer-auto-tls", Kind::Bool, "false", Unless("peer-cert-file"), "Encrypt between members with self-signed certificates, which are not verified, unless --peer-cert-file is given."),
     ("self-signed-cert-validity", Kind::Value, "1", Full, "Years for which the certificates of --auto-tls and --peer-auto-tls are good."),
@@ -107,31 +107,31 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("debug", Kind::Bool, "false", Full, "Log at level debug."),
     ("version", Kind::Bool, "false", Full, "Print the version and exit."),
 
-    ("max-snapshots", Kind::Value, "5", NoEffect("this store keeps one image of its state and no older ones"), "Accepted without effect."),
-    ("max-wals", Kind::Value, "5", NoEffect("the raft log recycles its files by itself"), "Accepted without effect."),
+    ("max-snapshots", Kind::Value, "5", NoEffect("this store keeps one image of its state and no older ones"), ""),
+    ("max-wals", Kind::Value, "5", NoEffect("the raft log recycles its files by itself"), ""),
     ("strict-reconfig-check", Kind::Bool, "true", Full, "Refuse to remove a member when too few of the others are connected to go on."),
     ("experimental-max-learners", Kind::Value, "", Full, "Most members that may wait to be promoted; no limit if empty."),
-    ("pre-vote", Kind::Bool, "true", NoEffect("pre-vote is always on"), "Always on."),
-    ("initial-election-tick-advance", Kind::Bool, "true", NoEffect("elections start as raft draws them"), "Accepted without effect."),
-    ("metrics", Kind::Value, "basic", NoEffect("all metrics are always served"), "Accepted without effect."),
-    ("logger", Kind::Value, "", NoEffect("use --log-format to choose between text and json"), "Accepted without effect."),
+    ("pre-vote", Kind::Bool, "true", NoEffect("pre-vote is always on"), ""),
+    ("initial-election-tick-advance", Kind::Bool, "true", NoEffect("elections start as raft draws them"), ""),
+    ("metrics", Kind::Value, "basic", NoEffect("all metrics are always served"), ""),
+    ("logger", Kind::Value, "", NoEffect("use --log-format to choose between text and json"), ""),
     ("log-outputs", Kind::Value, "", Full, "Comma list of 'stderr', 'stdout' and files, instead of --log-output."),
-    ("log-package-levels", Kind::Value, "", NoEffect("use --log-level with a filter such as info,raft=debug"), "Accepted without effect."),
-    ("quota-backend-bytes", Kind::Value, "0", Full, "Bytes of the v3 keyspace on disk beyond which nothing is added; 0 for no limit."),
-    ("auto-compaction-retention", Kind::Value, "0", Full, "What is kept of the v3 keyspace's history: hours, or 5m; or revisions. 0 for all."),
+    ("log-package-levels", Kind::Value, "", NoEffect("use --log-level with a filter such as info,raft=debug"), ""),
+    ("quota-backend-bytes", Kind::Value, "0", Full, "Size limit of the v3 keyspace on disk, in bytes; 0 for none."),
+    ("auto-compaction-retention", Kind::Value, "0", Full, "How much v3 history is kept: hours, a duration such as 5m, or revisions; 0 keeps all."),
     ("auto-compaction-mode", Kind::Value, "periodic", Full, "'periodic' or 'revision': what --auto-compaction-retention counts."),
-    ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, "Accepted without effect."),
-    ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, "Accepted without effect."),
-    ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, "Accepted without effect."),
-    ("discovery-keepalive-time", Kind::Value, "2s", POLLS, "Accepted without effect."),
-    ("discovery-keepalive-timeout", Kind::Value, "6s", POLLS, "Accepted without effect."),
+    ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, ""),
+    ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, ""),
+    ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, ""),
+    ("discovery-keepalive-time", Kind::Value, "2s", POLLS, ""),
+    ("discovery-keepalive-timeout", Kind::Value, "6s", POLLS, ""),
 
     ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Only("false", "name the CA of --discovery-endpoints in --discovery-cacert"), "Must be false."),
     ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has keys of its own"), "Not supported."),
     ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Only("false", "members' certificates must name their hosts: 'cli pki init' makes such"), "Must be false."),
-    ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), "Accepted without effect."),
-    ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait for any time"), "Accepted without effect."),
-    ("enable-pprof", Kind::Bool, "false", NoEffect("there is no Go profiler in it; use perf"), "Accepted without effect."),
+    ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), ""),
+    ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait for any time"), ""),
+    ("enable-pprof", Kind::Bool, "false", NoEffect("there is no Go profiler in it; use perf"), ""),
     ("force-new-cluster", Kind::Bool, "false", Full, "Once: makes this member the only one, with all its data, after a majority of the members is lost."),
     ("config-file", Kind::Value, "", Full, "File with all settings, in YAML; other flags and the environment are ignored then."),
 ];
@@ -307,6 +307,15 @@ pub(crate) fn takes_value(name: &str) -> bool {
 /// The table in the form that the parser reads.
 pub(super) fn flags() -> Vec<Flag> {
     FLAGS.iter().map(|&(name, kind, default, _, help)| Flag { name, kind, default, help }).collect()
+}
+
+/// The names of all flags of etcd that do nothing here, sorted.
+pub(super) fn without_effect() -> Vec<&'static str> {
+    let parsed =
+        FLAGS.iter().filter(|(.., support, _)| matches!(support, NoEffect(_))).map(|(name, ..)| *name);
+    let mut names: Vec<&str> = parsed.chain(WITHOUT_EFFECT.iter().map(|(name, _)| *name)).collect();
+    names.sort_unstable();
+    names
 }
 
 /// Whether this variable is that of a flag which [`without_ignored`] takes out.

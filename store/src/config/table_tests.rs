@@ -1,4 +1,4 @@
-//! `docs/store.md` has every flag, with the default that the table has.
+//! `docs/store.md` has every working flag, with the default that the table has. Those without effect stand in `--help` only.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,10 +56,13 @@ fn the_manual_has_every_flag_with_its_default() {
 }
 
 #[test]
-fn the_manual_names_flags_that_do_nothing() {
+fn the_help_names_every_flag_also_those_that_do_nothing() {
+    let help = crate::config::usage();
+    let words: BTreeSet<&str> =
+        help.split([' ', ',', '\n']).map(|word| word.trim_start_matches("--")).collect();
     let all = FLAGS.iter().map(|(name, ..)| *name).chain(WITHOUT_EFFECT.iter().map(|(name, _)| *name));
-    let missing: Vec<&str> = all.filter(|name| !MANUAL.contains(&format!("`--{name}`"))).collect();
-    assert!(missing.is_empty(), "docs/store.md does not name {missing:?}");
+    let missing: Vec<&str> = all.filter(|name| !words.contains(name)).collect();
+    assert!(missing.is_empty(), "store --help does not name {missing:?}");
 }
 
 #[test]

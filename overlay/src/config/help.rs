@@ -1,0 +1,40 @@
+//! The text of `overlayd --help`: examples, and the [flags](super::known) in groups.
+
+use flags::help::{Group, Help};
+
+use super::{ENV_PREFIX, FLAGS};
+
+const EXAMPLES: &[&str] = &[
+    "# With a store on this host, which has the network config",
+    "overlayd --ip-masq",
+    "# With a store on other hosts, over TLS",
+    "overlayd --ip-masq --etcd-endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \\",
+    "  --etcd-cafile ca.pem --etcd-certfile overlay.pem --etcd-keyfile overlay-key.pem",
+];
+
+const GROUPS: &[Group] = &[
+    ("Store", &["etcd-*", "subnet-lease-renew-margin"]),
+    ("Kubernetes", &["kube*", "net-config-path", "set-node-network-unavailable"]),
+    ("Interface and addresses", &["iface*", "public-*"]),
+    ("Packet filter and routes", &["ip-*", "iptables-*", "docker-forward-rules", "filter-only"]),
+    ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
+    ("Names of containers", &["names*", "containers-file"]),
+    ("Data path", &["datapath*"]),
+    ("Health and log", &["healthz-*", "status-socket", "log-*", "v"]),
+];
+
+const WITHOUT_EFFECT: &[&str] = &["datapath-inject", "datapath-tier", "ip-masq-fully-random-disable"];
+
+/// The text that `-help` prints.
+pub fn usage() -> String {
+    let help = Help {
+        about: "Joins this host to a flannel network, so that its containers reach those of the other hosts",
+        usage: &["overlayd [FLAGS]"],
+        env_prefix: ENV_PREFIX,
+        examples: EXAMPLES,
+        flags: FLAGS,
+        groups: GROUPS,
+        without_effect: WITHOUT_EFFECT,
+    };
+    help.to_string()
+}

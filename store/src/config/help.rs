@@ -1,0 +1,56 @@
+//! The text of `store --help`: examples, and the flags of the [table](super::table) in groups.
+
+use super::table;
+use crate::flags::help::{Group, Help};
+
+const USAGE: &[&str] = &[
+    "store [FLAGS]",
+    "store dump [FLAGS] DATA-DIR",
+    "store restore [FLAGS] FILE",
+    "store status [FLAGS] FILE",
+    "store gateway start [FLAGS]",
+];
+
+const EXAMPLES: &[&str] = &[
+    "# A cluster of one member, on http://localhost:2379",
+    "store --name n1 --data-dir /var/lib/store",
+    "# The first of three members, without TLS",
+    "store --name n1 --data-dir /var/lib/store \\",
+    "  --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\",
+    "  --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\",
+    "  --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380",
+];
+
+#[rustfmt::skip]
+const GROUPS: &[Group] = &[
+    ("Member", &["name", "data-dir", "wal-dir", "listen-*", "advertise-client-urls", "config-file"]),
+    ("Cluster", &[
+        "initial-*", "heartbeat-interval", "election-timeout", "snapshot-count", "strict-reconfig-check",
+        "experimental-max-learners", "experimental-corrupt-check-time", "force-new-cluster",
+    ]),
+    ("TLS for clients", &["cert-file", "key-file", "trusted-ca-file", "client-*", "auto-tls", "ca-file"]),
+    ("TLS between members", &["peer-*", "experimental-peer-*"]),
+    ("TLS for both", &["tls-*", "cipher-suites", "self-signed-cert-validity"]),
+    ("Users and browsers", &["auth-*", "bcrypt-cost", "cors", "host-whitelist"]),
+    ("APIs and keyspace", &[
+        "enable-*", "v2-deprecation", "mirror-overlay", "auto-compaction-*", "quota-backend-bytes", "max-*",
+        "experimental-watch-*", "experimental-enable-v2v3",
+    ]),
+    ("Discovery", &["discovery*"]),
+    ("Proxy", &["proxy*"]),
+    ("Log", &["log-*", "debug"]),
+];
+
+/// The text that `--help` prints.
+pub fn usage() -> String {
+    let help = Help {
+        about: "A member of Weft's replicated key-value store, which speaks etcd's v2 and v3 APIs",
+        usage: USAGE,
+        env_prefix: "ETCD",
+        examples: EXAMPLES,
+        flags: &table::flags(),
+        groups: GROUPS,
+        without_effect: &table::without_effect(),
+    };
+    help.to_string()
+}
