@@ -106,6 +106,7 @@ impl Start<'_> {
             stacks.push(stack);
         }
         for context in &probed {
+            self.filter.cover(context.wanted.subnet).await;
             tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()));
         }
         let source = setting_up.shortcut(&stacks, source, tasks)?;

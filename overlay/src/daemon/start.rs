@@ -84,7 +84,7 @@ pub(super) async fn start(
 
     let host = start.survey(surroundings, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;
-    start.filter.configure(&start.network).await;
+    start.filter.configure(&start.network, config.kube.is_some()).await;
     let leased = Box::pin(start.lease(host, mac)).await?;
 
     let node = start.set_up(leased, tasks).await?;

@@ -72,9 +72,7 @@ struct State {
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
     is_owner: bool,
     unsaved: RepeatedWarning,
-    /// Where subnets may be leased, once the store has said so.
-    ranges: Vec<Range>,
-    /// What the log has said of routes into those, as far as it still holds.
+    /// What the log has said of routes that containers may not take, as far as it still holds.
     gaps: Vec<String>,
 }
 
@@ -100,13 +98,18 @@ impl TunnelFilter {
     }
 
     /// Sets or removes the filter, as the store's config asks. The process has claimed the network's VNI.
-    pub(super) async fn configure(&self, config: &NetworkConfig) {
+    pub(super) async fn configure(&self, config: &NetworkConfig, is_kubernetes: bool) {
         let mut state = self.state.lock().await;
         let networks = encrypted(config);
         let had_one = !state.kept.is_empty() || !state.saved.is_empty();
         state.keep_for(&networks);
         state.is_owner = true;
-        state.ranges = [config.range].into_iter().chain(config.ipv6.map(|(_, range)| range)).collect();
+        // Kubernetes gives out subnets without regard to the range.
+        let ranges = [Some(config.range), config.ipv6.map(|(_, range)| range)]
+            .map(|range| range.filter(|_| !is_kubernetes));
+        for Kept { filter, .. } in &mut state.kept {
+            filter.set_range(ranges.into_iter().flatten().find(|range| filter.network.contains(range.min)));
+        }
         state.read_host().await;
         // An encrypted network counts as VNI 1, so a filter without a record is nobody else's.
         if had_one || config.backend.vni() == Vni::DEFAULT {
@@ -120,6 +123,17 @@ impl TunnelFilter {
         }
         state.check().await;
         self.changed.notify_one();
+    }
+
+    /// Puts the rules for this host's subnet into the kernel, before containers get addresses there.
+    pub(super) async fn cover(&self, own: Subnet) {
+        let mut state = self.state.lock().await;
+        let Some(kept) = state.kept.iter_mut().find(|kept| kept.filter.network.contains_subnet(own)) else {
+            return;
+        };
+        kept.filter.set_leases(own, None);
+        state.read_host().await;
+        state.check().await;
     }
 
     /// Tells the filter of one family which subnets are leased, from now on.
@@ -221,7 +235,6 @@ impl State {
             members: BTreeSet::new(),
             is_owner: false,
             unsaved: RepeatedWarning::default(),
-            ranges: Vec::new(),
             gaps: Vec::new(),
         };
         if let Some(network) = read_config(&config.kept("config.json")) {
@@ -276,13 +289,12 @@ impl State {
         }
         if self.is_owner {
             self.save();
+            self.warn_of_gaps();
         }
-        self.warn_of_gaps();
     }
 
     fn warn_of_gaps(&mut self) {
-        let gap = |kept: &Kept| self.ranges.iter().find_map(|range| kept.filter.gap(*range));
-        let now: Vec<String> = self.kept.iter().filter_map(gap).collect();
+        let now: Vec<String> = self.kept.iter().filter_map(|kept| kept.filter.gap()).collect();
         self.gaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
         now.iter().filter(|line| !self.gaps.contains(line)).for_each(|line| log_lasting(line));
         self.gaps = now;

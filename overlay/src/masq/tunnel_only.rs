@@ -8,18 +8,21 @@
 //! |---|---|---|
 //! | outside the network | any | pass |
 //! | any | `lo`, the tunnel, the runtimes' bridges | pass |
-//! | in a network that the host is connected to; a member of the store | the one that leads there | pass |
+//! | a member of the store; a network in this host's subnet | the one that leads there | pass |
+//! | in one of the networks below where a host has leased or may lease, and the packet's other address is a container's here | any | drop |
+//! | in a network that the host is connected to | the one that leads there | pass |
 //! | in a leased subnet | any | drop |
 //! | in a network to which any routing table has a route | that route's | pass |
 //! | any other | any | drop |
 //!
-//! A route's addresses may be other machines' or those of a lease that this host has not heard of yet: no packet tells which. Dropping them
-//! all would cut the host off from its VPN, and from peers whose own addresses are there. So [`TunnelOnly::gap`] names such a route.
+//! The addresses of a LAN or a route may be other machines' or those of a lease that this host has not heard of yet: no packet tells which.
+//! The host itself needs them, for ssh and for the tunnel's own packets. Its containers do without, and [`TunnelOnly::gap`] says so.
 //!
 //! Interfaces go by name, so the rules can be set before the interfaces exist.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -41,31 +44,33 @@ const CONTAINER_PREFIXES: [&str; 2] = ["veth", "cali"];
 struct Direction {
     /// The chain's name in nftables, and the hook.
     hook: &'static str,
-    /// Arriving packets are dropped before connection tracking takes them for part of a connection.
+    /// Arriving packets are judged before connection tracking takes them for part of a connection, and leaving ones before
+    /// masquerading hides that they are a container's.
     priority: i16,
-    nft_keys: [&'static str; 2],
+    /// The far address, the interface, and the address on this host.
+    nft_keys: [&'static str; 3],
     /// Our chain in the table `mangle` of iptables, and the one that jumps to it.
     chain: &'static str,
     built_in: &'static str,
-    options: [&'static str; 2],
+    options: [&'static str; 3],
 }
 
 const DIRECTIONS: [Direction; 2] = [
     Direction {
         hook: "prerouting",
         priority: -250,
-        nft_keys: ["saddr", "iifname"],
+        nft_keys: ["saddr", "iifname", "daddr"],
         chain: "OVERLAYD-TUNNEL-IN",
         built_in: "PREROUTING",
-        options: ["-s", "-i"],
+        options: ["-s", "-i", "-d"],
     },
     Direction {
         hook: "postrouting",
-        priority: 250,
-        nft_keys: ["daddr", "oifname"],
+        priority: 90,
+        nft_keys: ["daddr", "oifname", "saddr"],
         chain: "OVERLAYD-TUNNEL-OUT",
         built_in: "POSTROUTING",
-        options: ["-d", "-o"],
+        options: ["-d", "-o", "-s"],
     },
 ];
 
@@ -80,8 +85,15 @@ pub struct TunnelOnly {
     pub network: Subnet,
     /// This host's subnet.
     own: Option<Subnet>,
+    /// The one that it had before, while containers are still there.
+    former: Option<Subnet>,
+    /// The first and the last address that hosts may lease; `None` for all.
+    leasable: Option<(IpAddr, IpAddr)>,
     /// The other hosts' subnets; `None` until the store has listed them.
     leased: Option<BTreeSet<Subnet>>,
+    /// The members of the store, each with its interface. No host takes a subnet around one.
+    #[serde(default)]
+    members: BTreeSet<(Subnet, String)>,
     /// What the host must reach whatever the leases say, each with its interface.
     connected: BTreeSet<(Subnet, String)>,
     /// What it reaches by other routes.
@@ -95,12 +107,21 @@ pub enum Rule {
     Pass(Option<Subnet>, String),
     /// These addresses, or all, are dropped.
     Drop(Option<Subnet>),
+    /// The first addresses are dropped in packets from or to the second, which are containers' on this host.
+    Apart(Subnet, Subnet),
 }
 
 impl TunnelOnly {
     /// The filter of a host of which nothing is known.
     pub fn new(network: Subnet) -> Self {
-        Self { network, own: None, leased: None, connected: BTreeSet::new(), routed: BTreeSet::new() }
+        let (members, connected, routed) = Default::default();
+        Self { network, own: None, former: None, leasable: None, leased: None, members, connected, routed }
+    }
+
+    /// Takes over where hosts may lease subnets; `None` if that is anywhere.
+    pub fn set_range(&mut self, range: Option<Range>) {
+        self.leasable =
+            range.and_then(|range| Some((range.min, Subnet::containing(range.max, range.len)?.last())));
     }
 
     /// Takes over this host's subnet, and those of the others if they are known.
@@ -116,9 +137,11 @@ impl TunnelOnly {
         let inside = networks.taken().filter(|r| !networks.covering().contains(r));
         let members =
             members.iter().filter(|r| r.network.overlaps(self.network) && !is_overlay_device(&r.interface));
+        self.members = members.map(|r| (r.network, r.interface.clone())).collect();
+        self.former = self.own.and_then(|own| networks.former(own));
         self.connected.clear();
         self.routed.clear();
-        for Reached { network, interface, by } in inside.chain(members) {
+        for Reached { network, interface, by } in inside {
             let own = self.own.filter(|own| own.contains_subnet(*network));
             let prefix = CONTAINER_PREFIXES.iter().find(|prefix| interface.starts_with(**prefix));
             match (by, own, prefix) {
@@ -140,7 +163,13 @@ impl TunnelOnly {
         };
         let safe = SAFE.into_iter().chain(RUNTIME_BRIDGES);
         let mut rules: Vec<Rule> = safe.map(|name| Rule::Pass(None, name.to_owned())).collect();
-        rules.extend(self.connected.iter().filter_map(pass));
+        let (here, around): (Vec<_>, Vec<_>) = self.connected.iter().partition(|(to, _)| self.is_own(*to));
+        rules.extend(self.members.iter().chain(here).filter_map(pass));
+        let closed: BTreeSet<Subnet> = self.closed_to_containers().map(|(to, _)| *to).collect();
+        for containers in self.own.into_iter().chain(self.former) {
+            rules.extend(closed.iter().map(|to| Rule::Apart(*to, containers)));
+        }
+        rules.extend(around.into_iter().filter_map(pass));
         // Without the leases a route to another network cannot be told from an old one to another host's containers.
         if let Some(leased) = &self.leased {
             let is_routed = |subnet: &&Subnet| self.routed.iter().any(|(to, _)| to.overlaps(**subnet));
@@ -151,19 +180,33 @@ impl TunnelOnly {
         rules
     }
 
-    /// A warning if a route passes for addresses that a host may yet lease from `range`.
-    pub fn gap(&self, range: Range) -> Option<String> {
-        let leased = self.leased.as_ref()?;
-        let last = Subnet::containing(range.max, range.len)?.last();
-        let (to, interface) = self.routed.iter().find(|(to, _)| {
-            let is_leased = leased.iter().chain(&self.own).any(|subnet| subnet.contains_subnet(*to));
-            to.base() <= last && to.last() >= range.min && !is_leased
-        })?;
+    fn is_own(&self, addresses: Subnet) -> bool {
+        self.own.is_some_and(|own| own.contains_subnet(addresses))
+    }
+
+    /// The networks that pass for the host alone, because another host's containers are there or may come.
+    fn closed_to_containers(&self) -> impl Iterator<Item = &(Subnet, String)> {
+        self.connected.iter().chain(&self.routed).filter(|(to, interface)| {
+            let is_leasable =
+                self.leasable.is_none_or(|(first, last)| to.base() <= last && to.last() >= first);
+            let is_leased = || self.leased.iter().flatten().any(|subnet| subnet.overlaps(*to));
+            !self.is_own(*to)
+                && !SAFE.contains(&interface.as_str())
+                && is_plain_name(interface)
+                && (is_leasable || is_leased())
+        })
+    }
+
+    /// A warning if containers do not reach a network of the host's, because a host may yet lease its addresses.
+    pub fn gap(&self) -> Option<String> {
+        let (leased, _) = self.leased.as_ref().zip(self.leasable)?;
+        let is_free = |to: &Subnet| !leased.iter().any(|subnet| subnet.contains_subnet(*to));
+        let (to, interface) = self.closed_to_containers().find(|(to, _)| is_free(to))?;
         let prefix = if to.base().is_ipv6() { "IPv6" } else { "" };
         Some(format!(
-            "the route to {to} through {interface} leads past the tunnel, and hosts may lease subnets there. Packets for such a subnet \
-             are not encrypted until this host has read its lease: delete the route, or set {prefix}SubnetMin and {prefix}SubnetMax in the \
-             network config to a range without it, and restart overlayd on all hosts"
+            "the route to {to} through {interface} leads past the tunnel, and hosts may lease subnets there. So only this host's own \
+             packets take it, unencrypted, and its containers' are dropped. If they need it, set {prefix}SubnetMin and {prefix}SubnetMax \
+             in the network config to a range without it, and restart overlayd on all hosts"
         ))
     }
 
@@ -173,7 +216,7 @@ impl TunnelOnly {
         let ip = nftables::family(network.family());
         let mut text = nftables::removal(network.family(), TABLE);
         let _ = writeln!(text, "table {ip} {TABLE} {{");
-        for Direction { hook, priority, nft_keys: [address, interface], .. } in &DIRECTIONS {
+        for Direction { hook, priority, nft_keys: [address, interface, near], .. } in &DIRECTIONS {
             let _ = writeln!(
                 text,
                 "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;"
@@ -185,6 +228,9 @@ impl TunnelOnly {
                 let _ = match rule {
                     Rule::Pass(subnet, name) => writeln!(text, "{}{interface} \"{name}\" return", of(subnet)),
                     Rule::Drop(subnet) => writeln!(text, "{}counter drop", of(subnet)),
+                    Rule::Apart(far, own) => {
+                        writeln!(text, "{ip} {address} {far} {ip} {near} {own} counter drop")
+                    }
                 };
             }
             text.push_str("}\n");
@@ -195,7 +241,7 @@ impl TunnelOnly {
     /// Input for `iptables-restore --noflush` that does the same. `saved` is the table `mangle` as it is.
     pub fn for_iptables(&self, saved: &str) -> String {
         let (mut text, rules) = (emptied(saved), self.rules());
-        for Direction { chain, built_in, options: [address, interface], .. } in &DIRECTIONS {
+        for Direction { chain, built_in, options: [address, interface, near], .. } in &DIRECTIONS {
             let _ = writeln!(text, "-I {built_in} 1 -j {chain}");
             let _ = writeln!(text, "-A {chain} ! {address} {} -j RETURN", self.network);
             let of = |subnet: &Option<Subnet>| subnet.map_or(String::new(), |it| format!("{address} {it} "));
@@ -210,6 +256,9 @@ impl TunnelOnly {
                         )
                     }
                     Rule::Drop(subnet) => writeln!(text, "-A {chain} {}-j DROP", of(subnet)),
+                    Rule::Apart(far, own) => {
+                        writeln!(text, "-A {chain} {address} {far} {near} {own} -j DROP")
+                    }
                 };
             }
         }

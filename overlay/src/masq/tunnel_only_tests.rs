@@ -23,7 +23,12 @@ fn filter(is_listed: bool, reached: &[(&str, &str, ReachedBy)]) -> TunnelOnly {
     filter
 }
 
+/// Whether a packet between `address` and the host itself passes.
 fn passes(filter: &TunnelOnly, address: &str, interface: &str) -> bool {
+    passes_for("10.0.0.2", filter, address, interface)
+}
+
+fn passes_for(near: &str, filter: &TunnelOnly, address: &str, interface: &str) -> bool {
     let address: std::net::IpAddr = address.parse().unwrap();
     let has = |subnet: Option<Subnet>| subnet.is_none_or(|subnet| subnet.contains(address));
     let is_named =
@@ -31,6 +36,7 @@ fn passes(filter: &TunnelOnly, address: &str, interface: &str) -> bool {
     let verdict = filter.rules().into_iter().find_map(|rule| match rule {
         Rule::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
         Rule::Drop(subnet) => has(subnet).then_some(false),
+        Rule::Apart(far, own) => (has(Some(far)) && own.contains(near.parse::<std::net::IpAddr>().unwrap())).then_some(false),
     });
     verdict.unwrap()
 }
@@ -94,7 +100,46 @@ fn a_route_is_a_gap_where_a_subnet_may_yet_be_leased() {
         ("172.17.100.0/22", false),
         ("172.0.0.0/8", false),
     ] {
-        assert_eq!(filter(true, &[(to, "eth0", VIA_ROUTER)]).gap(range).is_some(), is_gap, "{to}");
+        let mut filter = filter(true, &[(to, "eth0", VIA_ROUTER)]);
+        filter.set_range(Some(range));
+        assert_eq!(filter.gap().is_some(), is_gap, "{to}");
+    }
+}
+
+#[test]
+fn containers_pass_outside_the_tunnel_only_where_no_host_may_lease() {
+    let mut filter = filter(
+        true,
+        &[
+            ("172.17.9.0/24", "eth1", CONNECTED),
+            ("172.17.50.0/24", "eth2", CONNECTED),
+            ("172.17.50.7/32", "eth2", ReachedBy::Store),
+            ("172.17.64.0/19", "vpn0", ReachedBy::Route(None)),
+            ("172.17.200.0/24", "eth3", CONNECTED),
+            ("172.17.201.0/24", "eth0", VIA_ROUTER),
+            ("172.17.71.128/25", "br-1f", CONNECTED),
+            ("172.17.33.0/24", "docker0", ReachedBy::Address { is_gateway: true }),
+        ],
+    );
+    assert!(
+        !passes_for("172.17.71.2", &filter, "172.17.200.2", "eth3"),
+        "without a range, hosts may lease anywhere"
+    );
+    filter.set_range(Some(Range { min: [172, 17, 20, 0].into(), max: [172, 17, 99, 0].into(), len: 24 }));
+    for (what, address, interface, is_let) in [
+        ("a lease in a LAN", "172.17.9.2", "eth1", false),
+        ("the next lease, in a LAN", "172.17.50.2", "eth2", false),
+        ("the next lease, behind a route", "172.17.80.2", "vpn0", false),
+        ("the same through the tunnel", "172.17.80.2", "flannel-wg", true),
+        ("the store", "172.17.50.7", "eth2", true),
+        ("a LAN outside the range", "172.17.200.2", "eth3", true),
+        ("a route outside it", "172.17.201.2", "eth0", true),
+        ("a container behind another bridge", "172.17.71.130", "br-1f", true),
+    ] {
+        assert!(passes(&filter, address, interface), "the host, and {what}");
+        for container in ["172.17.71.2", "172.17.33.2"] {
+            assert_eq!(passes_for(container, &filter, address, interface), is_let, "{container}, and {what}");
+        }
     }
 }
 

@@ -215,7 +215,7 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
         ["leaving packets for", "arriving packets from"].into_iter().all(is_logged).then_some(())
     });
 
-    // Where hosts may lease, a route is a gap until the lease is there.
+    // Where hosts may lease, a route is for the host alone, and only until the lease is there.
     assert!(!daemon.log().contains("hosts may lease"), "{}", daemon.log());
     sh(hosts, 0, "ip addr add 172.17.250.2 dev lo");
     sh(hosts, 1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
@@ -223,6 +223,14 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     eventually("the gap", SOON, || {
         (daemon.log().contains(words) && reaches(hosts, 1, "172.17.250.2")).then_some(())
     });
+    // The tunnel's address is in the host's subnet, and is masqueraded as a container's is.
+    sh(hosts, 1, "iptables -t nat -I POSTROUTING -o eth0 -s 172.17.0.0/16 -j MASQUERADE");
+    let own = sh(hosts, 1, "ip -4 -oneline address show flannel-wg | sed 's|.*inet ||; s|/.*||'");
+    let from_the_subnet = |to: &str| reaches(hosts, 1, &format!("-I {} {to}", own.trim()));
+    eventually("a route where nobody may lease", SOON, || from_the_subnet("172.17.10.2").then_some(()));
+    let echoes = || sh(hosts, 0, "nstat -asz IcmpInEchos");
+    let before = echoes();
+    assert!(!from_the_subnet("172.17.250.2") && echoes() == before);
     hosts.set("subnets/172.17.250.0-24", r#"{"PublicIP":"10.99.0.7","BackendType":"host-gw"}"#);
     eventually("its end", SOON, || {
         sh(hosts, 1, scene.list).contains("daddr 172.17.250.0/24 counter").then_some(())
