@@ -63,7 +63,17 @@ containers; flows WireGuard ${ipv6}2; remove_containers
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
+# An ordinary firewall, which the probes of b open for those of a.
+ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP'
+for _ in 1 2 3 4 5; do
+    ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true
+    cure=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
+    [ -z "$cure" ] || break
+done
+cat /mesh
+ip netns exec b sh -ec "$cure"; reach
 containers; flows ipip ${ipv4}2; remove_containers
+ip netns exec b iptables -F INPUT
 kill $a $b; wait $a $b
 
 # Without the module the workers carry the packets, as they do in some networks before Linux 6.0.
@@ -90,6 +100,7 @@ fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
     ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
+    ensure!(ipip.contains("IP protocol 4 of 10.99.0.3 lets in only answers"), "{shown}");
     for way in ["WireGuard", "ipip", "to the workers", "VXLAN"] {
         ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
     }

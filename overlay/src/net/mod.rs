@@ -17,6 +17,7 @@ pub mod netlink;
 mod nftables;
 pub mod notifications;
 pub mod own_routes;
+pub(crate) mod probe_table;
 mod requests;
 mod sources;
 pub mod sysctl;

@@ -21,7 +21,7 @@ const REQUEST_BYTES: u32 = 20;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
-/// What the names of the tables begin with that [`super::trace`] makes.
+/// What the names of the tables begin with that [`super::probe_table`] makes.
 pub(super) const PROBES: &str = "overlayd-probes-";
 
 /// `NFPROTO_INET` of `linux/netfilter.h`.

@@ -149,7 +149,7 @@ impl Prober {
             let own = self.surroundings.address;
             if self.surroundings.is_one_flow
                 && let Err(error) =
-                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
+                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping)
             {
                 debug!("sending to the tunnel's port: {error}");
             }

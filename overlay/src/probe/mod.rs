@@ -170,7 +170,7 @@ pub struct ProbeContext {
     pub uplink: String,
     /// This host's address there.
     pub address: IpAddr,
-    /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the packets of these backends.
+    /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the UDP of these backends.
     pub is_one_flow: bool,
     pub routing: Routing,
     /// The leases of the other hosts, `None` until they are known.

@@ -241,11 +241,21 @@ impl Prober {
             Family::of(peer.public_ip) == family
                 && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
         });
-        let hosts: BTreeMap<IpAddr, IpAddr> =
+        let mut hosts: BTreeMap<IpAddr, IpAddr> =
             tested.map(|peer| (peer.subnet.base(), peer.public_ip)).collect();
         let all = peers.iter().map(|peer| peer.subnet.base()).collect();
         let listening = self.listeners.listen(me, self.me.public_ip, all);
         let listening = listening.inspect_err(|error| debug!("answering the port test: {error}")).ok();
+        // Packets to hosts in the LAN need no tunnel then.
+        if self.surroundings.routing == Routing::DirectInLan
+            && let Ok(netlink) = self.me.netlink()
+        {
+            for peer in peers {
+                if netlink.is_next_to(peer.public_ip).await.is_ok_and(|device| device.is_some()) {
+                    hosts.remove(&peer.subnet.base());
+                }
+            }
+        }
         let is_open = port_test::ask(me, &hosts, end, is_listening).await;
         let is_open = is_open.inspect_err(|error| debug!("port test: {error}")).unwrap_or_default();
         let mut ports = Ports { is_answering: Some(listening.is_some()), is_open, unheard: BTreeSet::new() };

@@ -57,18 +57,18 @@ impl Mesh {
     /// Where the probes may have opened a stateful firewall for each other.
     fn untested_ports(&self) -> Vec<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
-        if hosts.clone().any(|host| host.is_ip_in_ip) {
-            let line = "not tested whether each host can begin: a stateful firewall lets IP protocol 4 in while the host sends some itself, \
-                        so make sure that each has a rule for it";
-            return vec![line.to_owned()];
-        }
-        if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
+        let is_ip_in_ip = hosts.clone().any(|host| host.is_ip_in_ip);
+        if !is_ip_in_ip && !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
             return Vec::new();
         }
         let is_untested = |node: &MeshNode| {
             let needs_test = |host: &HostState| match host.answers_port_test {
                 Some(answers) => !answers,
-                None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
+                None => {
+                    host.is_ip_in_ip
+                        || host.encryption.is_some()
+                        || !self.needs.is_encrypted && self.needs.is_one_flow
+                }
             };
             node.host.as_ref().is_none_or(needs_test)
         };
@@ -78,7 +78,9 @@ impl Mesh {
                  CAP_NET_RAW"
             )
         };
-        self.names(is_untested).map(line).into_iter().collect()
+        let between = "not tested whether each host can begin through a stateful firewall between the hosts, such as a cloud's: \
+                       make sure that it has a rule for IP protocol 4";
+        self.names(is_untested).map(line).into_iter().chain(is_ip_in_ip.then(|| between.to_owned())).collect()
     }
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.
