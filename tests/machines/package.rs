@@ -227,7 +227,7 @@ fn the_tarball_installs_the_same() -> Result<()> {
         systemd-sysusers weft.conf
         systemd-tmpfiles --create weft.conf
         store --version && overlayd -version && cli --version
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service weft-containers.service weft-network.service
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service weft-containers.service weft-network.service
         ls -ld /etc/weft/ssl";
     says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
     ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
@@ -240,7 +240,7 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     let verify = root
-        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service weft-containers.service weft-network.service 2>&1")?;
+        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service weft-containers.service weft-network.service 2>&1")?;
     ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 25)] {
         let rate = |limit: u32| {
@@ -403,7 +403,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // The units for a systemd that knows less.
     let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-filter.service weft-containers.service weft-network.service 2>&1 && systemctl restart store overlayd";
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service weft-containers.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     says(&cli("health")?, "cluster is healthy")?;
@@ -524,6 +524,20 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     let dir = "/etc/cni/net.d";
     // As containerd makes it.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {USE_CNI}; rm {dir}/*"))?.ok()?;
+    let is_back = || {
+        wait_for("the list to come back", Duration::from_secs(60), || {
+            says(
+                &machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/* | xargs"))?,
+                "710 root weft-overlay 644 root root",
+            )
+        })
+    };
+    is_back()?;
+    machine
+        .run(&format!("chown :root {dir}; chmod 700 {dir}; echo changed >{dir}/10-weft.conflist"))?
+        .ok()?;
+    is_back()?;
+    machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
     wait_for("the missing list to be named", Duration::from_secs(60), || {
         says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist is missing")
     })?;

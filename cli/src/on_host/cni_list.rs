@@ -8,6 +8,8 @@ use std::env;
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
@@ -20,12 +22,15 @@ use crate::common::{exit::Exit, replace::replace};
 const OWN: &str = "/var/lib/weft/cni";
 /// Where container runtimes look for plugins.
 const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+/// How often `--keep` looks at the list.
+const CHECK: Duration = Duration::from_secs(2);
 
 /// Lets container runtimes use the subnet of an overlayd that does not run as root
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The unit of the package runs it before overlayd, if FLANNELD_CNI_CONF is set:
   cli cni-list weft-overlay /etc/cni/net.d/10-weft.conflist
+overlayd-cni.service runs it with --keep.
 
 It writes a list that calls the plugin weft, and links this program under that name to the other CNI plugins. The plugin reads the subnet \
 from the list that overlayd writes below /var/lib/weft/cni.
@@ -38,24 +43,49 @@ pub(crate) struct CniListArgs {
     /// The CNI configuration list, as /etc/cni/net.d/10-weft.conflist
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// Go on, and write the list again whenever it is deleted or changed
+    #[arg(long)]
+    keep: bool,
 }
 
-pub(crate) fn run(CniListArgs { user, file }: &CniListArgs) -> Result<Exit> {
+pub(crate) fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
     let found = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
     let user = found.with_context(|| format!("there is no user {user}"))?;
     let own = own(Path::new(OWN), file)?;
+    if !*keep {
+        return install(&user, file, &own).map(|()| Exit::Success);
+    }
+    let (text, mut failure) = (text(file, &own), None);
+    loop {
+        if !fs::read_to_string(file).is_ok_and(|found| found == text) {
+            let now = install(&user, file, &own).err().map(|error| format!("{error:#}"));
+            match &now {
+                None => eprintln!("{} was missing or changed: wrote it again", file.display()),
+                Some(why) if now != failure => eprintln!("{why}"),
+                Some(_) => {}
+            }
+            failure = now;
+        }
+        sleep(CHECK);
+    }
+}
+
+fn text(file: &Path, own: &Path) -> String {
+    format!("{:#}\n", roots_list(file, own))
+}
+
+/// Makes the list, the directory of overlayd's `own`, and the plugin's links.
+fn install(user: &User, file: &Path, own: &Path) -> Result<()> {
     let dir = own.parent().context("a directory")?;
     let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
         .with_context(|| format!("cannot make {} for {}", dir.display(), user.name))?;
-    write(file, &format!("{:#}\n", roots_list(file, &own)))
-        .with_context(|| format!("cannot write {}", file.display()))?;
+    write(file, &text(file, own)).with_context(|| format!("cannot write {}", file.display()))?;
     let program = env::current_exe().context("this program's path")?;
     link_plugin(&PLUGINS.map(Path::new), &program)?;
     let lists = file.parent().context("a directory")?;
     admit(lists, user.gid.as_raw())
-        .with_context(|| format!("cannot let {} into {}", user.name, lists.display()))?;
-    Ok(Exit::Success)
+        .with_context(|| format!("cannot let {} into {}", user.name, lists.display()))
 }
 
 /// Where overlayd has its own list.

@@ -93,6 +93,10 @@ pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
         ("/usr/lib/systemd/system/store.service", store),
         ("/usr/lib/systemd/system/overlayd.service", overlayd),
         ("/usr/lib/systemd/system/overlayd-filter.service", filter),
+        (
+            "/usr/lib/systemd/system/overlayd-cni.service",
+            include_str!("../../../../packaging/overlayd-cni.service"),
+        ),
         ("/usr/lib/systemd/system/weft-containers.service", reader),
         (
             "/usr/lib/systemd/system/weft-network.service",
