@@ -40,7 +40,8 @@ fn every_file_of_a_test_program_is_one_of_its_modules() -> Result<()> {
 fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let test = r#"ip -brief link | cut -d' ' -f1; ls -A /run; echo "$TMPDIR"; touch "$TMPDIR/file"
-        setsid sleep 1000 >/dev/null 2>&1 & echo $!; exit 3"#;
+        setsid unshare --mount sleep 1000 >/dev/null 2>&1 & echo $!
+        while [ /proc/$!/ns/mnt -ef /proc/$$/ns/mnt ]; do sleep 0.1; done; exit 3"#;
     let isolated = concat!(env!("CARGO_MANIFEST_DIR"), "/isolated");
     let out = command::run(Command::new(isolated).env_remove("WEFT_TIMES").args(["sh", "-c", test]))?;
     out.exits(3)?;

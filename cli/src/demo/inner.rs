@@ -5,21 +5,24 @@
 //! thread ends the process, whichever step is running, and the kernel then ends every other process of the PID
 //! namespace.
 
+use std::env;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::wait;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout, getpid, setsid};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -41,6 +44,9 @@ pub(super) fn run(plan: &Path) -> Result<ExitCode> {
     let text = fs::read(plan).with_context(|| format!("{}", plan.display()))?;
     let plan: DemoPlan = serde_json::from_slice(&text).with_context(|| format!("{}", plan.display()))?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    if is_orphan(&socket) {
+        remove_all(&plan.work_dir);
+    }
     let progress = DemoProgress::new(plan.verbose);
     // Before the first thread starts: threads inherit the mount namespace, and one that runs already would keep
     // the host's.
@@ -49,8 +55,8 @@ pub(super) fn run(plan: &Path) -> Result<ExitCode> {
     }
     let detach = listen(&socket, &progress, &plan)?;
     let result = run_cluster(plan, &progress, &socket, &detach);
-    // A muted progress means that the listening thread is ending the process; the steps failed because of that.
-    while progress.is_muted() {
+    // A step fails if the supervisor has ended, perhaps before the listening thread has noticed. That thread ends the process then.
+    while progress.is_muted() || is_orphan(&socket) && detach.try_recv() == Err(mpsc::TryRecvError::Empty) {
         thread::park();
     }
     match result {
@@ -120,7 +126,7 @@ fn mount_empty_run(plan: &DemoPlan) -> Result<()> {
 fn listen(socket: &UnixStream, progress: &DemoProgress, plan: &DemoPlan) -> Result<mpsc::Receiver<()>> {
     let (sender, receiver) = mpsc::channel();
     let mut lines = BufReader::new(socket.try_clone()?).lines();
-    let (progress, work_dir) = (progress.clone(), plan.work_dir.clone());
+    let (progress, work_dir, socket) = (progress.clone(), plan.work_dir.clone(), socket.try_clone()?);
     thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
         match lines.next().map(|line| line.map_err(anyhow::Error::from).and_then(|line| decode(&line))) {
             // The supervisor may end from here on.
@@ -135,25 +141,31 @@ fn listen(socket: &UnixStream, progress: &DemoProgress, plan: &DemoPlan) -> Resu
             }
             Some(Err(_)) | None => {}
         }
-        // The supervisor has ended without a message, so nobody else removes the files.
+        // The supervisor has ended without a message, so nobody else removes the files. The other threads still start programs, which
+        // would write new ones. `exec` ends those threads, and `run` then begins by cleaning up.
         progress.mute();
-        remove_all(&work_dir);
-        std::process::exit(STOPPED);
+        if is_orphan(&socket) {
+            let _ = Command::new("/proc/self/exe").args(env::args_os().skip(1)).exec();
+        }
+        remove_all(&work_dir)
     })?;
     Ok(receiver)
 }
 
-/// Kills every other process of the PID namespace, then removes the directory that they wrote to.
-fn remove_all(work_dir: &Path) {
+/// Whether the supervisor has closed its end of the socket.
+fn is_orphan(socket: &UnixStream) -> bool {
+    let mut polled = [PollFd::new(socket.as_fd(), PollFlags::empty())];
+    poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+}
+
+/// Kills every other process of the PID namespace, removes the directory that they wrote to, and ends this one.
+fn remove_all(work_dir: &Path) -> ! {
     // `run` has checked that this is process 1 of a PID namespace, so -1 reaches the other processes in it and
-    // no others.
+    // no others, and all of them become its children.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
-    for _ in 0..50 {
-        match fs::remove_dir_all(work_dir) {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => thread::sleep(Duration::from_millis(20)),
-            _ => return,
-        }
-    }
+    while wait().is_ok() {}
+    let _ = fs::remove_dir_all(work_dir);
+    std::process::exit(STOPPED)
 }
 
 /// Leaves the terminal, keeps the cluster up until SIGTERM or SIGINT, and then stops it.

@@ -163,11 +163,14 @@ fn even_a_killed_demo_leaves_nothing() {
     if !privileged() {
         return;
     }
-    let fixture = Fixture::new(STUCK);
-    let (mut child, _output) = fixture.start_until(STORES);
-    child.kill().unwrap();
-    child.wait().unwrap();
-    fixture.wait_nothing_left();
+    // The first step ends with a message to the process that is killed.
+    for step in ["three hosts", STORES] {
+        let fixture = Fixture::new(STUCK);
+        let (mut child, _output) = fixture.start_until(step);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        fixture.wait_nothing_left();
+    }
 }
 
 #[test]

@@ -36,7 +36,9 @@ fn passes_for(near: &str, filter: &TunnelOnly, address: &str, interface: &str) -
     let verdict = filter.rules().into_iter().find_map(|rule| match rule {
         Rule::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
         Rule::Drop(subnet) => has(subnet).then_some(false),
-        Rule::Apart(far, own) => (has(Some(far)) && own.contains(near.parse::<std::net::IpAddr>().unwrap())).then_some(false),
+        Rule::Apart(far, own) => {
+            (has(Some(far)) && own.contains(near.parse::<std::net::IpAddr>().unwrap())).then_some(false)
+        }
     });
     verdict.unwrap()
 }
