@@ -31,6 +31,7 @@ fn hosts_follow_the_nodes_of_kubernetes() -> Result<()> {
     fabric.add_ipv6()?;
     let mut cluster = Cluster::join(&fabric)?;
     cluster.annotations_are_repaired()?;
+    cluster.a_wrong_address_is_waited_out()?;
     cluster.a_reboot_keeps_the_mac_addresses()?;
     cluster.the_api_server_starts_anew()?;
     cluster.a_node_comes_back_with_another_subnet()
@@ -86,6 +87,8 @@ impl<'f> Cluster<'f> {
             wait_ready(&pods[host], &mut daemons[host], true)?;
         }
         ensure!(pods[A].env()?.bip == "10.244.0.1/24" && pods[B].env()?.bip == "10.244.128.1/17");
+        // flanneld's, although the IPv6 tunnel carries 20 bytes less.
+        ensure!(pods[A].env()?.mtu == 1450);
         let containers = [add_container(&pods[A], "pod0")?, add_container(&pods[B], "pod1")?];
         let cluster = Self { daemons, pods, containers, api };
         cluster.wait_announced(A)?;
@@ -128,6 +131,21 @@ impl<'f> Cluster<'f> {
         self.api.request("PATCH", "/api/v1/nodes/b", &json!({"metadata": {"annotations": spoilt}}))?;
         self.wait_announced(B)?;
         self.wait_for_echoes()
+    }
+
+    fn a_wrong_address_is_waited_out(&mut self) -> Result<()> {
+        for address in [json!("192.168.31.99"), Value::Null] {
+            let annotations = json!({format!("{PREFIX}/node-public-ip"): address});
+            self.api.request(
+                "PATCH",
+                "/api/v1/nodes/b",
+                &json!({"metadata": {"annotations": annotations}}),
+            )?;
+            self.daemons[B].wait_for_log("node-public-ip: 192.168.31.99 is no address of this host", SOON)?;
+            wait_ready(&self.pods[B], &mut self.daemons[B], address.is_null())?;
+            self.wait_for_echoes()?;
+        }
+        self.wait_announced(B)
     }
 
     /// This time with a kubeconfig.

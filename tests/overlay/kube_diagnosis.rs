@@ -59,6 +59,19 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
     ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
 
+    let annotate = |name: &str, address: Option<&str>| {
+        let annotations = json!({format!("flannel.alpha.coreos.com/{name}"): address});
+        api.request("PATCH", "/api/v1/nodes/node-b", &json!({"metadata": {"annotations": annotations}}))
+    };
+    annotate("public-ip-overwrite", Some("192.168.31.99"))?;
+    says("health", 1, &["public-ip-overwrite: 192.168.31.99 is no address of this host"])?;
+    says("ping-mesh", 1, &["no probe reaches node-b at 192.168.31.99, which its annotation"])?;
+    annotate("public-ip-overwrite", None)?;
+    says("health", 0, &["hosts: 2 of 2 report, no problems"])?;
+    annotate("node-public-ip", Some("192.168.31.99"))?;
+    says("health", 1, &["node-b: it announces", "node-public-ip says 192.168.31.99"])?;
+    annotate("node-public-ip", None)?;
+
     api.add_node("far", Ipv4Addr::new(192, 168, 31, 98), &["10.9.0.0/24"])?;
     add_pod_without_plugin(&api)?;
     pods[1].host.ns.sysctl("net/bridge/bridge-nf-call-iptables", "0")?;

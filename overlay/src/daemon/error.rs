@@ -9,8 +9,8 @@ use crate::backend::DeviceError;
 use crate::backend::claim::VniTaken;
 use crate::daemon::twin::TwinError;
 use crate::datapath::status::server::StatusError;
+use crate::kube::AccessError;
 use crate::kube::own_node::NoSubnet;
-use crate::kube::{AccessError, Prefix, annotations};
 use crate::lease::{LeaseError, Loss};
 use crate::net::netlink::NetlinkError;
 use crate::registry::RegistryError;
@@ -56,11 +56,6 @@ pub enum DaemonError {
          (--cluster-cidr of kube-controller-manager)"
     )]
     PodCidrInUse { own: Subnet, reached: Reached },
-    #[error(
-        "the Node's annotation {key}: {public_ip} is no address of this host, and lies in the network of its interface {interface}, so what \
-         other Nodes send there does not arrive; write an address that this host has, or remove the annotation"
-    )]
-    NodePublicIp { key: String, public_ip: IpAddr, interface: String },
     #[error("flag -kube-subnet-mgr: {0}")]
     Kubernetes(#[from] AccessError),
     #[error("flag -net-config-path: {}: {why}", path.display())]
@@ -100,40 +95,33 @@ pub enum DaemonError {
 }
 
 impl DaemonError {
-    /// In Kubernetes a public address that no `flag` has given comes from the Node's annotation, so that is what is at fault.
-    pub(super) fn naming_annotation(self, prefix: &Prefix, flag: impl Fn(Family) -> Option<IpAddr>) -> Self {
-        match self {
-            Self::Interface(InterfaceError::PublicIp { public_ip, interface, .. })
-                if flag(Family::of(public_ip)) != Some(public_ip) =>
-            {
-                let key = annotations::node_public_ip_key(prefix, Family::of(public_ip));
-                Self::NodePublicIp { key, public_ip, interface }
-            }
-            other => other,
-        }
+    /// The public address that this host has lost, unless a `flag` has given it. Then it is the source's, which waits for a better one.
+    pub(super) fn lost_address(&self, flag: impl Fn(Family) -> Option<IpAddr>) -> Option<IpAddr> {
+        let Self::Interface(InterfaceError::PublicIp { public_ip, .. }) = self else { return None };
+        Some(*public_ip).filter(|address| flag(Family::of(*address)) != Some(*address))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kube::own_node::foreign_address;
+    use crate::kube::{Prefix, annotations};
 
     #[test]
     fn a_wrong_public_address_is_blamed_on_what_has_given_it() {
         let public_ip = IpAddr::from([10, 99, 0, 88]);
-        let said = |flag: Option<IpAddr>| {
-            let error = InterfaceError::PublicIp {
-                public_ip,
-                interface: "eth0".into(),
-                network: Subnet::all(Family::V4),
-            };
-            DaemonError::from(error).naming_annotation(&Prefix::default(), |_| flag).to_string()
-        };
+        let network = Subnet::all(Family::V4);
+        let error =
+            DaemonError::from(InterfaceError::PublicIp { public_ip, interface: "eth0".into(), network });
+        assert_eq!(error.lost_address(|_| None), Some(public_ip));
+        let key = annotations::node_public_ip_key(&Prefix::default(), Family::V4);
         assert!(
-            said(None).starts_with(
+            foreign_address(&key, public_ip, "eth0").starts_with(
                 "the Node's annotation flannel.alpha.coreos.com/node-public-ip: 10.99.0.88 is no"
             )
         );
-        assert!(said(Some(public_ip)).starts_with("flag -public-ip: 10.99.0.88 is no"));
+        assert_eq!(error.lost_address(|_| Some(public_ip)), None);
+        assert!(error.to_string().starts_with("flag -public-ip: 10.99.0.88 is no"));
     }
 }

@@ -39,9 +39,12 @@ mod tunnel_filter;
 pub mod twin;
 mod upkeep;
 
+use std::time::Duration;
+
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 pub use self::error::DaemonError;
@@ -55,6 +58,9 @@ use crate::mesh::node_report::{ENDED, STOPPED};
 use crate::names::Names;
 use crate::system::service_manager::tell;
 use crate::telemetry::recent_warnings;
+
+/// Before a start that may fail as the last one has.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
 ///
@@ -77,10 +83,6 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
             Ok(())
         }
     };
-    let outcome = outcome.map_err(|error| match &config.kube {
-        Some(kube) => error.naming_annotation(&kube.prefix, |family| config.public_ip(family)),
-        None => error,
-    });
     // The data path has ended: packets wait from now on.
     waiting.iter().for_each(Waiting::hand_over);
     let _ = tell(&[NotifyState::Stopping], &[]);
@@ -148,7 +150,15 @@ async fn start_anew_when_moved(
                 saved_subnet::forget(config);
                 has_moved = true;
             }
-            outcome => return outcome,
+            Err(error) => {
+                let Some(address) = error.lost_address(|family| config.public_ip(family)) else {
+                    return Err(error);
+                };
+                warn!("this host does not have its public address {address}: starting again");
+                sleep(PAUSE).await;
+                has_moved = true;
+            }
+            Ok(()) => return Ok(()),
         }
     }
 }

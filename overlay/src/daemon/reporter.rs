@@ -23,7 +23,7 @@ use crate::runtimes::Runtime;
 use crate::runtimes::slices::{self, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::telemetry::recent_warnings;
 use crate::telemetry::repeated_warning::standing;
-use crate::types::Family;
+use crate::types::{Family, Mtu};
 use crate::underlay::iface::External;
 
 /// How long the comparison of the kernel with the leases may take. After that the report has the last one's outcome.
@@ -39,6 +39,8 @@ pub(super) struct Reporter {
     pub(super) me: Identity,
     /// The same by IPv6, in a network with both families.
     pub(super) ipv6: Option<Identity>,
+    /// What containers are given.
+    pub(super) mtu: Mtu,
     pub(super) netlink: Netlink,
     pub(super) external: External,
     pub(super) renew_margin: Duration,
@@ -121,7 +123,7 @@ impl Reporter {
         let Some(first) = first else { return Ok(Vec::new()) };
         let named =
             [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
-        Ok(slices::faults(self.me.subnet, self.me.mtu.get(), first, &named))
+        Ok(slices::faults(self.me.subnet, self.mtu.get(), first, &named))
     }
 
     async fn report(&self) -> NodeReport {
@@ -153,7 +155,7 @@ impl Reporter {
             time_s: i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX),
             interface: self.external.name.clone(),
             address: self.external.address,
-            mtu: self.me.mtu.get(),
+            mtu: self.mtu.get(),
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
             complaints,

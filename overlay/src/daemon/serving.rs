@@ -91,7 +91,7 @@ impl Start<'_> {
             leftovers::remove(netlink, other, left, network.backend.vni(), network.nftables).await?;
         }
         setting_up.tell_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
-        let mut mtu = stack.datapath.mtu();
+        let (first_mtu, mut ipv6_mtu) = (stack.datapath.mtu(), None);
         let mut source = stack.datapath.source();
         let (mut stacks, mut probed) = (vec![stack], vec![probed]);
         let mut ipv6 = None;
@@ -100,8 +100,7 @@ impl Start<'_> {
             let us = us(&half, second.id, second.settings.network);
             let (stack, context) = setting_up.stack(us, second.datapath, second.surroundings, tasks).await?;
             probed.push(context);
-            // Containers have one MTU for both.
-            mtu = mtu.min(stack.datapath.mtu());
+            ipv6_mtu = Some(stack.datapath.mtu());
             source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
             stacks.push(stack);
         }
@@ -111,6 +110,7 @@ impl Start<'_> {
         }
         let source = setting_up.shortcut(&stacks, source, tasks)?;
         self.carries.send_replace(Some(Arc::clone(&source)));
+        let mtu = self.leases.containers_mtu(first_mtu, ipv6_mtu);
         let env =
             SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
         Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
@@ -163,6 +163,7 @@ impl Start<'_> {
             exchange: leases.exchange(),
             me: identities[0].clone(),
             ipv6: identities.get(1).cloned(),
+            mtu: env.mtu,
             netlink: Netlink::open()?.of(self.family()),
             external: endpoint.external,
             renew_margin: config.renew_margin,
@@ -204,7 +205,7 @@ impl Start<'_> {
             device: context.wanted.device,
             wrapping: backend.wrapping(context.wanted.network.family()),
             is_encrypted: backend.is_encrypted(),
-            mtu: node.env.mtu,
+            mtu: node.env.mtu.min(stack.datapath.mtu()),
             bridge: bridge.to_owned(),
         };
         node.stacks.iter().zip(&node.probed).map(identity).collect()

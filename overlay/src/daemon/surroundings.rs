@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::DaemonError;
+use super::source::Leases;
 use crate::backend::Backend;
 use crate::backend::claim::of_other_networks;
 use crate::config::Config;
@@ -36,7 +37,8 @@ const AWAY: Duration = Duration::from_secs(70);
 pub(super) struct HostWatch {
     netlink: Netlink,
     wishes: Wishes,
-    is_kubernetes: bool,
+    /// As [`Leases::are_assigned`].
+    are_assigned: bool,
     watch: Watch,
     /// The overlay network, once the config is known.
     network: Subnet,
@@ -95,16 +97,15 @@ impl HostWatch {
                 external.address
             ));
         }
-        let is_kubernetes = config.kube.is_some();
         if family == Family::V6 {
-            // A pod cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
-            let is_settled = is_kubernetes && sysctl::is_ipv6_router(&external.name) == Some(true);
+            // A container cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
+            let is_settled = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
             netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
         }
         let surroundings = Self {
             netlink: netlink.of(family),
             wishes,
-            is_kubernetes,
+            are_assigned: false,
             watch: Watch::new(endpoint.clone()),
             network: Subnet::all(family),
             vni: Vni::DEFAULT,
@@ -199,16 +200,17 @@ impl HostWatch {
         &mut self,
         network: Subnet,
         backend: &dyn Backend,
-        endpoints: &[String],
+        leases: &dyn Leases,
     ) -> Result<&HostNetworks, DaemonError> {
         (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
+        self.are_assigned = leases.are_assigned();
         let host = self.host().await?;
         let endpoint = choose(&self.wishes, &host)?;
         if endpoint != *self.watch.in_use() {
             return Err(DaemonError::Moved(Box::new(endpoint)));
         }
         self.store.clear();
-        self.members = addresses(endpoints).await;
+        self.members = addresses(&leases.endpoints()).await;
         for address in self.members.clone() {
             self.store.extend(self.member(&host, address).await?);
         }
@@ -227,7 +229,7 @@ impl HostWatch {
 
     /// Warns of what the overlay network overlaps outside our own subnet, where containers' networks are.
     pub(super) fn warn_of_overlaps(&mut self, own: Subnet) {
-        let now = self.networks.overlaps(self.network, own, self.is_kubernetes);
+        let now = self.networks.overlaps(self.network, own, self.are_assigned);
         self.overlaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
         now.iter().filter(|line| !self.overlaps.contains(line)).for_each(|line| log_lasting(line));
         self.overlaps = now;

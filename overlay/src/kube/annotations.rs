@@ -115,6 +115,10 @@ impl Families {
         let has = |family| config.networks().any(|network| network.family() == family);
         Self { ipv4: has(Family::V4), ipv6: has(Family::V6) }
     }
+
+    pub fn each(self) -> impl Iterator<Item = Family> {
+        [self.ipv4.then_some(Family::V4), self.ipv6.then_some(Family::V6)].into_iter().flatten()
+    }
 }
 
 /// The lease of a Node; `None` if no daemon has announced one there. Of two leases that of the older Node was there first.
@@ -148,8 +152,8 @@ pub fn of_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> B
     let mut add = |public_ip: IpAddr, backend_data: Option<&Value>| {
         let family = Family::of(public_ip);
         let names = names(family);
-        let overwrite = prefix.address(node, names.overwrite, family).ok().flatten();
-        all.insert(names.public_ip, overwrite.unwrap_or(public_ip).to_string());
+        let announced = overwrite(node, prefix, family).map_or(public_ip, |(_, address)| address);
+        all.insert(names.public_ip, announced.to_string());
         all.insert(names.data, data_text(&value.backend_type, backend_data, vni));
     };
     add(value.public_ip, value.backend_data.as_ref());
@@ -191,6 +195,12 @@ pub fn node_public_ip(node: &Node, prefix: &Prefix, family: Family) -> Option<Ip
 /// The whole name of that annotation.
 pub fn node_public_ip_key(prefix: &Prefix, family: Family) -> String {
     prefix.key(names(family).node_public_ip)
+}
+
+/// The address that the user has a Node announce in place of its own, after the whole name of that annotation.
+pub fn overwrite(node: &Node, prefix: &Prefix, family: Family) -> Option<(String, IpAddr)> {
+    let name = names(family).overwrite;
+    Some((prefix.key(name), prefix.address(node, name, family).ok()??))
 }
 
 /// What is wrong with the annotations that the user has written. These count as absent.

@@ -1,6 +1,6 @@
-//! Decides what this host's own Node needs: a podCIDR, annotations, or a new start of the daemon.
+//! Decides what this host's own Node needs: a podCIDR, annotations, or a new start of the daemon. And which of its routes lead to no Node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
@@ -9,6 +9,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::{Node, Prefix, annotations};
 use crate::types::{Family, Subnet, Vni};
+use crate::underlay::networks::{Reached, ReachedBy};
 use crate::wire::lease::{LeaseName, LeaseValue};
 
 /// Why this host has no subnet.
@@ -126,6 +127,41 @@ impl OwnNode {
         let patch: BTreeMap<_, _> = differing.map(|(key, value)| (key, Some(value))).collect();
         if patch.is_empty() { Need::Nothing } else { Need::Patch(patch) }
     }
+}
+
+/// What is wrong with the annotation `key`, whose `address` lies in the network of this host's `interface`.
+pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
+    format!(
+        "the Node's annotation {key}: {address} is no address of this host, and lies in the network of its interface {interface}, so what \
+         other Nodes send there does not arrive; write an address that this host has, or remove the annotation"
+    )
+}
+
+/// The routes, with their gateways, that flanneld has left to deleted Nodes. `reached` is without overlayd's own routes.
+///
+/// Nothing marks a route as flanneld's. So one counts only beside such a route to a Node that exists, which shows that flanneld ran last and
+/// what its routes look like, and only if its gateway is no router to anything else.
+pub fn left_by_flanneld(
+    reached: &[Reached],
+    network: Subnet,
+    pod_cidrs: &BTreeSet<Subnet>,
+) -> BTreeSet<(Subnet, IpAddr)> {
+    let routes = reached.iter().filter_map(|it| match it.by {
+        ReachedBy::Route(Some(gateway)) => Some((it.network, gateway, it.interface.as_str())),
+        _ => None,
+    });
+    let (inside, outside): (Vec<_>, Vec<_>) = routes.partition(|(to, ..)| network.contains_subnet(*to));
+    let (to_nodes, others): (Vec<_>, Vec<_>) =
+        inside.into_iter().partition(|(to, ..)| pod_cidrs.contains(to));
+    let forms: BTreeSet<_> = to_nodes.iter().map(|(to, _, interface)| (to.len(), *interface)).collect();
+    let routers: BTreeSet<IpAddr> = outside.iter().map(|(_, gateway, _)| *gateway).collect();
+    others
+        .into_iter()
+        .filter(|(to, gateway, interface)| {
+            forms.contains(&(to.len(), *interface)) && !routers.contains(gateway)
+        })
+        .map(|(to, gateway, _)| (to, gateway))
+        .collect()
 }
 
 /// The patch that tells the scheduler that pods have a network on a Node, in flanneld's words. `now_s` is in seconds since 1970.

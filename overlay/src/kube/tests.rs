@@ -5,11 +5,12 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::access::Credential;
-use super::own_node::{Announced, Need, NoSubnet, OwnNode, network_available};
+use super::own_node::{Announced, Need, NoSubnet, OwnNode, left_by_flanneld, network_available};
 use super::table::NodeTable;
 use super::*;
 use crate::lease::events::LeaseEvent;
 use crate::types::{Family, Vni};
+use crate::underlay::networks::{Reached, ReachedBy};
 use crate::wire::lease::{Ipv6Half, LeaseName, LeaseValue};
 
 const IPV4: Families = Families { ipv4: true, ipv6: false };
@@ -266,4 +267,25 @@ proptest! {
             prop_assert_eq!(known.values().cloned().collect::<Vec<_>>(), table.listing().leases);
         }
     }
+}
+
+#[test]
+fn a_route_to_no_node_is_flannelds_only_if_it_is_like_one_to_a_node() {
+    let route = |to: &str, host: u8, interface: &str| Reached {
+        network: to.parse().unwrap(),
+        interface: interface.to_owned(),
+        by: ReachedBy::Route(Some([10, 0, 0, host].into())),
+    };
+    let routes = [
+        route("10.244.1.0/24", 11, "eth0"),
+        route("10.244.2.0/24", 12, "eth0"),
+        route("0.0.0.0/0", 1, "eth0"),
+        route("10.244.3.0/24", 1, "eth0"),
+        route("10.244.4.0/24", 14, "vpn0"),
+        route("10.244.128.0/17", 15, "eth0"),
+    ];
+    let pod_cidrs = ["10.244.1.0/24".parse().unwrap()].into();
+    let left = |routes: &[Reached]| left_by_flanneld(routes, "10.244.0.0/16".parse().unwrap(), &pod_cidrs);
+    assert_eq!(Vec::from_iter(left(&routes)), [(routes[1].network, std::net::IpAddr::from([10, 0, 0, 12]))]);
+    assert!(left(&routes[1..]).is_empty());
 }

@@ -17,6 +17,12 @@ fn write(path: &str, value: &str) -> io::Result<()> {
     }
 }
 
+/// Whether `/proc/sys` is mounted as in a container.
+pub fn is_read_only() -> bool {
+    let opened = fs::OpenOptions::new().write(true).open("/proc/sys/net/ipv4/ip_forward");
+    opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem)
+}
+
 /// The parameter that lets the kernel forward packets of this family.
 pub fn forwarding(family: Family) -> &'static str {
     match family {

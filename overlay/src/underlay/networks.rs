@@ -216,11 +216,11 @@ impl HostNetworks {
         &self.covering
     }
 
-    /// Says what the overlay `network` overlaps outside `own`, this host's subnet. In Kubernetes nothing is leased, and the network
-    /// config alone cannot move the pods.
-    pub fn overlaps(&self, network: Subnet, own: Subnet, is_kubernetes: bool) -> Vec<String> {
+    /// Says what the overlay `network` overlaps outside `own`, this host's subnet. Where subnets `are_assigned`, as in Kubernetes, the
+    /// network config alone cannot move the pods.
+    pub fn overlaps(&self, network: Subnet, own: Subnet, are_assigned: bool) -> Vec<String> {
         const NAMED: usize = 3;
-        let (effect, cure) = if is_kubernetes {
+        let (effect, cure) = if are_assigned {
             (
                 "pods may get these addresses too. If flanneld has left that route to a deleted Node, remove it with `ip route del`",
                 "Otherwise give the cluster a pod network that no host uses",
@@ -228,7 +228,7 @@ impl HostNetworks {
         } else {
             ("no subnets are leased there", "Write a Network that no host uses to the network config")
         };
-        let covered = if is_kubernetes { "Give the cluster a pod network that no host uses" } else { cure };
+        let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { cure };
         let inside = self.covering.iter().map(|covering| {
             format!(
                 "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \

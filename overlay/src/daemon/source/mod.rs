@@ -21,7 +21,7 @@ use crate::lease::{Held, KeeperSettings};
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
 use crate::registry::{Keys, Update};
-use crate::types::{Family, Subnet, VtepMac};
+use crate::types::{Family, Mtu, Subnet, VtepMac};
 use crate::wire::lease::LeaseName;
 
 /// The source that the flags name. Asks nobody yet.
@@ -80,6 +80,16 @@ pub(super) trait Leases: Send + Sync {
 
     /// The shortest prefix that a host's subnet can have in `network`.
     fn shortest_prefix(&self, network: Subnet) -> u8;
+
+    /// Whether somebody else chooses the hosts' subnets, so that the network config cannot move them.
+    fn are_assigned(&self) -> bool {
+        false
+    }
+
+    /// The MTU for containers, from those of this host's devices: the `first` family's, and that of IPv6 beside it.
+    fn containers_mtu(&self, first: Mtu, ipv6: Option<Mtu>) -> Mtu {
+        ipv6.map_or(first, |ipv6| ipv6.min(first))
+    }
 
     /// The hardware address that the other hosts have for this host's device, if a new device should get it again.
     fn former_mac(&self, _family: Family) -> Option<VtepMac> {

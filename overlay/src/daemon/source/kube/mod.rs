@@ -5,9 +5,11 @@
 //! | this | the start: finds the own Node, waits for its podCIDR, announces it |
 //! | `peers` | follows all Nodes |
 //! | `own` | keeps the own Node's annotations and condition |
+//! | `host` | compares what the Nodes say with this host's addresses and routes |
 //! | `retry` | pauses between tries |
 //! | `kept` | what must outlive a reboot |
 
+mod host;
 mod kept;
 mod own;
 mod peers;
@@ -26,12 +28,12 @@ use self::own::{NodeUpkeep, Status};
 use self::peers::Listed;
 use self::retry::Retry;
 use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
-use crate::config::{Config, KubeOptions, NodeName};
+use crate::config::{Config, InterfaceChoice, KubeOptions, NodeName};
 use crate::daemon::twin::Claim;
 use crate::daemon::{DaemonError, saved_subnet};
 use crate::exchange::Exchange;
 use crate::exchange::kube::Mailbox;
-use crate::kube::own_node::{Announced, Need, OwnNode};
+use crate::kube::own_node::{Announced, Need, OwnNode, foreign_address};
 use crate::kube::{self, Access, ApiError, Client, Families, Node, annotations};
 use crate::lease::KeeperSettings;
 use crate::net::netlink::Netlink;
@@ -40,9 +42,9 @@ use crate::netconf::NetworkConfig;
 use crate::registry::{Keys, Update};
 use crate::system::mutex::lock;
 use crate::telemetry::repeated_warning::log_only;
-use crate::types::{Family, HostId, Subnet, Vni, VtepMac};
+use crate::types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
 use crate::wire::config_keys::unknown_keys;
-use crate::wire::lease::{Lease, LeaseName};
+use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
 /// How long the API server may take to say which address this host is to use, before the start goes on with that of the last time.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -91,6 +93,37 @@ impl Kubernetes {
         let (network, ipv6) = (self.network.network, self.network.ipv6.map(|(network, _)| network));
         Ok((OwnNode { name, prefix: self.options.prefix.clone(), network, ipv6 }, node))
     }
+
+    /// Waits until the API server answers, and the Node has no `node-public-ip` that the other Nodes would send to in vain. Until then they
+    /// keep the address that was announced last.
+    async fn usable_node(
+        &self,
+        config: &Config,
+        netlink: &Netlink,
+    ) -> Result<(OwnNode, Option<Node>), DaemonError> {
+        let mut retry = Retry::default();
+        'ask: loop {
+            let (own, node) = match self.own_node().await {
+                Ok(found) => found,
+                Err(error) => {
+                    retry.after("this host's Node cannot be read", &error).await;
+                    continue;
+                }
+            };
+            let Some(node) = node else { return Ok((own, None)) };
+            let used = *lock(&self.public_ips);
+            follow_public_ips(config, &own, &node, used)?;
+            for family in Families::of(&self.network).each() {
+                let Some(address) = annotations::node_public_ip(&node, &own.prefix, family) else { continue };
+                if let Some(interface) = host::lan_of_foreign(netlink, &config.interface, address).await {
+                    let key = annotations::node_public_ip_key(&own.prefix, family);
+                    retry.soon(&foreign_address(&key, address, &interface)).await;
+                    continue 'ask;
+                }
+            }
+            return Ok((own, Some(node)));
+        }
+    }
 }
 
 impl LeaseSource for Kubernetes {
@@ -120,23 +153,19 @@ impl LeaseSource for Kubernetes {
     fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>> {
         Box::pin(async move {
             info!("taking subnets from the Nodes of Kubernetes at {}", self.client.server());
-            let mut retry = Retry::default();
-            let (own, node) = loop {
-                match self.own_node().await {
-                    Ok(found) => break found,
-                    Err(error) => retry.after("this host's Node cannot be read", &error).await,
-                }
-            };
+            let netlink = Netlink::open()?;
+            let (own, node) = self.usable_node(config, &netlink).await?;
             warn_of_unfiltered_bridges(self.network.network.family());
             kept::save_network(config, &self.network_text);
-            let is_encrypted = self.network.backend.is_encrypted();
-            if is_encrypted {
+            if self.network.backend.is_encrypted() {
                 kept::restore_key(config);
             }
             let mac = |family| annotations::former_mac(node.as_ref()?, &own.prefix, family);
             let former_macs = Family::ALL.map(mac);
             let cluster = Cluster {
                 client: self.client.clone(),
+                netlink,
+                interface: config.interface.clone(),
                 own,
                 families: Families::of(&self.network),
                 sets_condition: self.options.sets_condition,
@@ -146,8 +175,7 @@ impl LeaseSource for Kubernetes {
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
-                vni: self.network.backend.vni(),
-                is_encrypted,
+                network: self.network.clone(),
                 public_ips: *lock(&self.public_ips),
                 former_macs,
                 listed: Mutex::default(),
@@ -156,6 +184,21 @@ impl LeaseSource for Kubernetes {
             Ok((Box::new(nodes) as Box<dyn Leases>, self.network.clone()))
         })
     }
+}
+
+/// Has the daemon start anew if `node` has another `node-public-ip` than this start has `used`.
+fn follow_public_ips(
+    config: &Config,
+    own: &OwnNode,
+    node: &Node,
+    used: PublicIps,
+) -> Result<(), DaemonError> {
+    let public_ips = own.public_ips(node);
+    if public_ips == used {
+        return Ok(());
+    }
+    kept::save_public_ips(config, public_ips);
+    Err(DaemonError::Reassigned(format!("the Node {} has another node-public-ip now", node.name)))
 }
 
 /// flanneld exits on this.
@@ -172,6 +215,9 @@ fn warn_of_unfiltered_bridges(family: Family) {
 /// What the tasks of a running daemon share.
 struct Cluster {
     client: Client,
+    netlink: Netlink,
+    /// What the flags say of the external interface.
+    interface: InterfaceChoice,
     own: OwnNode,
     families: Families,
     /// `-set-node-network-unavailable`.
@@ -186,8 +232,7 @@ struct Cluster {
 /// The leases of all Nodes.
 struct Nodes {
     cluster: Arc<Cluster>,
-    vni: Vni,
-    is_encrypted: bool,
+    network: NetworkConfig,
     /// What this start has put in place of the flags.
     public_ips: PublicIps,
     former_macs: [Option<VtepMac>; 2],
@@ -263,6 +308,19 @@ impl Leases for Nodes {
         network.len()
     }
 
+    fn are_assigned(&self) -> bool {
+        true
+    }
+
+    /// flanneld's, which leaves no room for VXLAN's longer headers with IPv6. Pods outlive a switch between the daemons, and a bridge
+    /// drops what is too long for its smallest port without a word. What is too long for the tunnel is answered with Packet Too Big.
+    fn containers_mtu(&self, first: Mtu, _: Option<Mtu>) -> Mtu {
+        if self.network.backend.lease_type() != VXLAN || self.cluster.families.ipv4 {
+            return first;
+        }
+        Mtu::try_from(u64::from(first.get()) + u64::from(IPV6_MORE_BYTES)).unwrap_or(first)
+    }
+
     fn former_mac(&self, family: Family) -> Option<VtepMac> {
         self.former_macs[usize::from(family == Family::V6)]
     }
@@ -270,20 +328,18 @@ impl Leases for Nodes {
     fn settle<'a>(
         &'a self,
         config: &'a Config,
-        _: &'a Netlink,
+        netlink: &'a Netlink,
         claim: Claim,
     ) -> BoxFuture<'a, Result<bool, DaemonError>> {
         Box::pin(async move {
             let (node, name) = self.assigned(config, claim.previous).await?;
-            let public_ips = self.cluster.own.public_ips(&node);
-            if public_ips != self.public_ips {
-                kept::save_public_ips(config, public_ips);
-                return Err(DaemonError::Reassigned(format!(
-                    "the Node {} has another node-public-ip now",
-                    node.name
-                )));
-            }
+            follow_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
             let listed = self.cluster.list(&mut Retry::default()).await;
+            if matches!(self.network.backend.routing(), Routing::OneLan | Routing::DirectInLan) {
+                for network in self.network.networks() {
+                    host::remove_dead_routes(netlink, network, &listed.pod_cidrs).await;
+                }
+            }
             let id = claim.id.or(self.former_mac(claim.network.family()).map(HostId::Vtep));
             let is_original = |(_, lease): &(&str, &Lease)| {
                 id.is_some_and(|id| lease.value.host_id() == Ok(id))
@@ -315,13 +371,13 @@ impl Leases for Nodes {
                     return Err(DaemonError::PodCidrInUse { own, reached: reached.clone() });
                 }
             }
-            if self.is_encrypted {
+            if self.network.backend.is_encrypted() {
                 kept::save_key(config);
             }
             let announced = Announced {
                 name: name.clone(),
                 value: settings.value,
-                vni: self.vni,
+                vni: self.network.backend.vni(),
                 public_ips: self.public_ips,
             };
             let node = self.announce(&announced).await?;

@@ -4,7 +4,9 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
+use std::collections::BTreeSet;
 use std::future::pending;
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
@@ -12,10 +14,11 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Cluster;
+use super::host::lan_of_foreign;
 use super::retry::Retry;
 use crate::daemon::DaemonError;
 use crate::daemon::source::Upkeep;
-use crate::kube::own_node::{Announced, Need, network_available};
+use crate::kube::own_node::{Announced, Need, foreign_address, network_available};
 use crate::kube::{ApiError, Node, annotations};
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, Loss};
@@ -35,6 +38,14 @@ pub(super) struct Status {
     restart: Option<String>,
 }
 
+/// What is wrong with the user's annotations.
+#[derive(Default)]
+struct Mistakes {
+    standing: Troubles,
+    /// The addresses in which nothing was found wrong, so that a Node's status update costs no netlink request.
+    sound: BTreeSet<IpAddr>,
+}
+
 impl Cluster {
     /// Reads the Node, and writes what it lacks. Returns what it needed, and how it is now.
     pub(super) async fn repair(&self, announced: &Announced) -> Result<(Need, Option<Node>), ApiError> {
@@ -49,7 +60,7 @@ impl Cluster {
     pub(super) async fn keep(&self, announced: &Announced) {
         let mut reported = self.node.subscribe();
         let (mut retry, mut missing, mut mistakes) =
-            (Retry::default(), RepeatedWarning::default(), Troubles::default());
+            (Retry::default(), RepeatedWarning::default(), Mistakes::default());
         // The uid of the Node that has got the condition.
         let mut marked = None;
         loop {
@@ -95,7 +106,7 @@ impl Cluster {
         node: Option<Node>,
         announced: &Announced,
         marked: &mut Option<String>,
-        mistakes: &mut Troubles,
+        mistakes: &mut Mistakes,
     ) -> Result<Need, ApiError> {
         let (need, node) = match self.own.need(node.as_ref(), announced) {
             Need::Nothing => (Need::Nothing, node),
@@ -105,9 +116,20 @@ impl Cluster {
         let Some(node) = node.filter(|_| matches!(need, Need::Nothing | Need::Patch(_))) else {
             return Ok(need);
         };
-        let wrong = annotations::mistakes(&node, &self.own.prefix);
-        mistakes
-            .set(wrong.iter().map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)));
+        let ignored = annotations::mistakes(&node, &self.own.prefix).into_iter();
+        let mut wrong: Vec<String> =
+            ignored.map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)).collect();
+        for family in self.families.each() {
+            let overwrite = annotations::overwrite(&node, &self.own.prefix, family);
+            let Some((key, address)) = overwrite.filter(|(_, it)| !mistakes.sound.contains(it)) else {
+                continue;
+            };
+            match lan_of_foreign(&self.netlink, &self.interface, address).await {
+                Some(interface) => wrong.push(foreign_address(&key, address, &interface)),
+                None => drop(mistakes.sound.insert(address)),
+            }
+        }
+        mistakes.standing.set(wrong);
         if self.sets_condition && marked.as_ref() != Some(&node.uid) {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             self.client.patch_node(&node.name, &network_available(now.as_secs())).await?;

@@ -10,6 +10,7 @@
 //!
 //! The routes stay as they are until a list is complete.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ use crate::kube::{ApiError, Node, NodeEvent, NodeWatch};
 use crate::registry::Update;
 use crate::telemetry::repeated_warning::log_info;
 use crate::telemetry::vitals;
+use crate::types::Subnet;
 
 /// How long a watch may bring nothing. Bookmarks come about once a minute.
 const SILENCE: Duration = Duration::from_secs(150);
@@ -34,6 +36,8 @@ const SPACING: Duration = Duration::from_secs(1);
 /// All Nodes, as of a version.
 pub(super) struct Listed {
     pub(super) table: NodeTable,
+    /// Those of all Nodes, also of the ones without a lease.
+    pub(super) pod_cidrs: BTreeSet<Subnet>,
     version: String,
     own: Option<Node>,
 }
@@ -44,7 +48,9 @@ impl Cluster {
         loop {
             let (mut table, mut own) =
                 (NodeTable::new(&self.own.name, &self.own.prefix, self.families), None);
+            let mut pod_cidrs = BTreeSet::new();
             let each = |node: Node| {
+                pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
                 table.insert(&node);
                 self.mailbox.look_at(&node.annotations);
                 if node.name == self.own.name {
@@ -52,7 +58,7 @@ impl Cluster {
                 }
             };
             match self.client.list_nodes(each).await {
-                Ok(version) => return Listed { table, version, own },
+                Ok(version) => return Listed { table, pod_cidrs, version, own },
                 Err(error) => self.fail(retry, "the Nodes cannot be listed", &error).await,
             }
         }
