@@ -125,6 +125,7 @@ async fn problems(cluster: &Cluster) -> Vec<String> {
         problems.push("no Node has joined yet".to_owned());
     }
     problems.extend(lines(cluster.members.outside.clone()));
+    problems.extend(lines(cluster.members.misaddressed.clone()));
     let not_ready = cluster.nodes.iter().filter_map(|listed| {
         Some((listed.node.name.clone(), format!("not ready: {}", quoted(listed.not_ready.as_ref()?))))
     });

@@ -66,6 +66,8 @@ pub(crate) enum KubeError {
         NAMESPACES.join(" or ")
     )]
     NoConfig,
+    #[error("{0}, or name overlayd's network config with --net-config-path")]
+    ConfigRefused(ApiError),
     #[error("the network config net-conf.json is invalid: {0}")]
     Config(String),
 }
@@ -74,7 +76,9 @@ impl KubeError {
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Access(_) | Self::File { .. } => Exit::Usage,
-            Self::Api(_) | Self::Slow { .. } | Self::NoConfig | Self::Config(_) => Exit::Failure,
+            Self::Api(_) | Self::Slow { .. } | Self::NoConfig | Self::ConfigRefused(_) | Self::Config(_) => {
+                Exit::Failure
+            }
         }
     }
 }
@@ -125,6 +129,9 @@ impl Api {
                         .ok_or(KubeError::NoConfig);
                 }
                 Err(KubeError::Api(error)) if error.code() == Some(404) => {}
+                Err(KubeError::Api(error)) if error.code() == Some(403) => {
+                    return Err(KubeError::ConfigRefused(error));
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -1,12 +1,12 @@
 //! Says which Nodes are in the overlay network, and why the others are not. Pure.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay::{
     kube::{Families, Node, Prefix, annotations},
     lease::peers::Judgement,
     netconf::NetworkConfig,
-    types::Subnet,
+    types::{Family, Subnet},
     wire::lease::Lease,
 };
 use serde::Deserialize as _;
@@ -43,6 +43,10 @@ pub(crate) struct Members {
     pub(crate) names: HostNames,
     /// The names of the other Nodes, each with the reason and what to do.
     pub(crate) outside: BTreeMap<String, String>,
+    /// The names of Nodes that do not announce their `node-public-ip`, each with what that means.
+    pub(crate) misaddressed: Vec<(String, String)>,
+    /// The addresses that Nodes announce in place of their own, each with the name of the annotation.
+    pub(crate) overwrites: BTreeMap<IpAddr, String>,
 }
 
 impl Members {
@@ -55,6 +59,7 @@ impl Members {
             match members.lease(node, config, prefix) {
                 Ok(lease) => {
                     members.names.insert(lease.subnet, node.name.clone());
+                    members.note_addresses(node, &lease, prefix);
                     members.leases.push(lease);
                 }
                 Err(why) => drop(members.outside.insert(node.name.clone(), why)),
@@ -73,6 +78,26 @@ impl Members {
         }
         members.leases.retain(|lease| members.names.contains_key(&lease.subnet));
         members
+    }
+
+    /// Notes what the user's annotations have to do with the addresses of a Node's `lease`.
+    fn note_addresses(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
+        let ipv6 = lease.value.ipv6.as_ref().and_then(|half| half.public_ip);
+        for announced in [lease.value.public_ip].into_iter().chain(ipv6) {
+            let family = Family::of(announced);
+            if let Some((key, address)) = annotations::overwrite(node, prefix, family) {
+                self.overwrites.insert(address, key);
+            } else if let Some(wanted) =
+                annotations::node_public_ip(node, prefix, family).filter(|it| *it != announced)
+            {
+                let key = annotations::node_public_ip_key(prefix, family);
+                let why = format!(
+                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits while that is no address of the host, and \
+                     flanneld reads it only at its start: correct or remove the annotation"
+                );
+                self.misaddressed.push((node.name.clone(), why));
+            }
+        }
     }
 
     fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, String> {

@@ -1,11 +1,18 @@
 //! `cli ping-mesh --kubeconfig`: the mesh of a Kubernetes cluster's Nodes.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use overlay::mesh::ProbeRequest;
 
 use super::{
-    MeshError, PingMeshArgs, Reports, ask::parse_report, config::StoredConfig, cure::Needs, matrix::Mesh,
+    MeshError, PingMeshArgs, Reports,
+    ask::parse_report,
+    config::StoredConfig,
+    cure::Needs,
+    matrix::{Mesh, MeshNode, PathResult},
 };
 use crate::{
     connect,
@@ -18,7 +25,7 @@ const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kub
 /// Has the Nodes probe each other, and returns what they found.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh, MeshError> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
-    let Members { leases, names, outside } = &cluster.members;
+    let Members { leases, names, outside, overwrites, .. } = &cluster.members;
     if leases.len() < 2 {
         return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
     }
@@ -34,8 +41,29 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     if let Some(config) = StoredConfig::in_file(&cluster.config_text) {
         mesh.add_cures(&config);
     }
+    let families = [Some(&mesh), mesh.ipv6.as_deref()].into_iter().flatten();
+    let doubts: Vec<String> = families.flat_map(|mesh| doubted(mesh, overwrites)).collect();
+    mesh.cures.extend(doubts);
     if mesh.problems().iter().any(|problem| problem.contains("restart overlayd")) {
         mesh.cures.push(RESTART.to_owned());
     }
     Ok(mesh)
+}
+
+/// A line for each Node that no probe reaches at one of the `overwrites`. Probes cannot tell a wrong address from a closed port.
+fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<String> {
+    let line = |node: &MeshNode| {
+        let (name, address) = (&node.name, node.public_ip);
+        let key = overwrites.get(&address)?;
+        let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
+        let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
+            && !paths().any(|path| matches!(path, PathResult::Reached { .. } | PathResult::Cut { .. }));
+        is_lost.then(|| {
+            format!(
+                "no probe reaches {name} at {address}, which its annotation {key} gives: check first that a router translates that address to \
+                 this Node, and otherwise correct or remove the annotation"
+            )
+        })
+    };
+    mesh.nodes.iter().filter_map(line).collect()
 }
