@@ -1,6 +1,6 @@
 //! Reads the answers of Docker's Engine API, which podman has too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::Deserialize;
@@ -61,6 +61,32 @@ pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
     }
     let listed: Option<Vec<Listed>> = parse(json, "a list of containers")?;
     Ok(listed.into_iter().flatten().map(|listed| listed.id).collect())
+}
+
+/// The Compose services that the containers in the answer to `GET /containers/json` belong to or depend on.
+///
+/// # Errors
+/// When it is another answer.
+pub fn listed_services(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
+    let listed: Option<Vec<Config>> = parse(json, "a list of containers")?;
+    Ok(listed.into_iter().flatten().filter_map(|it| it.labels).flat_map(|labels| services(&labels)).collect())
+}
+
+/// The same for the container that was made, given a line of the answer to `GET /events`. Compose makes all containers of a project before
+/// it starts the first.
+pub fn created_services(line: &[u8]) -> Vec<Name> {
+    let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
+    let is_creation = event["Type"] == "container" && event["Action"] == "create";
+    let labels = is_creation.then(|| BTreeMap::<String, String>::deserialize(&event["Actor"]["Attributes"]));
+    labels.and_then(Result::ok).map(|labels| services(&labels)).unwrap_or_default()
+}
+
+fn services(labels: &BTreeMap<String, String>) -> Vec<Name> {
+    let Some(Compose { project, service, .. }) = compose(labels) else { return Vec::new() };
+    // As `db:service_started:false,cache:service_healthy:false`.
+    let needs = labels.get("com.docker.compose.depends_on").into_iter().flat_map(|list| list.split(','));
+    let all = needs.filter_map(|need| need.split(':').next()).chain([service.as_str()]);
+    all.filter_map(|service| format!("{service}.{project}").parse().ok()).collect()
 }
 
 /// The container whose names or addresses may have changed, given a line of the answer to `GET /events`.

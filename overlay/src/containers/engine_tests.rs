@@ -55,6 +55,21 @@ fn all_runtimes_tell_the_same_of_the_same_containers() {
 }
 
 #[test]
+fn services_are_known_before_they_run() {
+    let labels = json!({
+        "com.docker.compose.project": "shop", "com.docker.compose.service": "web", "com.docker.compose.container-number": "1",
+        "com.docker.compose.depends_on": "db:service_started:false,a b:x,",
+    });
+    let wanted = ["db.shop", "web.shop"].map(|name| name.parse::<Name>().unwrap());
+    let listing = json!([{"Labels": labels}, {"Labels": null}]).to_string();
+    assert_eq!(listed_services(listing.as_bytes()).unwrap(), wanted.clone().into());
+    let event =
+        |action| json!({"Type": "container", "Action": action, "Actor": {"Attributes": labels}}).to_string();
+    assert_eq!(created_services(event("create").as_bytes()), wanted);
+    assert!(created_services(event("destroy").as_bytes()).is_empty());
+}
+
+#[test]
 fn events_lead_to_the_container_and_never_to_its_network() {
     for recorded in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5] {
         let containers = listed(answers(recorded, "list")[0]).unwrap();

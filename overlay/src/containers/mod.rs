@@ -11,7 +11,7 @@ pub mod file;
 mod tests;
 mod text;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -30,6 +30,8 @@ pub const MOST_NETWORKS: usize = 16;
 pub const MOST_ADDRESSES: usize = 4;
 /// Aliases of one container in one network.
 pub const MOST_ALIASES: usize = 32;
+/// Services in the list of one host.
+pub const MOST_SERVICES: usize = 500;
 /// The size of a list as text.
 pub const MOST_BYTES: usize = 4 << 20;
 
@@ -43,6 +45,10 @@ pub struct List {
     /// How many containers are not in the list because of its limits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: usize,
+    /// The Compose services, as `db.shop`, that have a container here or that one depends on, whether they run or not. Their projects
+    /// mean them by `db`, and never another container.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub services: BTreeSet<Name>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -141,7 +147,17 @@ impl List {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
             room.checked_sub(size).inspect(|left| room = *left).is_some()
         });
-        Self { left_out: all - containers.len(), containers, unreachable }
+        Self { left_out: all - containers.len(), containers, unreachable, services: BTreeSet::new() }
+    }
+
+    /// The list with as many of these services as its limits allow.
+    #[must_use]
+    pub fn with_services(mut self, services: impl IntoIterator<Item = Name>) -> Self {
+        self.services = services.into_iter().take(MOST_SERVICES).collect();
+        if self.to_json().len() > MOST_BYTES {
+            self.services.clear();
+        }
+        self
     }
 
     /// Reads what [`List::to_json`] has written.
@@ -153,6 +169,7 @@ impl List {
         let list: Self = serde_json::from_slice(json)
             .map_err(|error| InvalidList::Malformed { line: error.line(), column: error.column() })?;
         at_most(list.containers.len(), MOST_CONTAINERS, "containers")?;
+        at_most(list.services.len(), MOST_SERVICES, "services")?;
         list.containers.iter().try_for_each(Container::check_limits)?;
         Ok(list)
     }

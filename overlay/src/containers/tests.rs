@@ -1,3 +1,4 @@
+//! Containers' names, the limits of a list, and its file.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::time::Duration;

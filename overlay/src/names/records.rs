@@ -2,17 +2,17 @@
 //!
 //! | key below `PREFIX/names/` | value |
 //! |---|---|
-//! | `LEASE` | the host's name, and how complete its list is |
+//! | `LEASE` | the host's name, how complete its list is, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
 //!
 //! `LEASE` is the name of the host's key below `PREFIX/subnets/`, so it says which addresses the host may publish.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::containers::{Container, List, Runtime, Text};
+use crate::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
@@ -53,6 +53,8 @@ struct HostRecord {
     unreachable: Vec<Runtime>,
     #[serde(default)]
     left_out: usize,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    services: BTreeSet<Name>,
 }
 
 /// What the store is to hold for the host with this lease.
@@ -65,6 +67,7 @@ pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Record
         has_list: list.is_some(),
         unreachable: list.map(|list| list.unreachable.clone()).unwrap_or_default(),
         left_out: list.map_or(0, |list| list.left_out),
+        services: list.map(|list| list.services.clone()).unwrap_or_default(),
     };
     let containers = list.iter().flat_map(|list| &list.containers);
     let containers = containers.map(|container| (format!("{lease}/{}", container.id), json(container)));
@@ -95,13 +98,19 @@ pub fn container(key: &str, value: &str) -> Option<(LeaseName, Container)> {
     is_valid.then_some((LeaseName::parse(lease)?, container))
 }
 
+/// The Compose services in a host's own record. None for any other record.
+pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
+    let host = LeaseName::parse(key).and_then(|_| serde_json::from_str::<HostRecord>(value).ok());
+    host.into_iter().flat_map(|host| host.services).take(MOST_SERVICES)
+}
+
 /// All hosts with their containers, in the order of their subnets. Records that fail a check are left out.
 pub fn hosts(records: &Records) -> Vec<HostContainers> {
     let mut hosts = BTreeMap::new();
     for (key, value) in records.iter().filter(|(key, _)| !key.contains('/')) {
         let (Some(lease), Ok(host)) = (LeaseName::parse(key), serde_json::from_str(value)) else { continue };
-        let HostRecord { hostname, has_list, unreachable, left_out } = host;
-        let list = has_list.then_some(List { containers: Vec::new(), unreachable, left_out });
+        let HostRecord { hostname, has_list, unreachable, left_out, services } = host;
+        let list = has_list.then_some(List { containers: Vec::new(), unreachable, left_out, services });
         let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };
         hosts.insert(lease, host);
     }

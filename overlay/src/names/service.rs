@@ -191,9 +191,11 @@ impl HostFiles {
             }
             if self.poll_list() || has_moved {
                 let list = self.list.borrow();
-                let containers =
-                    if let LocalList::Present(list) = &*list { &list.containers[..] } else { &[] };
-                self.server.table.send_modify(|table| table.set_local(&self.subnets, containers));
+                let list = if let LocalList::Present(list) = &*list { list } else { &List::default() };
+                self.server.table.send_modify(|table| {
+                    table.set_local(&self.subnets, &list.containers);
+                    table.set_services(list.services.clone());
+                });
             }
             let address = self.subnets.first().map(|subnet| SocketAddr::new(server_address(*subnet), PORT));
             if self.resolv_conf.has_changed() || has_moved {

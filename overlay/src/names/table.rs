@@ -28,9 +28,13 @@ pub struct Table {
     /// Their IDs by their addresses.
     ids: BTreeMap<IpAddr, Text>,
     local: Index,
+    /// The Compose services that this host knows of, whether they run or not.
+    local_services: BTreeSet<Name>,
     /// All that the store has, this host's too.
     records: Records,
     remote: Index,
+    /// Those of all hosts' records, each with how many have it.
+    remote_services: BTreeMap<Name, usize>,
     peers: BTreeSet<Subnet>,
     /// Whether the other hosts' records have been read.
     is_complete: bool,
@@ -141,6 +145,11 @@ impl Table {
         }
     }
 
+    /// Replaces this host's services.
+    pub fn set_services(&mut self, services: BTreeSet<Name>) {
+        self.local_services = services;
+    }
+
     /// Notes for the containers of its project that there was such a service.
     fn remember(&mut self, gone: &Compose) {
         let Some(service) = gone.service_name() else { return };
@@ -169,7 +178,13 @@ impl Table {
 
     pub fn apply(&mut self, (key, value): Change) {
         self.version += 1;
-        if let Some((_, old)) = self.records.remove(&key).and_then(|old| records::container(&key, &old)) {
+        let old = self.records.remove(&key);
+        for service in old.iter().flat_map(|old| records::services(&key, old)) {
+            if let Some(count @ 2..) = self.remote_services.remove(&service) {
+                self.remote_services.insert(service, count - 1);
+            }
+        }
+        if let Some((_, old)) = old.and_then(|old| records::container(&key, &old)) {
             self.remote.remove(&key, &old);
             if let Some(compose) = &old.compose {
                 self.remember(compose);
@@ -178,6 +193,9 @@ impl Table {
         let Some(value) = value else { return };
         if let Some((lease, container)) = records::container(&key, &value) {
             self.remote.add(&key, &container, &subnets(&lease));
+        }
+        for service in records::services(&key, &value) {
+            *self.remote_services.entry(service).or_default() += 1;
         }
         self.records.insert(key, value);
     }
@@ -215,16 +233,18 @@ impl Table {
     }
 
     /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
-    /// that service is down it means nothing, lest the client log in to another application's database.
+    /// that service does not run it means nothing, lest the client log in to another application's database.
     pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
         let client = self.client(client);
         let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
             return self.find(name);
         };
         let service = format!("{name}.{project}");
-        let was_service = client.is_some_and(|client| client.former_services.contains(service.as_str()));
+        let is_service = self.local_services.contains(service.as_str())
+            || self.remote_services.contains_key(service.as_str())
+            || client.is_some_and(|client| client.former_services.contains(service.as_str()));
         let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
-        if in_project.is_some() || was_service { in_project } else { self.find(name) }
+        if in_project.is_some() || is_service { in_project } else { self.find(name) }
     }
 
     /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
@@ -243,6 +263,8 @@ impl Table {
         let longer =
             [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
         longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
+            || self.local_services.range::<str, _>(range).next().is_some()
+            || self.remote_services.range::<str, _>(range).next().is_some()
     }
 
     /// The name of the container with this address.

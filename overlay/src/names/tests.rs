@@ -178,6 +178,25 @@ fn a_service_that_is_down_does_not_lead_to_a_stranger() {
 }
 
 #[test]
+fn a_service_that_has_never_run_does_not_lead_to_a_stranger() {
+    let stranger = published(3, vec![container("db", &["10.1.3.9"])]);
+    let mut table =
+        table(&[replica("shop", "web", 1, "10.1.1.2"), replica("blog", "web", 1, "10.1.1.3")], vec![]);
+    let list = List::default().with_services(["db.shop".parse().unwrap()]);
+    for (local, hosts) in [(true, &[][..]), (false, &[2, 3]), (false, &[2])] {
+        table.set_services(if local { list.services.clone() } else { BTreeSet::new() });
+        let mut all = stranger.clone();
+        all.extend(hosts.iter().flat_map(|host| records::of_host(&lease(*host), "web", Some(&list))));
+        table.set_records(&all);
+        assert_eq!(a(&table, "10.1.1.2", "db"), "forwarded: NameError");
+        assert_eq!(a(&table, "10.1.1.3", "db"), "10.1.3.9");
+        assert!(is_early(&query("db", TYPE::A), ip("10.1.1.9"), &table));
+    }
+    table.set_records(&stranger);
+    assert_eq!(a(&table, "10.1.1.2", "db"), "10.1.3.9");
+}
+
+#[test]
 fn containers_outside_the_overlay_get_only_the_zone() {
     let local = [container("private", &["172.18.0.2"]), container("both", &["172.18.0.3", "10.1.1.3"])];
     let table = table(&local, vec![(2, vec![container("db", &["10.1.2.2"])])]);

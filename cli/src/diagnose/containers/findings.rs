@@ -36,7 +36,12 @@ impl Findings {
             in_overlay,
             outside: entries.len() - in_overlay,
             problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
-            notes: [with_hosts(shadowed(&entries)), names_of_several_hosts(&entries), nameless].concat(),
+            notes: [
+                with_hosts(shadowed(&inventory.hosts, &entries)),
+                names_of_several_hosts(&entries),
+                nameless,
+            ]
+            .concat(),
         }
     }
 

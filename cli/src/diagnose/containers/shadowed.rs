@@ -1,7 +1,8 @@
 //! Finds short names that lead to another container than their users will expect. Pure.
 //!
 //! In the network `weft`, the DNS of Docker or podman answers before overlayd. It knows only its own host, and takes the name of a
-//! Compose service for that of the container, whichever project asks.
+//! Compose service for that of the container, whichever project asks. overlayd knows the asker's project, but its services only while
+//! a host that has them is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,9 @@ use crate::diagnose::health::section::several;
 type Neighbours<'a> = Vec<(&'a Entry<'a>, &'a Container)>;
 
 /// A line for each such name on each host.
-pub(super) fn shadowed<'a>(entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> {
-    let mut all = BTreeSet::new();
+pub(super) fn shadowed<'a>(hosts: &[Host], entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> {
+    let mut all: BTreeSet<Name> =
+        hosts.iter().filter_map(Host::list).flat_map(|list| list.services.clone()).collect();
     let mut networks: BTreeMap<_, Neighbours<'a>> = BTreeMap::new();
     for entry in entries {
         let Some(inside) = &entry.inside else { continue };
@@ -25,7 +27,44 @@ pub(super) fn shadowed<'a>(entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> 
             networks.entry((entry.host.subnet, inside.runtime)).or_default().push((entry, inside));
         }
     }
-    networks.values().flat_map(|neighbours| among(neighbours, &all)).collect()
+    networks
+        .values()
+        .flat_map(|neighbours| among(neighbours, &all))
+        .chain(while_away(entries, &all))
+        .collect()
+}
+
+/// The services that a project has only on other hosts, and whose short name a stranger has too.
+fn while_away<'a>(entries: &[Entry<'a>], all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
+    let mut words: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
+    let (mut askers, mut at_hand) = (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
+    for (host, inside) in entries.iter().filter_map(|entry| Some((entry.host, entry.inside.as_ref()?))) {
+        for name in inside.names().into_keys() {
+            at_hand.insert((host.subnet, name.clone()));
+            words.entry(name).or_default().insert(project(inside));
+        }
+        if let Some(project) = project(inside) {
+            askers.entry(project).or_default().insert(host.subnet, host);
+        }
+    }
+    let mut lines = Vec::new();
+    for own in all {
+        let Some((word, project)) = own.as_str().split_once('.') else { continue };
+        let is_stranger = |holder: &Option<Name>| holder.as_ref().is_none_or(|it| it.as_str() != project);
+        if !words.get(word).is_some_and(|holders| holders.iter().any(is_stranger)) {
+            continue;
+        }
+        for host in askers.get(project).into_iter().flat_map(BTreeMap::values) {
+            let is_listed = host.list().is_some_and(|list| list.services.contains(own));
+            if !is_listed && !at_hand.contains(&(host.subnet, own.clone())) {
+                let line = format!(
+                    "while the host of {own} is down, {word} can lead the project {project} to another container: write {own}"
+                );
+                lines.push((line, *host));
+            }
+        }
+    }
+    lines
 }
 
 fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {

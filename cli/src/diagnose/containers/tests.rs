@@ -1,3 +1,4 @@
+//! What `cli containers` prints for lists that hosts have published.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay::containers::Text;
@@ -134,6 +135,7 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
     let wanted = [
         "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name",
         "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service",
+        "web1: while the host of db.shop is down, db can lead the project shop to another container: write db.shop",
     ];
     assert_eq!(super::Findings::of(&inventory).notes, wanted);
 }

@@ -24,7 +24,7 @@ pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(Part)) -> Infallible
             say(format_args!("the CNI plugin's containers cannot be read: {error}"));
         }
         has_failed = read.is_err();
-        report(Part { containers: read.unwrap_or_default(), is_unreachable: has_failed });
+        report(Part { containers: read.unwrap_or_default(), is_unreachable: has_failed, ..Part::default() });
         for _ in 0..POLLS_BETWEEN_READS {
             sleep(POLL).await;
             if changed_at(data_dir) != read_at {

@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use overlay::containers::Runtime;
 use overlay::containers::engine::{self, ApiVersion, FullId, Running};
+use overlay::containers::{Name, Runtime};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Part;
@@ -22,6 +22,9 @@ use crate::common::output::say;
 
 /// `{"type":["container","network"]}`
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
+/// `{"label":["com.docker.compose.service"]}`, also those that do not run.
+const OF_COMPOSE: &str =
+    "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.service%22%5D%7D";
 const INSPECTED_AT_ONCE: usize = 4;
 /// Runtimes confirm a subscription a moment before it holds, so the containers are listed again soon.
 const SECOND_LISTING: Duration = Duration::from_secs(2);
@@ -31,7 +34,13 @@ const RETRY: Duration = Duration::from_millis(400);
 
 pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part)) -> Infallible {
     let api = Api::new(socket);
-    let mut follower = Follower { runtime, report, known: BTreeMap::new(), logged: String::new() };
+    let mut follower = Follower {
+        runtime,
+        report,
+        known: BTreeMap::new(),
+        services: BTreeSet::new(),
+        logged: String::new(),
+    };
     loop {
         let Err(error) = follower.session(&api).await;
         follower.log(format!("{runtime} at {}: {error}", socket.display()));
@@ -51,6 +60,8 @@ struct Follower<'a> {
     runtime: Runtime,
     report: &'a dyn Fn(Part),
     known: BTreeMap<FullId, Running>,
+    /// One whose containers were removed stays until the next listing.
+    services: BTreeSet<Name>,
     logged: String,
 }
 
@@ -81,6 +92,9 @@ impl Follower<'_> {
                 Some(line) = OptionFuture::from(events.as_mut().map(Lines::next)) => {
                     if let Ok(line) = line {
                         queue.changed.extend(engine::concerned(&line));
+                        for service in engine::created_services(&line) {
+                            has_changed |= self.services.insert(service);
+                        }
                     } else {
                         // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
                         (events, pause) = (None, SECOND_LISTING);
@@ -96,14 +110,15 @@ impl Follower<'_> {
                         events = Some(api.lines(&subscription).await?);
                     }
                     queue.listed = self.list(api, version).await?;
-                    (listed_at, is_complete) = (Instant::now(), true);
+                    (listed_at, is_complete, has_changed) = (Instant::now(), true, true);
                 }
             }
         }
     }
 
-    /// The containers that run, and those that ran.
-    async fn list(&self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
+    /// The containers that run, and those that ran. Also reads the services anew.
+    async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
+        self.services = engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?;
         let listed = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
         Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
     }
@@ -127,7 +142,7 @@ impl Follower<'_> {
 
     fn report(&self, is_unreachable: bool) {
         let containers = self.known.values().map(|running| running.container.clone()).collect();
-        (self.report)(Part { containers, is_unreachable });
+        (self.report)(Part { containers, services: self.services.clone(), is_unreachable });
     }
 
     /// Logs a state unless it is the last one logged.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use overlay::containers::file::{DEFAULT_PATH, Writer};
-use overlay::containers::{Container, List, Runtime};
+use overlay::containers::{Container, List, Name, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -59,6 +59,7 @@ pub(crate) struct WatchContainersArgs {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Part {
     containers: Vec<Container>,
+    services: BTreeSet<Name>,
     is_unreachable: bool,
 }
 
@@ -125,6 +126,7 @@ fn merge(parts: &Parts) -> List {
         .zip(parts)
         .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
     List::new(containers, silent.map(|(runtime, _)| runtime).collect())
+        .with_services(parts.iter().flatten().flat_map(|part| part.services.iter().cloned()))
 }
 
 #[cfg(test)]
@@ -143,7 +145,7 @@ mod tests {
             health: Health::Unchecked,
             networks: vec![],
         };
-        let part = |runtime| Some(Part { containers: vec![container(runtime)], is_unreachable: false });
+        let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });
         let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
         assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));
     }
