@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::info;
@@ -111,11 +111,13 @@ impl Listener {
     }
 
     fn serve(&mut self, socket: Socket, server: &Arc<Server>) -> io::Result<()> {
-        socket.set_nonblocking(true)?;
         let server = Arc::clone(server);
         match self.transport {
-            Transport::Udp => self.task.spawn(server.serve_udp(UdpSocket::from_std(socket.into())?)),
-            Transport::Tcp => self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?)),
+            Transport::Udp => self.task.spawn(server.serve_udp(socket)?),
+            Transport::Tcp => {
+                socket.set_nonblocking(true)?;
+                self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?))
+            }
         };
         Ok(())
     }

@@ -66,16 +66,20 @@ impl Query {
         let mut known = bytes.to_vec();
         known[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
         let packet = Packet::parse(&known).map_err(|_| refusal(RCODE::FormatError))?;
-        let asked = packet.questions.first().ok_or_else(|| refusal(RCODE::FormatError))?.qname.clone();
+        let asked = &packet.questions.first().ok_or_else(|| refusal(RCODE::FormatError))?.qname;
         let plain = |byte: &u8| {
             if byte.is_ascii_graphic() && *byte != b'.' { char::from(byte.to_ascii_lowercase()) } else { '?' }
         };
-        let labels: Vec<String> = asked.as_bytes().map(|label| label.iter().map(plain).collect()).collect();
+        let mut name = String::with_capacity(question_end);
+        for label in asked.as_bytes() {
+            name.extend(label.iter().map(plain).chain(['.']));
+        }
+        name.pop();
         let query = Self {
             bytes: bytes.to_vec(),
             question_end,
-            asked: asked.into_owned(),
-            name: labels.join("."),
+            asked: asked.clone().into_owned(),
+            name,
             transport,
             edns_bytes: packet.opt().map(|opt| opt.udp_packet_size),
         };

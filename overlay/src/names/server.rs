@@ -1,12 +1,16 @@
 //! Serves DNS over UDP and TCP. What the table answers is sent at once; only queries that have to wait get a task.
 
-use std::net::IpAddr;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
+use nix::libc::MSG_DONTWAIT;
 use simple_dns::RCODE;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::watch;
+use socket2::{SockRef, Socket};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -33,6 +37,8 @@ const SEARCH_PATIENCE: Duration = Duration::from_millis(200);
 const IDLE: Duration = Duration::from_secs(10);
 /// No query is longer, even with padding and a signature.
 const QUERY_BYTES: usize = 4096;
+/// How long the thread waits for a datagram before it checks whether it is to end.
+const END_CHECK: Duration = Duration::from_millis(500);
 /// After an error of a socket, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -62,37 +68,54 @@ impl Server {
         }
     }
 
-    pub(super) async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
-        let (socket, mut tasks, mut buffer) = (Arc::new(socket), JoinSet::new(), vec![0; QUERY_BYTES]);
-        loop {
-            while tasks.try_join_next().is_some() {}
-            let (length, from) = match socket.recv_from(&mut buffer).await {
+    /// Starts a thread that blocks in the socket, so an answer from the table takes two system calls and no turn of the runtime. The
+    /// future answers the other queries. When it is dropped, the thread ends and closes the socket.
+    pub(super) fn serve_udp(self: Arc<Self>, socket: Socket) -> io::Result<impl Future<Output = ()> + use<>> {
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(END_CHECK))?;
+        let (socket, (sender, mut queries)) = (Arc::new(UdpSocket::from(socket)), mpsc::channel(WAITING.0));
+        let (server, receiving) = (Arc::clone(&self), Arc::clone(&socket));
+        thread::Builder::new().name("dns".to_owned()).spawn(move || server.receive(&receiving, &sender))?;
+        Ok(async move {
+            let mut tasks = JoinSet::new();
+            while let Some((query, from)) = queries.recv().await {
+                while tasks.try_join_next().is_some() {}
+                let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                tasks.spawn(async move { server.answer_later(&socket, &query, from).await });
+            }
+        })
+    }
+
+    fn receive(&self, socket: &UdpSocket, others: &mpsc::Sender<(Query, SocketAddr)>) {
+        let mut buffer = [0; QUERY_BYTES];
+        while !others.is_closed() {
+            let (length, from) = match socket.recv_from(&mut buffer) {
                 Ok(received) => received,
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                    continue;
+                }
                 Err(error) => {
                     debug!("no DNS query can be received: {error}");
-                    sleep(PAUSE).await;
+                    thread::sleep(PAUSE);
                     continue;
                 }
             };
-            let reply = match Query::parse(&buffer[..length], Transport::Udp) {
-                Err(reply) => reply,
-                Ok(query) => self.answer_at_once(&query, from.ip()).or_else(|| {
-                    let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
-                    tasks.spawn(async move {
-                        let reply = match server.admits(from.ip()).await {
-                            Some(true) => server.answer(&query, from.ip()).await,
-                            Some(false) => query.reply_with_code(RCODE::Refused),
-                            None => return,
-                        };
-                        let _ = socket.send_to(&reply, from).await;
-                    });
-                    None
-                }),
-            };
-            if let Some(reply) = reply {
-                // A client that is gone or slow must not hold up the others.
-                let _ = socket.try_send_to(&reply, from);
+            match Query::parse(&buffer[..length], Transport::Udp) {
+                Ok(query) => match self.answer_at_once(&query, from.ip()) {
+                    Some(reply) => send(socket, &reply, from),
+                    None => drop(others.blocking_send((query, from))),
+                },
+                Err(Some(reply)) => send(socket, &reply, from),
+                Err(None) => {}
             }
+        }
+    }
+
+    async fn answer_later(&self, socket: &UdpSocket, query: &Query, from: SocketAddr) {
+        match self.admits(from.ip()).await {
+            Some(true) => send(socket, &self.answer(query, from.ip()).await, from),
+            Some(false) => send(socket, &query.reply_with_code(RCODE::Refused), from),
+            None => {}
         }
     }
 
@@ -180,4 +203,9 @@ impl Server {
             if fallback.is_search && self.forwarder.is_outage() { SEARCH_PATIENCE } else { Duration::MAX };
         fallback.choose(timeout(patience, self.forwarder.forward(query, &servers)).await.ok().flatten())
     }
+}
+
+/// Never waits: a client that is gone or slow must not hold up the others.
+fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
+    let _ = SockRef::from(socket).send_to_with_flags(reply, &to.into(), MSG_DONTWAIT);
 }
