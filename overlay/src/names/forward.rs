@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::message::{Query, Transport, code};
 use crate::system::mutex::lock;
-use crate::telemetry::repeated_warning::log_only;
+use crate::telemetry::repeated_warning::log_warn;
 use crate::types::Family;
 
 /// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.
@@ -90,8 +90,8 @@ impl Forwarder {
         state.timeouts = state.timeouts.saturating_add(1);
         drop(state);
         if self.is_outage() {
-            log_only(&format!(
-                "containers cannot look up names of the outside, because the name servers {servers:?} do not answer"
+            log_warn(&format!(
+                "containers cannot look up names of the outside, because the name servers {servers:?} do not answer: mend /etc/resolv.conf, or -names-upstream"
             ));
         }
     }

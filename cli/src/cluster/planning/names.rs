@@ -58,7 +58,7 @@ impl Work {
             Scope::NewHosts => seen.file(files::HOSTS).is_some() && chosen(seen).is_none(),
             Scope::WithoutStops | Scope::Everywhere => false,
         };
-        if is_left_out || !has_runtime(seen) || !is_supported(seen) {
+        if is_left_out || is_declined(seen) || !has_runtime(seen) || !is_supported(seen) {
             return Self::default();
         }
         let settings = wanted(seen).filter(|wanted| Some(*wanted) != present(seen));
@@ -91,6 +91,11 @@ impl Work {
             (false, _) => "the network weft",
         }
     }
+}
+
+/// The operator has turned names off before the host got the network, so docker0 keeps the whole subnet.
+fn is_declined(seen: &InspectedHost) -> bool {
+    chosen(seen) == Some(false) && present(seen).is_none()
 }
 
 /// A host that only has a member of the store gets no DNS server, and no further services of root's.
@@ -174,7 +179,7 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
 
 /// What keeps a host from names or from the network.
 pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
-    if !has_runtime(seen) {
+    if !has_runtime(seen) || is_declined(seen) {
         return Vec::new();
     }
     if !is_supported(seen) {
@@ -305,6 +310,13 @@ mod tests {
         assert!(
             !Work::new(&seen, Scope::Everywhere).is_due() && notes(&seen)[0].contains("cli cluster upgrade")
         );
+    }
+
+    #[test]
+    fn a_host_that_has_declined_names_stays_as_it_is() {
+        let mut seen = host();
+        seen.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), format!("{SERVE}=false"));
+        assert!(!Work::new(&seen, Scope::Everywhere).is_due() && notes(&seen).is_empty());
     }
 
     #[test]

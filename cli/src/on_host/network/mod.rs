@@ -10,7 +10,7 @@
 pub(crate) mod docker;
 mod docker_network;
 mod keeper;
-mod podman;
+pub(crate) mod podman;
 pub(crate) mod settings;
 
 use std::{

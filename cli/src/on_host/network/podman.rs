@@ -19,7 +19,7 @@ use crate::{
     common::{output::say, replace::replace},
 };
 
-pub(super) const FILE: &str = "/etc/containers/networks/weft.json";
+pub(crate) const FILE: &str = "/etc/containers/networks/weft.json";
 /// Containers refer to their network by it, so it never changes.
 const ID: &str = "7765667430c1a94be2d86f3517a0c4e9b85d2f61730ea9c84d1b6f0e52a7c398";
 /// Ours, of nftables, in the family `inet`.

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Part;
 use super::api::{Api, ApiError, Lines};
 use crate::common::output::say;
+use crate::on_host::network::podman::FILE as PODMAN_NETWORK;
 
 /// `{"type":["container","network"]}`
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
@@ -43,10 +44,15 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part
     };
     loop {
         let Err(error) = follower.session(&api).await;
-        follower.log(format!("{runtime} at {}: {error}", socket.display()));
+        // podman runs containers without its socket, so one that has our network is to have that too.
+        let is_off = runtime == Runtime::Podman
+            && matches!(error, ApiError::Stopped)
+            && Path::new(PODMAN_NETWORK).exists();
+        let cure = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
+        follower.log(format!("{runtime} at {}: {error}{cure}", socket.display()));
         // Containers go on without their runtime: podman's always, Docker's with live-restore or when it has crashed.
         follower.known.retain(|id, running| lives(id, running.pid));
-        follower.report(!matches!(error, ApiError::Stopped) || !follower.known.is_empty());
+        follower.report(is_off || !matches!(error, ApiError::Stopped) || !follower.known.is_empty());
         sleep(RETRY).await;
     }
 }
