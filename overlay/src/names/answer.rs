@@ -34,6 +34,9 @@ pub struct Fallback {
     if_failed: Vec<u8>,
     /// Whether the client is probably on its way to a container's name, through the search domains.
     pub is_search: bool,
+    /// Whether systemd-resolved would ask the host's links for it by LLMNR, and wait for seconds: the address of a single word, or the name
+    /// of an address in this host's subnet.
+    pub is_for_links: bool,
 }
 
 impl Fallback {
@@ -50,7 +53,7 @@ impl Fallback {
 /// What to do about a query from the address `client`. `search` are the host's search domains, which its containers have too.
 pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
     let fallback =
-        |code| Fallback { if_unknown: None, if_failed: query.reply_with_code(code), is_search: false };
+        |code| Fallback { if_unknown: None, if_failed: query.reply_with_code(code), is_search: false, is_for_links: false };
     let name = query.name.as_str();
     let in_zone = below(name, ZONE);
     if name == ZONE || in_zone.is_some() && !query.is_internet() {
@@ -81,8 +84,9 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
     }
     // systemd-resolved fails for any single word, where a name server would not know it.
-    let is_stopped = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA));
-    Decision::Forward(fallback(if is_stopped { absent } else { RCODE::ServerFailure }))
+    let is_for_links = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA))
+        || query.reversed_address().is_some_and(|address| table.is_own(address));
+    Decision::Forward(Fallback { is_for_links, ..fallback(if is_for_links { absent } else { RCODE::ServerFailure }) })
 }
 
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.

@@ -3,7 +3,7 @@
 //! systemd-resolved's stub is a name server like any other: overlayd asks from the host, so it reaches 127.0.0.53, and the stub knows
 //! which domains belong to a VPN.
 
-use std::net::{SocketAddr, SocketAddrV6};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 
 use resolv_conf::{Config, ScopedIp};
 
@@ -11,6 +11,9 @@ use super::PORT;
 
 /// How many name servers are asked, as in resolv.conf(5).
 pub const MOST_SERVERS: usize = 3;
+
+/// Where systemd-resolved answers.
+const STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolvers {
@@ -21,6 +24,11 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
+    /// Whether systemd-resolved is the only name server.
+    pub fn is_stub(&self) -> bool {
+        self.servers == [SocketAddr::from((STUB, PORT))]
+    }
+
     /// Skips what it cannot read, as the C library does. `given` servers replace those of the file. `own` is where overlayd answers, and is
     /// left out. `index_of` tells the number of an interface.
     pub fn parse(

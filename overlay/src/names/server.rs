@@ -33,6 +33,8 @@ const STRANGERS: (usize, usize) = (64, 16);
 const LIST_PATIENCE: Duration = Duration::from_secs(1);
 /// How long silent name servers may hold up a client that tries the search domains before a container's name.
 const SEARCH_PATIENCE: Duration = Duration::from_millis(200);
+/// How long systemd-resolved may take for what it either knows at once, or asks its links for. Docker's own DNS never asks those.
+const LINK_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a connection may take to bring a query or to take a reply.
 const IDLE: Duration = Duration::from_secs(10);
 /// No query is longer, even with padding and a signature.
@@ -198,10 +200,11 @@ impl Server {
             );
             return query.reply_with_code(RCODE::ServerFailure);
         }
-        let servers = self.resolvers.borrow().servers.clone();
-        let patience =
-            if fallback.is_search && self.forwarder.is_outage() { SEARCH_PATIENCE } else { Duration::MAX };
-        fallback.choose(timeout(patience, self.forwarder.forward(query, &servers)).await.ok().flatten())
+        let resolvers = self.resolvers.borrow().clone();
+        let patience = if fallback.is_for_links && resolvers.is_stub() {
+            LINK_PATIENCE
+        } else if fallback.is_search && self.forwarder.is_outage() { SEARCH_PATIENCE } else { Duration::MAX };
+        fallback.choose(timeout(patience, self.forwarder.forward(query, &resolvers.servers)).await.ok().flatten())
     }
 }
 

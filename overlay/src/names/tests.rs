@@ -244,6 +244,23 @@ fn a_search_reaches_the_container_while_the_name_servers_fail() {
 }
 
 #[test]
+fn what_systemd_resolved_asks_its_links_for_is_known() {
+    let table = table(&[], vec![]);
+    for (name, kind, expected) in [
+        ("git", TYPE::AAAA, true),
+        ("9.1.1.10.in-addr.arpa", TYPE::PTR, true),
+        ("org", TYPE::NS, false),
+        ("git.corp.example", TYPE::A, false),
+        ("9.2.0.192.in-addr.arpa", TYPE::PTR, false),
+    ] {
+        let decision = decide(&query(name, kind), ip(HOST), &table, &[]);
+        assert!(matches!(decision, Decision::Forward(it) if it.is_for_links == expected), "{name}");
+    }
+    let is_stub = |file: &[u8]| Resolvers::parse(file, &[], None, |_| None).is_stub();
+    assert!(is_stub(b"nameserver 127.0.0.53") && !is_stub(b"nameserver 127.0.0.53\nnameserver 10.0.0.2"));
+}
+
+#[test]
 fn only_addresses_of_a_peers_own_subnets_count() {
     let liar =
         vec![container("db", &["10.1.3.2", "192.0.2.1", "10.1.2.2"]), container("bank", &["10.1.1.2"])];
