@@ -11,8 +11,9 @@ use overlay::daemon::log::Log;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let config = match config::parse(&args, &|name| std::env::var(name).ok()) {
-        Ok(Command::Run(config)) => *config,
+    let (config, is_names_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
+        Ok(Command::Run(config)) => (*config, false),
+        Ok(Command::AnswerNames(config)) => (*config, true),
         Ok(Command::SetFilter(config)) => {
             let Err(error) = set_filter(&config) else { return ExitCode::SUCCESS };
             eprintln!("overlayd: {error}");
@@ -32,7 +33,7 @@ fn main() -> ExitCode {
         }
     };
     let log = Log::start(&config);
-    match run(config) {
+    match run(config, is_names_only) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log.end(&error);
@@ -46,9 +47,13 @@ fn set_filter(config: &Config) -> anyhow::Result<()> {
     Ok(runtime.block_on(daemon::set_saved_filter(config))?)
 }
 
-fn run(config: Config) -> anyhow::Result<()> {
+fn run(config: Config, is_names_only: bool) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let outcome = runtime.block_on(daemon::run(config));
+    let outcome = if is_names_only {
+        runtime.block_on(daemon::answer_names(&config))
+    } else {
+        runtime.block_on(daemon::run(config))
+    };
     // Tasks that still run have no work to finish.
     runtime.shutdown_background();
     Ok(outcome?)

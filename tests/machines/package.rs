@@ -88,6 +88,7 @@ fn older_systemds_find_every_program() -> Result<()> {
         "older-systemd/store.service",
         "older-systemd/overlayd.service",
         "older-systemd/overlayd-filter.service",
+        "older-systemd/overlayd-names.service",
         "older-systemd/weft-containers.service",
         "weft-network.service",
     ] {

@@ -159,6 +159,12 @@ pub const FLAGS: &[Flag] = &[
         "",
         "with -names: name server to ask instead of those, as 10.0.0.2 or 10.0.0.2:5353; repeatable",
     ),
+    flag(
+        "names-only",
+        Kind::Bool,
+        "false",
+        "with -names: only answer DNS queries, with the names that were saved; for while the daemon is stopped",
+    ),
     flag("healthz-ip", Kind::Value, "0.0.0.0", "address of the health server"),
     flag("healthz-port", Kind::Value, "0", "TCP port of the health server; 0 is off"),
     flag(

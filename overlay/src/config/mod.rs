@@ -128,6 +128,8 @@ pub enum Command {
     Run(Box<Config>),
     /// `-filter-only`.
     SetFilter(Box<Config>),
+    /// `-names-only`.
+    AnswerNames(Box<Config>),
     Version,
     Help,
 }
@@ -191,7 +193,13 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
-    let command = if parsed.bool("filter-only") { Command::SetFilter } else { Command::Run };
+    let command = if parsed.bool("filter-only") {
+        Command::SetFilter
+    } else if parsed.bool("names-only") {
+        Command::AnswerNames
+    } else {
+        Command::Run
+    };
     check(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
 }
 
@@ -404,7 +412,9 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 
 /// Every setting, as the log shows it at the start: all but the password.
 fn settings(parsed: &Parsed) -> String {
-    let shown = FLAGS.iter().filter(|flag| !["etcd-password", "filter-only", "version"].contains(&flag.name));
+    let shown = FLAGS
+        .iter()
+        .filter(|flag| !["etcd-password", "filter-only", "names-only", "version"].contains(&flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),

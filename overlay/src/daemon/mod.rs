@@ -99,6 +99,20 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     outcome
 }
 
+/// Stands in for a daemon that is stopped, until SIGTERM or SIGINT: containers have no other name server, not even for the outside. Ends
+/// at once without `-names`.
+///
+/// # Errors
+/// When the signals cannot be caught.
+pub async fn answer_names(config: &Config) -> Result<(), DaemonError> {
+    let mut stop = Stop::new().map_err(DaemonError::Signal)?;
+    if let Some(names) = Names::start(config, &mut Vec::new()) {
+        stop.wait().await;
+        names.stop().await;
+    }
+    Ok(())
+}
+
 /// Waits for SIGTERM or SIGINT.
 struct Stop {
     term: Signal,

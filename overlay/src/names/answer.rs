@@ -52,8 +52,12 @@ impl Fallback {
 
 /// What to do about a query from the address `client`. `search` are the host's search domains, which its containers have too.
 pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
-    let fallback =
-        |code| Fallback { if_unknown: None, if_failed: query.reply_with_code(code), is_search: false, is_for_links: false };
+    let fallback = |code| Fallback {
+        if_unknown: None,
+        if_failed: query.reply_with_code(code),
+        is_search: false,
+        is_for_links: false,
+    };
     let name = query.name.as_str();
     let in_zone = below(name, ZONE);
     if name == ZONE || in_zone.is_some() && !query.is_internet() {
@@ -86,7 +90,10 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     // systemd-resolved fails for any single word, where a name server would not know it.
     let is_for_links = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA))
         || query.reversed_address().is_some_and(|address| table.is_own(address));
-    Decision::Forward(Fallback { is_for_links, ..fallback(if is_for_links { absent } else { RCODE::ServerFailure }) })
+    Decision::Forward(Fallback {
+        is_for_links,
+        ..fallback(if is_for_links { absent } else { RCODE::ServerFailure })
+    })
 }
 
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.

@@ -4,12 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
-use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tracing::info;
 
 use super::message::Transport;
@@ -18,8 +16,6 @@ use super::server::Server;
 use crate::system::service_manager;
 use crate::telemetry::repeated_warning::Troubles;
 
-/// How often a port that is taken is tried again.
-const RETRY: Duration = Duration::from_secs(2);
 const BACKLOG: i32 = 128;
 
 /// The socket of one transport.
@@ -32,8 +28,8 @@ pub(super) struct Listener {
     is_kept: bool,
     address: Option<SocketAddr>,
     task: JoinSet<()>,
-    /// When to try again, and why that is needed.
-    failure: Option<(Instant, io::ErrorKind)>,
+    /// Why the last attempt has failed.
+    failure: Option<io::ErrorKind>,
     trouble: Troubles,
 }
 
@@ -71,7 +67,7 @@ impl Listener {
             self.close();
         }
         self.address = Some(address);
-        if !self.task.is_empty() || self.failure.is_some_and(|(retry, _)| Instant::now() < retry) {
+        if !self.task.is_empty() {
             return;
         }
         let protocol = protocol(self.transport);
@@ -82,8 +78,7 @@ impl Listener {
                 self.trouble.set(None);
             }
             Err(error) => {
-                let before = self.failure.replace((Instant::now() + RETRY, error.kind()));
-                if before.is_none_or(|(_, kind)| kind != error.kind()) {
+                if self.failure.replace(error.kind()) != Some(error.kind()) {
                     self.trouble.set([self.explain(address, &error)]);
                 }
             }

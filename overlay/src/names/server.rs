@@ -203,8 +203,13 @@ impl Server {
         let resolvers = self.resolvers.borrow().clone();
         let patience = if fallback.is_for_links && resolvers.is_stub() {
             LINK_PATIENCE
-        } else if fallback.is_search && self.forwarder.is_outage() { SEARCH_PATIENCE } else { Duration::MAX };
-        fallback.choose(timeout(patience, self.forwarder.forward(query, &resolvers.servers)).await.ok().flatten())
+        } else if fallback.is_search && self.forwarder.is_outage() {
+            SEARCH_PATIENCE
+        } else {
+            Duration::MAX
+        };
+        fallback
+            .choose(timeout(patience, self.forwarder.forward(query, &resolvers.servers)).await.ok().flatten())
     }
 }
 

@@ -74,11 +74,12 @@ pub(crate) fn certificate(name: &str) -> [String; 2] {
 
 /// What the package has beside the programs, for a host with this systemd.
 pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
-    let [store, overlayd, filter, reader] = if systemd < SYSTEMD_OF_UNITS {
+    let [store, overlayd, filter, names, reader] = if systemd < SYSTEMD_OF_UNITS {
         [
             include_str!("../../../../packaging/older-systemd/store.service"),
             include_str!("../../../../packaging/older-systemd/overlayd.service"),
             include_str!("../../../../packaging/older-systemd/overlayd-filter.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd-names.service"),
             include_str!("../../../../packaging/older-systemd/weft-containers.service"),
         ]
     } else {
@@ -86,10 +87,12 @@ pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
             include_str!("../../../../packaging/store.service"),
             include_str!("../../../../packaging/overlayd.service"),
             include_str!("../../../../packaging/overlayd-filter.service"),
+            include_str!("../../../../packaging/overlayd-names.service"),
             include_str!("../../../../packaging/weft-containers.service"),
         ]
     };
     vec![
+        ("/usr/lib/systemd/system/overlayd-names.service", names),
         ("/usr/lib/systemd/system/store.service", store),
         ("/usr/lib/systemd/system/overlayd.service", overlayd),
         ("/usr/lib/systemd/system/overlayd-filter.service", filter),

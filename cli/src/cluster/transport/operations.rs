@@ -39,7 +39,7 @@ const STAGED: &str = "/var/lib/weft/restored";
 
 /// What a host does that has left the cluster. Its files stay, under names that nothing reads.
 const PUT_ALL_ASIDE: &str = "set -e
-    systemctl stop overlayd-filter 2>/dev/null || true
+    systemctl stop overlayd-filter overlayd-names 2>/dev/null || true
     rm -rf /run/flannel
     # Last what tells whose data it is.
     for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
