@@ -13,7 +13,6 @@ use tracing::{debug, info, warn};
 
 use super::{DaemonError, read_config};
 use crate::config::Config;
-use crate::lease::alloc::Range;
 use crate::masq::tunnel_only::TunnelOnly;
 use crate::mesh::ProbeTarget;
 use crate::net::firewall::tunnel_only::{self, Installer};
