@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use super::decode::{is_main, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
 use crate::plan::Route;
-use crate::types::Subnet;
+use crate::types::{Family, Subnet};
 
 /// `ip route` shows it as `proto 70`. No routing program is known to use it.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);
@@ -98,6 +98,13 @@ impl OwnRoute {
     }
 }
 
+/// Whether the kernel takes a route without a metric to the same subnet for the same route.
+fn has_default_metric(route: &Route, message: &RouteMessage) -> bool {
+    let default = if route.to.family() == Family::V4 { 0 } else { 1024 };
+    let differs = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric != default);
+    route.tos == 0 && !message.attributes.iter().any(differs)
+}
+
 fn of_routes(refused: Vec<(String, Errno)>) -> NetlinkError {
     NetlinkError::Entries { device: "routes".to_owned(), refused }
 }
@@ -120,6 +127,15 @@ impl Netlink {
         wanted: &BTreeSet<OwnRoute>,
         is_flannels: impl Fn(&Route) -> bool,
     ) -> Result<usize, NetlinkError> {
+        let to_peers = wanted.iter().filter_map(|route| match route {
+            OwnRoute::ToPeer { subnet, .. } => Some(*subnet),
+            _ => None,
+        });
+        let to_peers: BTreeSet<Subnet> = to_peers.collect();
+        // Ours takes its place in one step, so that no packet finds neither.
+        let is_replaced = |route: &Route, message: &RouteMessage| {
+            to_peers.contains(&route.to) && has_default_metric(route, message)
+        };
         let mut found = BTreeSet::new();
         let (mut made, mut refused) = (0, Vec::new());
         for message in self.routes().await? {
@@ -131,7 +147,9 @@ impl Netlink {
                     found.insert(own);
                     continue;
                 }
-            } else if !is_main(&message) || !route(&message).is_some_and(|route| is_flannels(&route)) {
+            } else if !is_main(&message)
+                || !route(&message).is_some_and(|route| is_flannels(&route) && !is_replaced(&route, &message))
+            {
                 continue;
             }
             made += 1;
