@@ -1,34 +1,35 @@
-//! Who may ask a member for what: every HTTP path and every gRPC call that it answers, in one table.
+//! Access control: one table of every HTTP path and gRPC call that a member serves, and who may use it.
 //!
-//! The client port looks here before a handler runs. What is not in the table does not exist for clients, and what the
-//! sender may not do is refused. `docs/security.md` shows the same table, and a test compares the two.
+//! The client port checks this table before it runs a handler. A path that is not listed is not served. `docs/security.md` shows the
+//! same table, and a test compares the two.
 //!
-//! The certificate of a node, a host without a member, opens only the rows that are marked for nodes, with or without users. [`node`] has
-//! its rights on keys.
+//! A node is a host that runs no member. Its certificate allows only the rows that are marked for nodes, whether or not authentication
+//! is enabled. [`node`] says which keys it may use.
 
 pub mod node;
 
-/// Who may make a request once users are required. Until then, whoever reaches the port may make all of them.
+/// Who may make a request once authentication is enabled. Until then, every client may make every request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Who {
-    /// Whoever reaches the port.
+    /// Any client.
     Anybody,
-    /// Whoever reaches the port may open the stream; each watch in it needs a right on its keys.
+    /// Any client may open the stream; each watch in it needs permission for its keys.
     Watcher,
     /// Every user that the store knows.
     User,
-    /// A user with a right on the keys that the request names.
+    /// A user with permission for the keys that the request names.
     KeyUser,
-    /// Root, and a user who asks about itself.
+    /// Root, or a user who asks about their own account.
     Oneself,
     /// Root of the API to which the request belongs.
     Root,
-    /// Root of the API to which the request belongs; while only the other API has users, root of that one. Root of either API is an
-    /// [`Operator`](Who::Operator), so whoever could make himself root of one would get the keys of the other.
+    /// Root of the API to which the request belongs. While only the other API has authentication enabled, root of that one: root of
+    /// either API is an [`Operator`](Who::Operator), so a client that could create a root user in one API would get the keys of the
+    /// other.
     UserManager,
-    /// Root of either API, if one of them has users.
+    /// Root of either API, if one of them has authentication enabled.
     Operator,
-    /// Root of each API that has users.
+    /// Root of each API that has authentication enabled.
     RootOfBoth,
 }
 
@@ -39,17 +40,17 @@ pub enum Api {
     V3,
 }
 
-/// Which APIs require users.
+/// Which APIs have authentication enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsersRequired {
     pub v2: bool,
     pub v3: bool,
 }
 
-/// Who a client must prove to be.
+/// The user as which a client must authenticate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// Nobody in particular.
+    /// No authentication is needed.
     Nothing,
     /// A user of the API to which the request belongs.
     User,
@@ -57,13 +58,13 @@ pub enum Proof {
     Root(Api),
     /// Root of the v2 API, or of the v3 API.
     EitherRoot,
-    /// Root of the v2 API, and of the v3 API.
+    /// Root of both APIs.
     BothRoots,
 }
 
 impl Who {
-    /// What a request to the API `asked` needs. The users of an API count only while it requires them: before that, anybody may have
-    /// made them.
+    /// The authentication that a request to the API `asked` needs. The users of an API count only while it has authentication enabled:
+    /// before that, any client may have created them.
     pub fn proof(self, asked: Api, required: UsersRequired) -> Proof {
         let has_users = match asked {
             Api::V2 => required.v2,
@@ -92,28 +93,28 @@ impl Who {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteAccess {
     pub path: &'static str,
-    /// Whether it stands for all paths below it too.
+    /// Whether the row covers all paths below this one too.
     pub is_tree: bool,
-    /// The methods that it has, as in the header `Allow`.
+    /// The methods that it supports, as in the header `Allow`.
     pub methods: &'static str,
     /// Who may use GET and HEAD.
     pub read: Who,
     /// Who may use the other methods.
     pub write: Who,
-    /// Whether `--listen-metrics-urls` has it as well.
+    /// Whether `--listen-metrics-urls` serves it too.
     pub is_for_metrics: bool,
-    /// Whether a node may use GET and HEAD. It may use no other method of any path.
+    /// Whether a node may use GET and HEAD. Nodes may never use other methods.
     pub is_for_nodes: bool,
 }
 
-/// A call of gRPC, and who may make it.
+/// A gRPC call, and who may make it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rpc {
     /// The path: service and method.
     pub path: &'static str,
-    /// Where the same call is taken as JSON, below `/v3`.
+    /// Its paths in the JSON gateway, below `/v3`.
     pub json: &'static [&'static str],
-    /// Whether it may have several requests or answers.
+    /// Whether requests or responses are streamed.
     pub is_stream: bool,
     /// Who may make it.
     pub who: Who,
@@ -195,7 +196,7 @@ pub static RPCS: &[Rpc] = &[
     unary("/etcdserverpb.KV/Txn", &["/kv/txn"], Who::KeyUser).also_for_nodes(),
     unary("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], Who::KeyUser),
     unary("/etcdserverpb.KV/Compact", &["/kv/compaction"], Who::Root),
-    // As in etcd, it has no form in JSON.
+    // As in etcd, the JSON gateway does not serve it.
     stream("/etcdserverpb.KV/RangeStream", &[], Who::KeyUser),
     stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher).also_for_nodes(),
     unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User).also_for_nodes(),
@@ -215,7 +216,7 @@ pub static RPCS: &[Rpc] = &[
     unary("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], Who::Operator),
     unary("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], Who::Operator),
     unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], Who::User).also_for_nodes(),
-    // Every user may list alarms, and an operator may raise and end them: they concern the clients of both APIs.
+    // Every user may list alarms. Raising and clearing them needs an operator, because they affect the clients of both APIs.
     unary("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], Who::User),
     unary("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], Who::Root),
     unary("/etcdserverpb.Maintenance/Hash", &["/maintenance/hash"], Who::Root),
@@ -263,7 +264,7 @@ pub fn find_rpc(path: &str) -> Option<&'static Rpc> {
     RPCS.iter().find(|rpc| rpc.path == path)
 }
 
-/// The row for a call that is made as JSON; `path` is what stands behind `/v3`.
+/// The row for a call of the JSON gateway; `path` is the part after `/v3`.
 pub fn find_json_rpc(path: &str) -> Option<&'static Rpc> {
     RPCS.iter().find(|rpc| rpc.json.contains(&path))
 }

@@ -1,8 +1,8 @@
 //! The replicated store: a key-value store over Raft with etcd's v2 and v3 API.
 //!
-//! The pure modules ([`tree`], [`mvcc`], [`users`], [`mirror`], [`machine`], [`membership`], [`wire`], [`node`], [`replica`], [`config`]) decide, and are
-//! tested without sockets, clocks or files. [`log`], [`state`], [`archive`] and [`server`] do the input and output. [`client`] and
-//! [`flags`] are crates of their own.
+//! The pure modules ([`tree`], [`mvcc`], [`users`], [`mirror`], [`machine`], [`membership`], [`wire`], [`node`], [`replica`],
+//! [`config`]) make all decisions, and are tested without sockets, clocks or files. [`log`], [`state`], [`archive`] and [`server`] do
+//! the input and output. [`client`] and [`flags`] are separate crates. `docs/architecture.md` follows a write through these modules.
 
 pub use flags;
 pub use store_client as client;

@@ -40,8 +40,8 @@ pub struct Position {
 pub struct Machine {
     pub tree: Tree,
     pub keyspace: Keyspace,
-    /// The index of the last entry that the v3 keyspace holds. After a start it may be ahead of `applied`, because the keyspace
-    /// is on disk apart from the rest: it skips the entries that it has.
+    /// The index of the last entry applied to the v3 keyspace. The keyspace is stored separately, so after a start it may be ahead of
+    /// `applied`; it then skips the entries that it already has.
     pub keyspace_index: u64,
     /// The members and the raft configuration.
     pub membership: Membership,
@@ -56,22 +56,22 @@ pub struct Machine {
 /// The result of applying an entry.
 #[derive(Debug)]
 pub struct Applied {
-    /// The request that waits for it. Its member is 0 if nobody does.
+    /// The request that proposed the entry. Its member is 0 if no client waits.
     pub id: RequestId,
-    /// What the command is called: see [`Command::name`]. `None` for a change of raft's configuration.
+    /// The command's name: see [`Command::name`]. `None` for a change of raft's configuration.
     pub name: Option<(&'static str, &'static str)>,
     /// What the command did, or the rule that it violated.
     pub result: Result<Done, TreeError>,
 }
 
-/// What the request that waits for an entry is told.
+/// The response for the client that proposed an entry.
 #[derive(Debug)]
 pub enum CommandAnswer {
-    /// To a command other than those of the v3 API, with the event of the v2 keyspace if there is one.
+    /// For all commands but those below, with the event of the v2 keyspace if there is one.
     V2(Result<Option<Arc<Event>>, TreeError>),
-    /// To a request of the v3 API.
+    /// For a request of the v3 API.
     V3(Result<mvcc::request::V3Answer, mvcc::V3Refusal>),
-    /// To a change of the members.
+    /// For a membership change.
     Members(Result<(), MemberRefusal>),
 }
 
@@ -81,7 +81,7 @@ impl Applied {
         !matches!(&self.result, Err(_) | Ok(Done::V3(mvcc::V3Outcome { result: Err(_), .. })))
     }
 
-    /// The answer for the request that waits.
+    /// The response for the waiting client.
     pub fn into_answer(self) -> CommandAnswer {
         match self.result {
             Ok(Done::V3(outcome)) => CommandAnswer::V3(outcome.result),
@@ -174,7 +174,7 @@ impl Machine {
         Machine::new(tree, membership, Alarms::default(), applied)
     }
 
-    /// Puts a state together from its parts.
+    /// Assembles a state from its parts.
     pub fn new(tree: Tree, membership: Membership, alarms: Alarms, applied: Position) -> Machine {
         let keyspace = Keyspace::default();
         let keyspace_index = applied.index;
@@ -189,8 +189,8 @@ impl Machine {
         }
     }
 
-    /// [`Machine::digest`] with the v3 keyspace. Without one it is the same, so that members of the first release can
-    /// compare.
+    /// [`Machine::digest`] including the v3 keyspace. While that is unused the two are equal, so that members of the first release can
+    /// take part in consistency checks.
     pub fn whole_digest(&self) -> Digest {
         let digest = self.digest();
         if self.keyspace.is_untouched() {
@@ -237,7 +237,7 @@ impl Machine {
                 self.keyspace_index = position.index;
                 Ok(Done::V3(outcome))
             }
-            // The parts of the state are those of different entries: they cannot be compared yet.
+            // The v3 keyspace is ahead of the rest: it has this request already, and the digest cannot be compared yet.
             Command::V3(_) | Command::Check(_) if position.index <= self.keyspace_index => Ok(Done::Ignored),
             command => self.command(command),
         };
@@ -249,7 +249,7 @@ impl Machine {
         (self.keyspace, self.keyspace_index) = (keyspace, index);
     }
 
-    /// Applies an entry to the v3 keyspace alone, which was stored before the rest of the state.
+    /// Applies an entry to the v3 keyspace only, whose stored copy is behind the rest of the state.
     ///
     /// # Errors
     /// [`ApplyError`] if the entry cannot be applied; the member must stop.
@@ -316,7 +316,7 @@ impl Machine {
                 Ok(Done::Alarm { member, kind, raised })
             }
             Command::Members(change) => Ok(self.change_members(change)),
-            // Carried out before this.
+            // The caller applies v3 requests itself.
             Command::V3(_) => Ok(Done::Ignored),
             // Two leaders in quick succession may both have proposed it.
             Command::SetClusterVersion(version) if version == self.membership.version => Ok(Done::Ignored),

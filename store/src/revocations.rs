@@ -1,11 +1,11 @@
-//! Where the replicated state has the certificates that no longer count: one empty file of the tree for each [`Revocation`].
+//! Revoked certificates in the replicated state: the tree has one empty file for each [`Revocation`].
 //!
 //! ```text
 //! /3/revoked/host-ID
 //! /3/revoked/key-HASH
 //! ```
 //!
-//! No request of a client names a path there, so the list only grows. Members of every release store and replicate it
+//! Clients cannot address these paths, so the list only grows. Members of every release store and replicate it
 //! (`docs/adr/0011-hosts-have-identities.md`).
 
 use pki::identity::Revocation;
@@ -15,18 +15,18 @@ use crate::wire::command::{Command, CommandWithId};
 
 const DIRECTORY: &str = "/3/revoked";
 
-/// The command that adds one. It may be applied any number of times.
+/// The command that adds a revocation. It is idempotent.
 pub fn command(revocation: Revocation) -> Command {
     let path = format!("{DIRECTORY}/{revocation}");
     Command::V2(TreeOp::Set { path, dir: false, value: String::new(), expires_ns: None, refresh: false })
 }
 
-/// The one that a path of the tree stands for.
+/// The revocation that a path of the tree stands for.
 pub fn at(path: &str) -> Option<Revocation> {
     path.strip_prefix(DIRECTORY)?.strip_prefix('/')?.parse().ok()
 }
 
-/// The one that an entry of the raft log adds.
+/// The revocation that an entry of the raft log adds.
 pub fn in_entry(data: &[u8]) -> Option<Revocation> {
     if CommandWithId::is_v3(data) {
         return None;
@@ -37,7 +37,7 @@ pub fn in_entry(data: &[u8]) -> Option<Revocation> {
     }
 }
 
-/// All that a tree has.
+/// All revocations in a tree.
 pub fn in_tree(tree: &Tree) -> Vec<Revocation> {
     let Ok(found) = tree.look(DIRECTORY, false) else { return Vec::new() };
     found.shown().children().filter_map(|(name, _)| name.parse().ok()).collect()

@@ -1,6 +1,6 @@
-//! What a node may do with keys and leases, in the requests that the table opens to nodes. With users, it needs their rights as well.
+//! Which keys and leases a node (a host that runs no member) may use. With authentication enabled, its user needs the permissions too.
 //!
-//! It reads below [`NETWORK`] and `/weft`. It writes by the v3 API only, and only these keys below [`NETWORK`]:
+//! A node may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
 //!
 //! | key | a node may |
 //! |---|---|
@@ -10,9 +10,9 @@
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
-//! The ids of a node's v3 leases begin with bits of its host id. So a subnet stays its own when its address changes, and nothing has to
-//! be stored that members of earlier releases would not store. A subnet also belongs to the node whose certificate has its address:
-//! a host that was installed again takes over its old one.
+//! The ids of a node's v3 leases begin with bits of its host id. So a node still owns its subnet after its address changes, and
+//! ownership needs no state that members of earlier releases lack. A subnet also belongs to the node whose certificate has its address,
+//! so that a reinstalled host gets its old subnet back.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,7 @@ use crate::tree::path;
 
 /// The prefix of the overlay's keys.
 pub const NETWORK: &str = "/coreos.com/network";
-/// The directories that a node reads. The second has the list of hosts.
+/// The directories that a node may read. `/weft` holds the list of hosts.
 const READABLE: [&str; 2] = [NETWORK, "/weft"];
 /// The key that etcd's clients read to see whether a member answers.
 const HEALTH: &[u8] = b"health";
@@ -60,7 +60,7 @@ pub enum NodeRefusal {
 /// A client with a node's certificate.
 #[derive(Debug, Clone, Copy)]
 pub struct Node<'a> {
-    /// What the certificate says.
+    /// The host that the certificate names.
     pub host: &'a HostIdentity,
     /// The address that it connects from.
     pub from: IpAddr,
@@ -69,9 +69,9 @@ pub struct Node<'a> {
 /// A key that nodes write, or a directory of such keys.
 enum NodeKey<'a> {
     Subnet,
-    /// With the subnet of the host that it is about.
+    /// A probe report, with the subnet of the host that it is about.
     Report(&'a str),
-    /// With the name of its host's subnet, as that is below `subnets`.
+    /// Container names, with their host's subnet as it is spelled below `subnets`.
     Names(&'a str),
     Request,
     Results,
@@ -87,7 +87,7 @@ impl<'a> NodeKey<'a> {
         }
         match names[..] {
             ["subnets", _] => Some(NodeKey::Subnet),
-            // With more behind the `&` it would be read as the report of another subnet than the one that is checked.
+            // With a suffix after `&`, readers would take the key for the report of another subnet than the one checked here.
             ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
                 Some(NodeKey::Report(subnet))
             }
@@ -107,7 +107,7 @@ impl<'a> NodeKey<'a> {
 pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), NodeRefusal> {
     let is_below = |dir: &str| {
         let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
-        // `0` follows the slash.
+        // `0` is the byte after `/`.
         let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
         starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
     };
@@ -132,7 +132,8 @@ impl Node<'_> {
         (self.lease_prefix() << 32) | i64::from(random)
     }
 
-    /// The upper half of its leases' ids. It is positive, so that no such id is 0, negative or a small number of somebody's choice.
+    /// The upper half of this node's lease ids. It is positive, so that no such id is 0, negative or a small number that a client
+    /// chose.
     fn lease_prefix(self) -> i64 {
         let [a, b, c, d, ..] = *self.host.id.as_bytes();
         i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
@@ -146,10 +147,10 @@ impl Node<'_> {
         (id >> 32 == self.lease_prefix()).then_some(()).ok_or(NodeRefusal::Lease)
     }
 
-    /// Checks a transaction against a keyspace that has all that was acknowledged before it.
+    /// Checks a transaction against a keyspace that contains every write acknowledged before it.
     ///
-    /// A subnet may get another owner until the transaction is applied. So a transaction that changes one must compare its revision. If
-    /// that comparison does not hold now, it is changed so that it never will.
+    /// A subnet can change its owner before the transaction is applied, so a transaction that changes a subnet must compare its
+    /// revision. If that comparison fails now, it is rewritten so that it always fails.
     ///
     /// # Errors
     /// [`NodeRefusal`].
@@ -183,7 +184,7 @@ impl Node<'_> {
                 if !address.is_unspecified() {
                     self.check_address(address)?;
                 }
-                // A reservation has no end.
+                // A subnet without a lease is a reservation, which never expires.
                 if put.lease == 0 {
                     return Ok(());
                 }
@@ -210,7 +211,7 @@ impl Node<'_> {
         keyspace: &Keyspace,
     ) -> Result<(), NodeRefusal> {
         let DeleteRangeRequest { key, range_end, .. } = delete;
-        // One key, or all below one.
+        // Either one key, or all keys below a directory.
         let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
         let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
         match named.and_then(NodeKey::parse) {
@@ -221,10 +222,10 @@ impl Node<'_> {
         }
     }
 
-    /// Checks that this node has a subnet by exactly this name: readers take the addresses that it may publish from the name.
+    /// Checks that this node owns a subnet of exactly this name: readers derive from the name which addresses the node may publish.
     fn check_names(self, name: &str, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
         let key = format!("{NETWORK}/subnets/{name}");
-        // All hosts without IPv4 have the same first half.
+        // Hosts without IPv4 all have the same IPv4 part, so their whole name counts.
         let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
         let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
         let may = is_own(read(keyspace, key.into(), Bytes::new())?.first())
@@ -255,7 +256,7 @@ impl Node<'_> {
         }
     }
 
-    /// Whether a subnet is this node's. The address that it connects from proves too little here: others in its LAN can take that.
+    /// Whether this node owns a subnet. Its source address is no proof, because other hosts in its LAN can take that address.
     fn owns(self, subnet: &KeyValue) -> bool {
         let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
         let is_certified = |address| self.host.addresses.contains(&address);
@@ -270,7 +271,7 @@ impl Node<'_> {
     }
 }
 
-/// The revision that a comparison demands of exactly this key; 0 if it demands that there is no such key.
+/// The revision that a comparison requires of exactly this key; 0 if it requires that the key does not exist.
 fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
     if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
         return None;
@@ -282,22 +283,23 @@ fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
     }
 }
 
-/// What cannot be read is nobody's to change.
+/// Reads a range. If that fails, the write is refused.
 fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, NodeRefusal> {
     let request = RangeRequest { key, range_end, ..RangeRequest::default() };
     keyspace.range(&request).map(|found| found.kvs).map_err(|_| NodeRefusal::Write)
 }
 
-/// The key by which a host has this subnet: its name alone, or with `&` and an IPv6 subnet. The oldest counts, as it does for overlayd.
+/// The key that holds this subnet: its name alone, or followed by `&` and an IPv6 subnet. The oldest wins, as in overlayd.
 fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRefusal> {
     let key = format!("{NETWORK}/subnets/{subnet}");
-    // `'` follows `&`.
+    // `'` is the byte after `&`.
     let mut keys = read(keyspace, key.clone().into(), format!("{key}'").into())?;
     keys.retain(|kv| kv.key.get(key.len()).is_none_or(|next| *next == b'&'));
     Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
 }
 
-/// The address in the value of a subnet. flannel and overlayd ignore the case of a field's name, so only one may have this name.
+/// The address that a subnet's value advertises. flannel and overlayd ignore the case of field names, so the field must appear only
+/// once.
 fn advertised(value: &[u8]) -> Option<IpAddr> {
     let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
     let mut named = fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case("PublicIP"));
@@ -305,7 +307,7 @@ fn advertised(value: &[u8]) -> Option<IpAddr> {
     address.as_str()?.parse().ok()
 }
 
-/// The address that a host had last, which advertises none.
+/// The last address of a host that advertises none now.
 fn lost(value: &[u8]) -> Option<IpAddr> {
     let fields: Value = serde_json::from_slice(value).ok()?;
     fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()

@@ -5,16 +5,15 @@
 //! member/keyspace/0-0/5-5.keys     the last one is written to
 //! ```
 //!
-//! Revisions only grow, so what is appended is sorted by itself. All that memory holds is where each record is, 16 bytes for
-//! one. [`frame`] has the format.
+//! Revisions only grow, so appending keeps the records sorted. Memory holds only the location of each record, 16 bytes each. [`frame`]
+//! has the format.
 //!
-//! The raft log is the truth. A batch is written every few seconds or megabytes, all of it or nothing, and is durable only after
-//! [`DiskArchive::sync`], which comes before entries are dropped from the log. A start finds some state since then, and
-//! applies the log's entries after it.
+//! The raft log is the source of truth. A batch is written atomically every few seconds or megabytes. It is durable only after
+//! [`DiskArchive::sync`], which comes before the log is compacted. A start finds the state of that sync or a later one, and applies the
+//! log's entries from there.
 //!
-//! A compaction makes records unreadable. They are listed in the next batch as removed, so none of them comes back at a
-//! start, in whichever order their space is freed: [`DiskArchive::clean`] copies what is left of a segment into another file
-//! once half of it is waste.
+//! A compaction makes records unreadable. The next batch lists them as removed, so none comes back at a start, in whichever order their
+//! space is freed. Once half of a segment is garbage, [`DiskArchive::clean`] copies the rest into another file.
 //!
 //! Readers see the segments as they were at one moment, and need no lock while they read.
 
@@ -55,9 +54,9 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 const PIECE_BYTES: usize = 1 << 20;
 /// Bytes read at a time where records are read in order.
 const AHEAD_BYTES: usize = 256 << 10;
-/// At most so many are read at first for one record; most are shorter.
+/// The size of the first read for a record; most records are shorter.
 const GUESS_BYTES: u64 = 4 << 10;
-/// The file that a segment is written to before it takes its place.
+/// The temporary name of a segment that is being written.
 const NEW: &str = "new";
 
 /// Why the keyspace on disk cannot be read or written.
@@ -109,14 +108,14 @@ fn damaged(path: &Path, what: impl Into<String>) -> Error {
     Error::Damaged { path: path.display().to_string(), what: what.into() }
 }
 
-/// What is written at once.
+/// The changes that are written atomically.
 #[derive(Debug, Clone, Copy)]
 pub struct ArchiveBatch<'a> {
-    /// The keyspace with it.
+    /// The summary of the keyspace after this batch.
     pub summary: &'a KeyspaceSummary,
-    /// New records, after all that are there.
+    /// New records, with higher revisions than all stored ones.
     pub added: &'a RecentRecords,
-    /// Records that nobody can read any more; some may never have been written.
+    /// Compacted records; some may never have been written.
     pub removed: &'a [Revision],
     /// Leases that have changed.
     pub leases: &'a LeaseChanges,
@@ -127,13 +126,13 @@ pub struct ArchiveBatch<'a> {
 pub struct ArchiveSize {
     /// The size of all files.
     pub size: u64,
-    /// Those that are in use.
+    /// The bytes that are not garbage.
     pub in_use: u64,
 }
 
 type Segments<D> = Vec<Segment<<D as Disk>::File>>;
 
-/// The keyspace on disk. All functions may be called from any thread; those that write take turns.
+/// The keyspace on disk. All functions may be called from any thread; writes are serialized.
 pub struct DiskArchive<D: Disk = OsDisk> {
     disk: Arc<D>,
     dir: PathBuf,
@@ -143,7 +142,7 @@ pub struct DiskArchive<D: Disk = OsDisk> {
     /// The segments that readers use.
     shown: RwLock<Arc<Segments<D>>>,
     writer: Mutex<WriterState>,
-    /// The directory is to be removed with it.
+    /// The directory is removed when this is dropped.
     is_temporary: AtomicBool,
 }
 
@@ -154,21 +153,21 @@ enum Durability {
     Durable,
     /// Something has been written to it since the last sync.
     Unsynced,
-    /// A sync has failed: it has to be written anew.
+    /// A sync has failed, so the segment has to be rewritten.
     Lost,
 }
 
-/// What only writing needs.
+/// The state that only writers use.
 #[derive(Default)]
 struct WriterState {
     /// All leases, for the beginning of the next segment.
     leases: StoredLeases,
     state: Durability,
-    /// Whether a file has been made since then.
+    /// Whether a file has been created since the last sync.
     has_new_name: bool,
-    /// Something that does not count may stand at the end of the last segment.
+    /// The last segment may end with the remains of a failed write.
     has_tail: bool,
-    /// Files that are of no use once everything is durable.
+    /// Files to remove once everything is durable.
     leftovers: Vec<PathBuf>,
 }
 
@@ -179,7 +178,7 @@ impl<D: Disk> fmt::Debug for DiskArchive<D> {
 }
 
 impl<D: Disk> DiskArchive<D> {
-    /// An empty one, to be kept in `dir`. Nothing is written before the first batch.
+    /// Creates an empty archive for `dir`. Nothing is written before the first batch.
     pub fn new(disk: D, dir: &Path) -> DiskArchive<D> {
         DiskArchive {
             disk: Arc::new(disk),
@@ -196,7 +195,7 @@ impl<D: Disk> DiskArchive<D> {
         &self.dir
     }
 
-    /// What it holds, as far as that was written; `None` if nothing was.
+    /// The summary of the last batch written; `None` before the first.
     pub fn summary(&self) -> Option<KeyspaceSummary> {
         self.shown.read().last().map(|last| last.summary)
     }
@@ -231,7 +230,7 @@ impl<D: Disk> DiskArchive<D> {
             writer.has_new_name = true;
         }
         let last = segments.last_mut().expect("there is one");
-        // Also if this fails: what is undone then may be back after a power loss.
+        // Even if the write fails: its undone part may reappear after a power loss.
         if writer.state == Durability::Durable {
             writer.state = Durability::Unsynced;
         }
@@ -254,7 +253,7 @@ impl<D: Disk> DiskArchive<D> {
     /// Makes durable what was written.
     ///
     /// # Errors
-    /// [`Error`]; the next call writes anew what may be lost.
+    /// [`Error`]; the next call rewrites what may be lost.
     pub fn sync(&self) -> Result<(), Error> {
         self.sync_last(&mut self.writer.lock())
     }
@@ -291,12 +290,12 @@ impl<D: Disk> DiskArchive<D> {
         }
     }
 
-    /// The directory stays when this is dropped.
+    /// Keeps the directory when this is dropped.
     pub fn keep(&self) {
         self.is_temporary.store(false, Ordering::Release);
     }
 
-    /// The directory goes when this is dropped.
+    /// Removes the directory when this is dropped.
     pub fn discard(&self) {
         self.is_temporary.store(true, Ordering::Release);
     }
@@ -305,7 +304,7 @@ impl<D: Disk> DiskArchive<D> {
         let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
         let record = |record: &Arc<KeyRecord>| (record.kv.key.len() + record.kv.value.len() + 96) as u64;
         let bytes = batch.added.values().map(record).sum::<u64>() + 12 * batch.removed.len() as u64;
-        // Deletes and compactions make room, and take little.
+        // Small batches get more leeway, because deletes and compactions free space.
         let needed = bytes + if bytes <= PIECE_BYTES as u64 { KEEP_FREE / 2 } else { KEEP_FREE };
         if free >= needed {
             return Ok(());
@@ -313,7 +312,7 @@ impl<D: Disk> DiskArchive<D> {
         Err(Error::NoRoom { dir: self.dir.display().to_string(), free, needed })
     }
 
-    /// Begins the next segment. It counts once something was committed in it.
+    /// Begins the next segment. It becomes valid with its first committed batch.
     fn begin(&self, segments: &Segments<D>, summary: &KeyspaceSummary) -> Result<Segment<D::File>, Error> {
         let number = segments.last().map_or(0, |last| last.numbers.1) + 1;
         let path = self.dir.join(files::name((number, number)));
@@ -323,8 +322,8 @@ impl<D: Disk> DiskArchive<D> {
         Ok(Segment::new((number, number), &path, file, *summary))
     }
 
-    /// Writes a batch behind what counts in a segment. Returns what was written, and where it ends. A new segment begins with
-    /// `all` leases, so that no older one is needed for them.
+    /// Appends a batch after the valid part of a segment. Returns what was written, and where it ends. A new segment begins with `all`
+    /// leases, so that they do not depend on older segments.
     fn append(
         &self,
         segment: &Segment<D::File>,

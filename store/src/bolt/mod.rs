@@ -1,7 +1,7 @@
-//! The file format of bbolt, in which etcd keeps its v3 keyspace and makes its snapshots: read whole, and written in one go.
+//! Reads and writes files of bbolt, the format of etcd's v3 keyspace and of its snapshots.
 //!
-//! A Rust port of bbolt exists, but it maps and changes a database in place. Here one is streamed to a client while it is made,
-//! without a copy on disk, and a damaged one is refused with the page at fault.
+//! A Rust port of bbolt exists, but it maps a database and changes it in place. This module streams a database to a client while it is
+//! generated, without a copy on disk, and names the faulty page of a damaged one.
 //!
 //! ```text
 //! file   = page..                                page 0 and 1 are metas; numbers are little-endian
@@ -12,7 +12,7 @@
 //! bucket = root:u64 sequence:u64                 the value of a leaf's element with flag 1; with root 0 its page follows
 //! ```
 //!
-//! The checksum is FNV-1a over the meta before it. Of the two metas the valid one with the later transaction counts.
+//! The checksum is FNV-1a over the preceding bytes of the meta. Of the two metas, the valid one with the later transaction is used.
 
 mod read;
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Turns etcd's flags and `ETCD_*` variables into a checked [`Config`].
 //!
-//! It opens no file and binds no socket. Where etcd reports the same error, the text is etcd's. A flag that is not
-//! supported is refused by name; a flag that is accepted without effect is named in the log. A flag that decides who is
-//! a member or who has access is never of the second kind.
+//! It opens no file and binds no socket. Where etcd reports the same error, the text is etcd's. An unsupported flag is refused by name,
+//! and a flag without effect is named in the log. A flag that decides membership or access is never accepted without effect.
 
 mod cluster;
 pub mod file;
@@ -45,7 +44,7 @@ pub enum ConfigError {
         /// What to do instead.
         hint: &'static str,
     },
-    /// A stray word.
+    /// An argument that is not a flag.
     #[error("'{0}' is not a valid flag{hint}", hint = instead_of(.0))]
     Stray(String),
     /// A value that cannot be used.
@@ -55,7 +54,7 @@ pub enum ConfigError {
         /// What is wrong with it.
         why: String,
     },
-    /// Values that do not go together.
+    /// Settings that contradict each other.
     #[error("{0}")]
     Conflict(String),
 }
@@ -92,12 +91,12 @@ pub enum LogFormat {
     Json,
 }
 
-/// Where lines of the log go.
+/// A destination of the log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogOutput {
     Stderr,
     Stdout,
-    /// The end of this file.
+    /// Appended to this file.
     File(PathBuf),
 }
 
@@ -115,21 +114,21 @@ pub struct Config {
     pub listen_client: Vec<Url>,
     /// Where to answer for metrics and health only.
     pub listen_metrics: Vec<Url>,
-    /// Where members find this one; sorted.
+    /// The peer URLs that this member advertises; sorted.
     pub advertise_peer: Vec<Url>,
-    /// Where clients find this one; sorted.
+    /// The client URLs that this member advertises; sorted.
     pub advertise_client: Vec<Url>,
     /// The members of a new cluster: name and peer URLs.
     pub initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// Where those members are found, if they are not named.
+    /// How those members are discovered, if no flag names them.
     pub discovery: Option<Discovery>,
-    /// Whether and how clients are passed on to other hosts.
+    /// The settings for running as a proxy.
     pub proxy: ProxySettings,
-    /// Goes into the ids of a new cluster.
+    /// The cluster token, from which the ids of a new cluster are derived.
     pub token: String,
     /// Whether the cluster exists already.
     pub existing: bool,
-    /// Whether this member is to begin a cluster of its own with the data that it has.
+    /// Whether this member starts a one-member cluster with its existing data.
     pub force_new_cluster: bool,
     /// Time between a leader's heartbeats; also raft's tick.
     pub heartbeat: Duration,
@@ -141,15 +140,15 @@ pub struct Config {
     pub check_period: Option<Duration>,
     /// Whether there is a v2 API.
     pub v2: V2Support,
-    /// What the v3 API takes.
+    /// Settings of the v3 API.
     pub v3: V3,
-    /// The overlay network that both keyspaces have, if there is one.
+    /// The prefix of the overlay network that is mirrored between the keyspaces, if any.
     pub mirror: Option<Prefix>,
     /// Names, beside `localhost`, by which clients of this host reach its loopback addresses; `*` for any.
     pub hosts: Vec<String>,
     /// Sites whose pages may read answers; `*` for all.
     pub origins: Vec<String>,
-    /// Whether no member may be removed when too few of the others are connected.
+    /// Whether to refuse the removal of a member when too few of the others are connected.
     pub strict_reconfig: bool,
     /// The most members that may wait to be promoted; any number if `None`.
     pub max_learners: Option<usize>,
@@ -157,7 +156,7 @@ pub struct Config {
     pub client_tls: Tls,
     /// TLS between members.
     pub peer_tls: Tls,
-    /// Which tokens users get, if they are JSON web tokens.
+    /// The settings for JSON web tokens, if those are used.
     pub jwt: Option<Jwt>,
     /// A filter of `tracing`, such as `info` or `debug`.
     pub log_level: String,
@@ -173,11 +172,11 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum V2Support {
     Served,
-    /// Its paths are unknown.
+    /// Its paths are not served.
     Off,
 }
 
-/// Watches are not told more often that nothing has happened, as in etcd.
+/// The shortest interval between progress notifications, as in etcd.
 const LEAST_PROGRESS: Duration = Duration::from_millis(100);
 
 /// Settings of the v3 API.
@@ -185,18 +184,18 @@ const LEAST_PROGRESS: Duration = Duration::from_millis(100);
 pub struct V3 {
     /// Whether it is served as JSON too.
     pub gateway: bool,
-    /// How often watches that ask for it are told that nothing has happened.
+    /// The interval between progress notifications, for watches that ask for them.
     pub progress: Duration,
     pub max_request_bytes: usize,
-    /// Operations of a transaction.
+    /// The most operations in a transaction.
     pub max_txn_ops: usize,
-    /// Bytes on disk beyond which nothing is added; no limit if `None`.
+    /// The size limit on disk, in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
     /// What is kept of the history; all of it if `None`.
     pub retention: Option<Retention>,
-    /// How expensive it is to hash a password: each step doubles it.
+    /// The cost of hashing a password: each step doubles it.
     pub bcrypt_cost: u32,
-    /// How long a user's token lasts that is not used.
+    /// The time after which an unused token expires.
     pub token_ttl: Duration,
 }
 
@@ -204,7 +203,7 @@ pub struct V3 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     Info(String),
-    /// Someone should look.
+    /// Needs an operator's attention.
     Warn(String),
 }
 
@@ -278,7 +277,7 @@ impl Config {
         notes.extend(table::check_support(&parsed)?);
         match Config::from_parsed(&parsed, notes) {
             Ok(config) => Ok(Invocation::Run(Box::new(config))),
-            // Whoever has an environment file knows the variable, and not the flag.
+            // The error names the variable, because that is what the user has written.
             Err(ConfigError::Flag(FlagError::Invalid { name, value }))
                 if parsed.given(&name) == Some(Source::Env) =>
             {
@@ -299,7 +298,7 @@ impl Config {
         let listen_metrics = more_urls(parsed, "listen-metrics-urls")?;
         let advertise_peer = urls(parsed, "initial-advertise-peer-urls")?;
         let (proxy, discovery) = (proxy::proxy(parsed)?, cluster::discovery(parsed, &mut notes)?);
-        // As in etcd: a proxy has none, and with a directory it may turn out to be one.
+        // As in etcd: a proxy advertises no client URLs, and discovery may turn this process into a proxy.
         let may_be_full = matches!(discovery, Some(Discovery::Directory { .. } | Discovery::Registry(_)));
         let may_be_proxy = proxy.is_on || proxy.is_fallback && may_be_full;
         if parsed.given("listen-client-urls").is_some() && parsed.given("advertise-client-urls").is_none() {
@@ -392,10 +391,10 @@ impl Config {
         self.initial_cluster.get(&self.name).unwrap_or(&self.advertise_peer)
     }
 
-    /// Checks that this member can verify the others. One that is only made, from a backup, need not yet.
+    /// Checks that this member can verify its peers. Restoring a data directory from a backup does not need that yet.
     ///
     /// # Errors
-    /// They have `https` URLs, and nothing says who signs their certificates.
+    /// The peers have `https` URLs, and no CA is given for them.
     pub fn check_others(&self) -> Result<(), ConfigError> {
         check_peer_ca(self.initial_cluster.values().flatten(), &self.peer_tls)
     }
@@ -466,7 +465,7 @@ fn listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigEr
     Ok(urls)
 }
 
-/// The same for a flag without which there are none.
+/// The same for a flag that may be empty.
 fn more_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     parsed.value(name).map_or_else(|| Ok(Vec::new()), |_| listen_urls(parsed, name))
 }
@@ -481,7 +480,7 @@ fn size(parsed: &Parsed, name: &'static str) -> Result<usize, ConfigError> {
     usize::try_from(number).map_err(|_| value(name, "is more than this host can count".to_owned()))
 }
 
-/// A name that etcd has for standard error as well. There systemd takes what it writes.
+/// Another name of etcd's for standard error, which systemd sends to the journal.
 const JOURNAL: &str = "systemd/journal";
 
 fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
@@ -501,7 +500,7 @@ fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
     Ok(given.into_iter().map(output).collect())
 }
 
-/// What stands between commas.
+/// The items of a comma-separated flag.
 fn list<'a>(parsed: &'a Parsed, name: &str) -> impl Iterator<Item = String> + use<'a> {
     let parts = parsed.value(name).unwrap_or_default().split(',').map(str::trim);
     parts.filter(|part| !part.is_empty()).map(str::to_owned)
@@ -513,7 +512,7 @@ fn bcrypt_cost(parsed: &Parsed) -> Result<u32, ConfigError> {
     possible.ok_or_else(|| value("bcrypt-cost", "must be between 4 and 31".to_owned()))
 }
 
-/// The size of the v3 keyspace on disk; none for 0 and below, as etcd takes a negative number.
+/// The quota of the v3 keyspace; `None` for 0 and, as in etcd, for negative numbers.
 fn quota(parsed: &Parsed) -> Result<Option<u64>, ConfigError> {
     let is_negative = parsed.value("quota-backend-bytes").is_some_and(|text| text.starts_with('-'));
     if is_negative {

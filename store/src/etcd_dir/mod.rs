@@ -1,4 +1,4 @@
-//! The keys in the data directory of an etcd that does not run, of version 2 or 3.
+//! Reads the keys from the data directory of a stopped etcd, of version 2 or 3.
 //!
 //! | file | holds |
 //! |---|---|
@@ -35,7 +35,7 @@ pub enum EtcdDirError {
     /// Neither a snapshot nor a log is there.
     #[error("{0} is not a data directory of etcd: member/wal is missing or empty")]
     Nothing(PathBuf),
-    /// The log begins too late.
+    /// Entries are missing between the snapshot and the log.
     #[error("entries {0} to {1} of etcd's raft log are missing: a snapshot or a file of the log was removed")]
     Gap(u64, u64),
 }
@@ -79,7 +79,7 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
     move |error| EtcdDirError::File(path.to_owned(), error.to_string())
 }
 
-/// The files in a directory whose names end so, in order. None if the directory is not there.
+/// The files in a directory whose names end with `end`, sorted. Empty if the directory does not exist.
 fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -92,7 +92,7 @@ fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
     Ok(paths)
 }
 
-/// The newest snapshot that is whole, as etcd looks for it.
+/// The newest intact snapshot, which is the one that etcd would load.
 fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
     let mut damaged = None;
     for path in files(dir, "snap")?.into_iter().rev() {
@@ -112,7 +112,7 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
     damaged.map_or_else(|| Ok((Tree::new(), 0)), Err)
 }
 
-/// The files that an etcd locks as long as it runs: its database, or the end of its log if it is of version 2.
+/// The files that a running etcd locks: its database, or the last file of its log in version 2.
 ///
 /// # Errors
 /// [`EtcdDirError::File`].
@@ -122,13 +122,13 @@ pub fn locked_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdDirError> {
     Ok(last.into_iter().chain(database(&member)).collect())
 }
 
-/// Whether an etcd has written a directory, and no store.
+/// Whether a directory was written by etcd, and not by this store.
 pub fn is_one(dir: &Path) -> bool {
     let member = member_dir(dir);
     !member.join("state").exists() && ["wal", "snap"].iter().any(|name| member.join(name).exists())
 }
 
-/// The directory of the member in a data directory, which may be named itself.
+/// The `member` directory in a data directory. `dir` may also be that directory itself.
 pub fn member_dir(dir: &Path) -> PathBuf {
     Some(dir.join("member")).filter(|member| member.is_dir()).unwrap_or_else(|| dir.to_owned())
 }
@@ -137,9 +137,9 @@ fn database(member: &Path) -> Option<PathBuf> {
     Some(member.join("snap/db")).filter(|path| path.exists())
 }
 
-/// Reads a directory, which may be that of the member in it. Nothing is changed.
+/// Reads a data directory, or its `member` directory, without changing it.
 ///
-/// All entries of the log count: whoever got an answer from etcd has written what is in them.
+/// All entries of the log are applied, so that no write which etcd has acknowledged is missing.
 ///
 /// # Errors
 /// [`EtcdDirError`].
@@ -153,7 +153,7 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
     let mut log = WalContent::default();
     for (number, path) in logs.iter().enumerate() {
         let bytes = fs::read(path).map_err(file_error(path))?;
-        // Only the last one can end within a record.
+        // Only the last file can end in the middle of a record.
         let read = log.read(&bytes, number + 1 == logs.len());
         read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
     }

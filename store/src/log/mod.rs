@@ -79,13 +79,13 @@ fn at(offset: Option<u64>) -> String {
 /// Entries are durable when [`LogStore::append`] returns, or later: see [`LogStore::begun`]. They can be read at
 /// once. Entries up to [`LogStore::truncated`] have been dropped; the term of the last of them is kept.
 pub trait LogStore {
-    /// How many appends have begun, for a log that does not wait for its disk: what has been appended when this
-    /// returns a number is durable once [`LogStore::saved`] returns the same one.
+    /// The number of appends started, for a log that writes asynchronously. Everything appended so far is durable once
+    /// [`LogStore::saved`] reaches this number.
     fn begun(&self) -> u64 {
         0
     }
 
-    /// How many of these are durable.
+    /// The number of appends that are durable.
     ///
     /// # Errors
     /// [`LogError`] if one has failed; the member must stop.
@@ -102,7 +102,7 @@ pub trait LogStore {
     /// Index of the last entry, or the truncated one if there is none.
     fn last_index(&self) -> u64;
 
-    /// The term of an entry kept or of the truncated position.
+    /// The term of an entry in the log, or of the last dropped one.
     ///
     /// # Errors
     /// [`LogError`]; `Ok(None)` if the index is not kept.
@@ -145,9 +145,9 @@ pub trait LogStore {
     /// The position set by [`LogStore::mark_install`], until [`LogStore::reset`] or `mark_install(None)`.
     fn installing(&self) -> Option<Position>;
 
-    /// Records durably that a snapshot at `position` is about to replace the applied state; `None` removes
-    /// the mark. If a start finds the state at the marked position and the log does not reach it, the log was
-    /// about to be replaced and nothing is lost. [`LogStore::reset`] removes the mark in the same write.
+    /// Records durably that a snapshot at `position` is about to replace the applied state; `None` removes the mark. At a start, the
+    /// mark explains a state that is ahead of the log: the log was about to be reset, and nothing is lost. [`LogStore::reset`] removes
+    /// the mark in the same write.
     ///
     /// # Errors
     /// [`LogError`].
@@ -160,8 +160,8 @@ pub trait LogStore {
     /// [`LogError`].
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError>;
 
-    /// The same after a snapshot from the leader, which is being written to disk. A log that does not wait for its disk is marked
-    /// first ([`LogStore::mark_install`]), and begins anew when the snapshot is there.
+    /// Like [`LogStore::reset`], for a snapshot from the leader that is still being written to disk. An asynchronous log first sets the
+    /// mark ([`LogStore::mark_install`]), and resets itself once the snapshot is on disk.
     ///
     /// # Errors
     /// [`LogError`].
@@ -169,7 +169,7 @@ pub trait LogStore {
         self.reset(position, hard_state)
     }
 
-    /// Drops entries up to and including `index`. The state that they led to must be durable.
+    /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
     ///
     /// # Errors
     /// [`LogError`].

@@ -50,8 +50,7 @@ pub struct ConsistencyChecks {
     marks: VecDeque<StateMark>,
     /// Whether an entry other than a check has been applied since the last mark.
     changed: bool,
-    /// The value of `changed` when the last mark was made. If it was set, the mark has not been compared and
-    /// another check is worthwhile.
+    /// The value of `changed` when the last mark was made. If true, that mark has not been compared yet, so another check is needed.
     worth_comparing: bool,
     /// The first difference found.
     found: Option<Mismatch>,
@@ -100,10 +99,9 @@ impl ConsistencyChecks {
         (self.changed || self.worth_comparing).then(|| Command::Check(self.marks.back().copied()))
     }
 
-    /// The alarm command that member `me` should propose, if `alarms` does not match what it has found: raise
-    /// the alarm if its state differs, clear it if the states were found equal. Findings are lost at a
-    /// restart, so an alarm is cleared only after the member was restarted: its operator has had a chance to
-    /// see the alarm.
+    /// The alarm command that member `me` should propose if `alarms` does not match its findings: raise the alarm if its state differs,
+    /// clear it if the states were found equal. A mismatch is forgotten only at a restart, so the alarm stays until an operator
+    /// restarts the member.
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
         let raised = alarms.get(me, AlarmKind::Corrupt);
         let (raise, text) = match (self.found, raised) {

@@ -1,13 +1,12 @@
-//! Changes of the members, as entries of the log.
+//! Membership changes, as entries of the log.
 //!
-//! The list of members says what is wanted, and raft's configuration follows it: the leader compares the two
-//! ([`Machine::member_steps`]) and proposes the steps between them. So a change that has begun goes on under the next
-//! leader, and no client has to see it through. A member that is removed stays in the list until the configuration has let
-//! it go, because the others need its address until then.
+//! The list of members is the desired state, and raft's configuration follows it: the leader compares the two
+//! ([`Machine::member_steps`]) and proposes the missing steps. So the next leader finishes an interrupted change without the client's
+//! help. A removed member stays in the list until it has left raft's configuration, because the others need its address until then.
 //!
-//! What is wanted is in the tree, where etcd keeps it as well: `/0/members/ID/raftAttributes` says whether a member stays a
-//! learner, `/0/removed_members/ID` that it was removed. Once the configuration has let it go, that is for ever: a member that comes
-//! back under its old id could vote twice in a term.
+//! The desired state is stored in the tree, as in etcd: `/0/members/ID/raftAttributes` says whether a member stays a learner, and
+//! `/0/removed_members/ID` that it was removed. A removal is permanent once raft's configuration has followed: a member that came back
+//! under its old id could vote twice in a term.
 
 use serde::Deserialize;
 
@@ -17,7 +16,7 @@ use crate::tree::{OpOutcome, Tree, TreeOp};
 use crate::voters::RoleChange;
 use crate::wire::command::MemberChange;
 
-/// Why a change of the members was refused. It is the same on all members. The texts are etcd's.
+/// Why a membership change was refused. All members get the same result. The texts are etcd's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MemberRefusal {
     /// There is, or was, a member with this id.
@@ -29,30 +28,30 @@ pub enum MemberRefusal {
     /// There is no member with this id.
     #[error("etcdserver: member not found")]
     NotFound,
-    /// It has been removed before.
+    /// The member was already removed.
     #[error("etcdserver: member not found")]
     Removed,
     /// The member to be promoted votes already.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
-    /// There are `--max-learners` already. Only the member that is asked checks this.
+    /// The limit `--max-learners` is reached. Only the member that takes the request checks this.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// It has never started.
+    /// The learner has never started.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     NotReady,
-    /// Nobody would be left to vote.
+    /// The member is the last voter.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     LastVoter,
 }
 
 impl Machine {
-    /// Whether a member has been removed, or is about to go.
+    /// Whether a member has been removed, or is being removed.
     pub fn is_removed(&self, id: u64) -> bool {
         self.tree.look(&removed_path(id), false).is_ok()
     }
 
-    /// What a member is, and is to become; `None` if it is not in the list.
+    /// A member's present and desired role; `None` if it is not in the list.
     pub fn standing(&self, id: u64) -> Option<Standing> {
         self.membership.member(id)?;
         if self.is_removed(id) {
@@ -71,7 +70,7 @@ impl Machine {
     /// The steps from raft's configuration to the list of members, in an order in which they can be tried.
     pub fn member_steps(&self) -> Vec<RoleChange> {
         let now = &self.membership.voters;
-        // Where a change of several members is under way, it ends by itself.
+        // A joint configuration ends by itself.
         if now.is_joint() {
             return Vec::new();
         }
@@ -86,18 +85,18 @@ impl Machine {
                 _ => {}
             }
         }
-        // One that was removed while raft was about to take it in.
+        // Members that were removed from the list while raft was adding them.
         let known = now.voters.union(&now.learners).copied();
         removals.extend(known.filter(|id| self.membership.member(*id).is_none()).map(RoleChange::Remove));
-        // Whoever is ready to vote does so before another one goes.
+        // Promotions come before removals.
         steps.extend(removals);
         steps
     }
 
-    /// Makes a member the only one, and removes all others for ever. Not a command: the others cannot take part in it.
+    /// Makes a member the only one, and removes all others permanently. This bypasses raft, because the others are gone.
     ///
     /// # Errors
-    /// If it is no member, or is about to leave.
+    /// The member is unknown, or is being removed.
     pub fn stand_alone(&mut self, id: u64) -> Result<(), MemberRefusal> {
         match self.standing(id) {
             None => return Err(MemberRefusal::NotFound),
@@ -186,8 +185,7 @@ impl Machine {
         }
     }
 
-    /// Takes those out of the list that are to go and that raft's configuration no longer has. Returns what has changed in the
-    /// tree.
+    /// Drops removed members from the list once they have left raft's configuration. Returns what has changed in the tree.
     pub(super) fn let_go(&mut self) -> Vec<OpOutcome> {
         let gone: Vec<u64> = self.membership.ids();
         let gone = gone.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
@@ -221,7 +219,7 @@ fn removed_path(id: u64) -> String {
     format!("/0/removed_members/{id:x}")
 }
 
-/// Whether a member stays a learner until somebody promotes it, as etcd notes it.
+/// Whether a member stays a learner until a client promotes it. The attribute is etcd's.
 fn stays_learner(tree: &Tree, id: u64) -> bool {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]

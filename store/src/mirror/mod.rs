@@ -1,8 +1,8 @@
 //! Keeps the overlay's keys equal in the v2 and the v3 keyspace, so that hosts with either API share one network.
 //!
-//! The keys are `PREFIX/config` and those directly below `PREFIX/subnets`. For each key the state has a note ([`Synced`]) of the
-//! index and the revision at which both sides were last equal, so whoever leads knows which side has changed since, also after all
-//! members were down:
+//! The keys are `PREFIX/config` and those directly below `PREFIX/subnets`. For each key the replicated state has a note ([`Synced`]) of
+//! the v2 index and the v3 revision at which both sides were last equal. So any leader knows which side has changed since, even after
+//! all members were down:
 //!
 //! | v2 | v3 | then |
 //! |---|---|---|
@@ -10,21 +10,22 @@
 //! | as noted | changed | v2 becomes a copy of v3 |
 //! | changed, or there without a note | gone, or never there | v3 gets a copy |
 //! | as noted | gone | it was deleted in v3, and is deleted in v2 |
-//! | gone | changed, as noted | the same the other way round; but a copy in v2 that ran out while nobody mirrored is made again |
-//! | changed | changed | the two are [in conflict](Entry::winner) |
+//! | gone | changed, as noted | the same with the sides swapped; but a v2 copy that expired while no member mirrored is recreated |
+//! | changed | changed | the two are [in conflict](MirroredKey::winner) |
 //!
-//! A copy in v3 is bound to a lease whose id tells that it is ours ([`is_ours`]): the v2 key decides when it ends. A v3 key with
-//! another lease decides when its copy in v2 ends. A copy lives a little longer than its original, and is deleted with it.
+//! A v3 copy has a lease whose id marks it as the mirror's ([`is_ours`]); the v2 key decides when it ends. A v3 key with any other
+//! lease decides when its v2 copy ends. A copy's time to live is a little longer than its original's, and the copy is deleted with the
+//! original.
 //!
-//! A v2 key is deleted by letting it expire at once: that can depend on its index, and flanneld before 0.18 stops watching at the
-//! event of a conditional deletion.
+//! The mirror deletes a v2 key by making it expire at once. That can be conditional on the key's index, and it avoids the event of a
+//! conditional delete, at which flanneld before 0.18 stops watching.
 //!
-//! A deletion goes over for single keys only: when one side has none left, it gets the originals of the other side again. So nobody
-//! loses a network whose v2 keys were deleted after the upgrade, should a member still mirror, or do so again. Copies go with the
-//! originals that were deleted.
+//! Only deletions of single keys are mirrored. When one side has no keys left, it gets the other side's originals again, and only the
+//! copies of its own deleted keys go. So deleting all v2 keys after an upgrade does not delete the network, even if a member still
+//! mirrors.
 //!
-//! Each call of [`OverlayKeys::steps`] gives at most one step for each key. Every step is one that could have been the last: what is left
-//! after it follows from the state alone. Whoever loses a lease to another host sees it deleted before the other's is written.
+//! [`OverlayKeys::steps`] returns at most one step for each key. Mirroring can stop after any step, because the remaining work follows
+//! from the state alone. A host that loses its lease to another sees it deleted before the other's is written.
 
 mod view;
 mod write;
@@ -47,10 +48,10 @@ const SECOND_NS: i64 = 1_000_000_000;
 const CONFIG: &str = "config";
 /// The directory of the leases below the prefix.
 const SUBNETS: &str = "subnets";
-/// The upper half of the ids of our leases.
+/// The upper half of the ids of the mirror's leases.
 const OUR_LEASES: i64 = 0x7765_6674;
 
-/// The id of a new lease of ours, from a random number.
+/// The id for a new lease of the mirror, from a random number.
 pub fn our_lease(random: u32) -> i64 {
     OUR_LEASES << 32 | i64::from(random)
 }
@@ -70,7 +71,7 @@ pub struct V2Key {
     value: String,
     index: u64,
     expires_ns: Option<i64>,
-    /// What it has left to live, in nanoseconds; `None` for ever.
+    /// The remaining time to live, in nanoseconds; `None` if it does not expire.
     left_ns: Option<i64>,
 }
 
@@ -81,11 +82,11 @@ pub struct V3Key {
     revision: i64,
     /// The id of its lease; 0 for none.
     lease: i64,
-    /// What the lease has left to live, and what it was granted, in nanoseconds; `None` for ever.
+    /// The lease's remaining and granted time to live, in nanoseconds; `None` if it does not expire.
     time: Option<(i64, i64)>,
 }
 
-/// When both sides were last equal.
+/// The versions of a key at which both sides were last equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Synced {
     index: u64,
@@ -113,53 +114,53 @@ enum KeyspaceVersion {
 pub struct OverlayKeys {
     /// By their names below the prefix.
     entries: BTreeMap<String, MirroredKey>,
-    /// Those that are not mirrored, with the reason.
+    /// The keys that are not mirrored, with the reason.
     pub left_out: BTreeMap<String, &'static str>,
     /// The leader's wall clock, in nanoseconds of Unix time.
     now_ns: i64,
 }
 
-/// What is to be done about a key. Each is carried out only if the key is still as it was seen.
+/// The next action for a key. It is carried out only if the key has not changed since it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MirrorStep {
     /// Write the v2 key.
     WriteV2 {
         value: String,
-        /// How long it lives; `None` for ever.
+        /// The time to live; `None` for no expiry.
         ttl_ns: Option<i64>,
-        /// The index that it has; `None` if there is none.
+        /// The key's present index; `None` if it does not exist.
         index: Option<u64>,
     },
-    /// Let the v2 key live longer, and tell no watcher.
+    /// Extend the v2 key's time to live, without notifying watchers.
     ExtendV2 {
-        /// How long it lives from now on.
+        /// The new time to live.
         ttl_ns: i64,
-        /// The index that it has.
+        /// The key's present index.
         index: u64,
     },
     /// Let the v2 key expire at once.
     DeleteV2 {
-        /// The index that it has.
+        /// The key's present index.
         index: u64,
         why: DeleteReason,
     },
     /// Write the v3 key.
     WriteV3 {
         value: Bytes,
-        /// How long its new lease lives; `None` for none.
+        /// The time to live of its new lease; `None` for no lease.
         ttl_s: Option<i64>,
-        /// The revision that it has; 0 if there is none.
+        /// The key's present revision; 0 if it does not exist.
         revision: i64,
-        /// The lease that it has; 0 for none.
+        /// The key's present lease; 0 for none.
         before: i64,
     },
-    /// Start the time of a lease of ours anew.
+    /// Renew one of the mirror's leases.
     ExtendV3 { lease: i64 },
     /// Delete the v3 key.
     DeleteV3 {
-        /// The revision that it has.
+        /// The key's present revision.
         revision: i64,
-        /// The lease that it has; 0 for none.
+        /// The key's present lease; 0 for none.
         lease: i64,
         why: DeleteReason,
     },
@@ -179,8 +180,8 @@ pub enum DeleteReason {
 }
 
 impl OverlayKeys {
-    /// What is to be done next, by names. Nothing if both sides are equal. Leases wait for the configuration: where there are two,
-    /// it depends on which side had leases.
+    /// The next steps, by key name; none if both sides are equal. The configuration comes before the leases, because a conflict between
+    /// two configurations is decided by which side has leases.
     pub fn steps(&self) -> Vec<(String, MirrorStep)> {
         let forgotten = self.forget_deleted_network();
         if !forgotten.is_empty() {
@@ -198,8 +199,8 @@ impl OverlayKeys {
         self.entries.iter().filter_map(step).collect()
     }
 
-    /// Removes the notes when one side has no keys any more: without them those of the other side are new. Only then are keys
-    /// written, for a side that has some again has lost the others.
+    /// Removes the notes when one side has no keys left, so that the other side's keys count as new. This must come before any write: a
+    /// side that has some keys again would seem to have deleted the rest.
     fn forget_deleted_network(&self) -> Vec<(String, MirrorStep)> {
         let is_deleted = |has: fn(&MirroredKey) -> bool| !self.entries.values().any(has);
         let is_config_left = self.entries.get(CONFIG).is_some_and(|key| key.v2.is_some() || key.v3.is_some());
@@ -210,7 +211,7 @@ impl OverlayKeys {
         noted.map(|(name, _)| (name.clone(), MirrorStep::Forget)).collect()
     }
 
-    /// How long nothing has to be done if nothing changes: clients let keys live longer without a change that is told.
+    /// How long the mirror may sleep if no event comes. It has to poll, because clients can extend a time to live without an event.
     pub fn pause(&self) -> Duration {
         const LEAST: Duration = Duration::from_millis(500);
         const MOST: Duration = Duration::from_secs(30);
@@ -222,7 +223,7 @@ impl OverlayKeys {
 }
 
 impl MirroredKey {
-    /// What is to be done about the key, if anything is. `preferred` wins where two values are in conflict.
+    /// The next step for the key, if any. `preferred` wins a conflict that nothing else decides.
     fn step(&self, preferred: KeyspaceVersion, now_ns: i64) -> Option<MirrorStep> {
         let is_new_in_v2 = |v2: &V2Key| self.synced.is_none_or(|synced| synced.index != v2.index);
         let is_new_in_v3 = |v3: &V3Key| self.synced.is_none_or(|synced| synced.revision != v3.revision);
@@ -241,7 +242,7 @@ impl MirroredKey {
                 let (new_v2, new_v3) = (is_new_in_v2(v2), is_new_in_v3(v3));
                 let is_equal = v2.value == v3.value;
                 let original = match (new_v2, new_v3) {
-                    // We may have let the copy in v2 live longer.
+                    // The change in v2 may only be the mirror's extension of its copy.
                     (true, false) if is_equal && v2.left_ns.is_some() && v3.time.is_some() => {
                         MirroredKey::winner(v2, v3, preferred)
                     }
@@ -260,13 +261,13 @@ impl MirroredKey {
         }
     }
 
-    /// Which side counts if both have changed, or nobody has mirrored yet:
+    /// Which side wins if both have changed, or the key was never mirrored:
     ///
-    /// 1. v2, if v3 has a copy of ours;
-    /// 2. the one that lives longer, if they are of one host, for it was written later;
+    /// 1. v2, if the v3 key is the mirror's copy;
+    /// 2. if both are leases of one host, the one that expires later, because it was written later;
     /// 3. `preferred`: v2, or for the configuration v3 if there are leases in v3 only.
     fn winner(v2: &V2Key, v3: &V3Key, preferred: KeyspaceVersion) -> KeyspaceVersion {
-        // A copy in v2 lives longer than its original by that much.
+        // By how much a v2 copy outlives its original.
         const SLACK_NS: i64 = 3 * SECOND_NS;
         let is_equal = v2.value == v3.value;
         if is_ours(v3.lease) {
@@ -299,7 +300,7 @@ impl V2Key {
         }
     }
 
-    /// What makes the v3 key a copy of this one, if it is none.
+    /// The step that brings the v3 copy up to date with this key, if it is not.
     fn lead(&self, v3: &V3Key) -> Option<MirrorStep> {
         if !is_ours(v3.lease) && are_of_one_host(&self.value, &v3.value) == Some(false) {
             return Some(v3.delete(DeleteReason::Taken));
@@ -326,7 +327,7 @@ impl V3Key {
         MirrorStep::WriteV2 { value: self.value.clone(), ttl_ns, index: v2.map(|v2| v2.index) }
     }
 
-    /// What makes the v2 key a copy of this one, if it is none.
+    /// The step that brings the v2 copy up to date with this key, if it is not.
     fn lead(&self, v2: &V2Key) -> Option<MirrorStep> {
         if are_of_one_host(&self.value, &v2.value) == Some(false) {
             return Some(v2.delete(DeleteReason::Taken));
@@ -339,12 +340,12 @@ impl V3Key {
     }
 }
 
-/// How long a copy lives whose original has so much left: the original ends first, and the copy with it.
+/// The time to live for a copy: longer than its original's, so that the original expires first and takes the copy with it.
 fn longer(left_ns: i64) -> i64 {
     left_ns.max(0).saturating_add(SECOND_NS)
 }
 
-/// Whether a copy must live longer: it would end before its original, and half of that time is over.
+/// Whether a copy must be extended: it would expire before its original, and has only about half as much time left.
 fn lags(copy_ns: i64, original_ns: i64) -> bool {
     copy_ns < original_ns / 2 + 2 * SECOND_NS && copy_ns + SECOND_NS < original_ns
 }
@@ -364,8 +365,8 @@ impl ParsedLease {
     }
 }
 
-/// Whether two values are leases of one host: by its address, or by that of its device, for its own may have changed. `None` if one
-/// is no lease.
+/// Whether two values are leases of the same host: by its address, or by its device's MAC address, because the host's address may have
+/// changed. `None` if one is not a lease.
 fn are_of_one_host(one: &str, other: &str) -> Option<bool> {
     if one == other {
         return Some(true);

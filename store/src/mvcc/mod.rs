@@ -1,8 +1,8 @@
 //! The v3 keyspace: keys with their history, and leases.
 //!
-//! Every write moves one revision for the whole keyspace forward by one. Each key keeps its value at every revision since
-//! the last compaction, so a client can read the past and watch from there. The rules are etcd's, including the order of
-//! its checks, because the error that a client sees depends on it.
+//! Every write increments the revision of the whole keyspace. Each key keeps its value at every revision since the last compaction, so
+//! a client can read the past and watch from there. The rules are etcd's, including the order of its checks, because the error that a
+//! client sees depends on it.
 //!
 //! Everything here is a function of the requests applied: no clock, no socket, no thread. The same requests in the same order
 //! give the same answers, revisions and events on every member.
@@ -16,10 +16,10 @@
 //! | [`read`] | ranges, at any revision |
 //! | [`chunks`] | a range in parts, all of one revision |
 //! | [`write`] | puts, deletes, transactions |
-//! | [`check`] | what a request must be like before it is replicated |
-//! | [`request`] | what is replicated |
-//! | [`watch`] | which watches a change concerns, and what they are told |
-//! | [`retention`] | when the history is compacted without being asked |
+//! | [`check`] | validation of a request before it is replicated |
+//! | [`request`] | the replicated requests and their responses |
+//! | [`watch`] | which watches a change matches, and which notices they get |
+//! | [`retention`] | automatic compaction |
 //! | [`stored`] | what goes to disk and to other members |
 
 pub mod check;
@@ -90,12 +90,12 @@ pub enum V3Refusal {
     /// The revision has not been reached.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// The user may not do this, or users cannot be changed so.
+    /// The user lacks permission, or a change of users is invalid.
     #[error(transparent)]
     Users(#[from] users::UserRefusal),
 }
 
-/// Why there is no answer.
+/// Why a request fails.
 #[derive(Debug, thiserror::Error)]
 pub enum V3Error {
     /// The request is refused.
@@ -106,7 +106,7 @@ pub enum V3Error {
     Archive(#[from] ArchiveError),
 }
 
-/// What a request led to.
+/// The result of applying a request.
 #[derive(Debug)]
 pub struct V3Outcome {
     /// The answer, for the client.
@@ -120,9 +120,9 @@ pub struct Keyspace {
     index: KeyIndex,
     records: Records,
     leases: V3Leases,
-    /// What the value of the empty key says.
+    /// The users and roles, decoded from the value of the empty key.
     users: Users,
-    /// Of the last write.
+    /// The revision of the last write.
     revision: i64,
     /// The last compaction: older revisions cannot be read.
     compacted: i64,
@@ -183,12 +183,12 @@ impl Keyspace {
         &self.users
     }
 
-    /// The records behind the index.
+    /// The records that the index points to.
     pub fn records(&self) -> &Records {
         &self.records
     }
 
-    /// The records behind the index, to write them to the archive.
+    /// The same, for writing them to the archive.
     pub fn records_mut(&mut self) -> &mut Records {
         &mut self.records
     }
@@ -242,8 +242,8 @@ impl Keyspace {
         }
     }
 
-    /// Removes what the last compaction has made unreadable, from at most `keys` keys. Returns how many revisions that were;
-    /// `None` if all was removed before. Only memory and disk space depend on it.
+    /// Removes compacted revisions from at most `keys` keys. Returns how many revisions it has removed; `None` if there is nothing left
+    /// to do. This only frees memory and disk space: no read can tell.
     pub fn prune(&mut self, keys: usize) -> Option<usize> {
         let (records, mut removed) = (&mut self.records, 0);
         let is_due = self.index.prune(self.compacted, keys, |revision| {
@@ -253,8 +253,7 @@ impl Keyspace {
         is_due.then_some(removed)
     }
 
-    /// The changes from revision `from` on, at most `most` of them but all of their last revision, for a watch that begins in
-    /// the past.
+    /// The changes from revision `from` on, for a watch that starts in the past: at most `most`, plus the rest of the last revision.
     ///
     /// # Errors
     /// [`V3Error`]: the revision was compacted, or a record cannot be read.

@@ -1,9 +1,8 @@
-//! Watches: which of them a change concerns, and what each is told, in which order.
+//! The watches of the v3 API: which of them a change matches, and which notices each gets in which order.
 //!
-//! Changes come in as they are applied. A watch that has had everything so far gets them at once. One that begins in the past,
-//! or whose client reads more slowly than changes come, reads them from the keyspace's history instead, together with all
-//! others that are at the same revision, until it has caught up. So nobody waits for a slow client, and what waits for it is
-//! bounded.
+//! Changes come in as they are applied. A current watch (synced, in etcd's terms) gets them at once. A watch that starts in the past,
+//! or whose client is too slow, reads them from the keyspace's history until it has caught up; watches at the same revision share that
+//! read. So a slow client blocks nobody, and its queue is bounded.
 //!
 //! ```text
 //! create --> reading --caught up--> current --its client's queue is full--> full
@@ -11,7 +10,7 @@
 //!               +------------------- the queue has room ---------------------+
 //! ```
 //!
-//! Each watch is told of all changes from its first revision on, once each, in order, and those of one revision together.
+//! Each watch gets every change from its first revision on, exactly once and in order. The changes of one revision come together.
 
 mod notice;
 mod ranges;
@@ -31,9 +30,9 @@ use super::records::ArchiveError;
 use super::request::V3Change;
 use super::{Keyspace, V3Error};
 
-/// The size from which on changes of further revisions go into another notice.
+/// Once a notice has this size, later revisions go into the next one.
 const NOTICE_BYTES: usize = 12 << 10;
-/// What a watch takes beside its keys.
+/// The memory of a watch, without its keys.
 const WATCH_BYTES: usize = 512;
 
 /// All watches of all streams.
@@ -41,19 +40,19 @@ const WATCH_BYTES: usize = 512;
 pub struct Watches<S> {
     streams: BTreeMap<u64, StreamWatches<S>>,
     all: Slab<V3Watch>,
-    /// The ranges of those that are current.
+    /// The key ranges of the current watches.
     current: Ranges,
-    /// The ranges of those that read the history.
+    /// The key ranges of the watches that read the history.
     late: Ranges,
-    /// Those that read the history, by the revision that comes next.
+    /// The watches that read the history, by their next revision.
     reading: BTreeMap<i64, BTreeSet<usize>>,
-    /// How many are not current.
+    /// The number of watches that are not current.
     behind: usize,
-    /// The streams that are owed progress once the changes up to a revision have come in: that revision, by stream.
+    /// For each stream that waits for a progress notice: the revision that must come in first.
     progress_due: BTreeMap<u64, i64>,
-    /// All changes up to here have come in.
+    /// All changes up to this revision have come in.
     revision: i64,
-    /// What all of them take, and may take.
+    /// The memory of all watches, and its limit.
     bytes: usize,
     most_bytes: usize,
 }
@@ -61,14 +60,14 @@ pub struct Watches<S> {
 #[derive(Debug)]
 struct StreamWatches<S> {
     sink: S,
-    /// By their ids.
+    /// The stream's watches, by id.
     watches: BTreeMap<i64, usize>,
     next_id: i64,
-    /// How many are not current.
+    /// The number of its watches that are not current.
     late: usize,
-    /// Those for which there was no room.
+    /// The watches that found the stream's queue full.
     full: Vec<usize>,
-    /// It has asked for progress, and has not been told yet.
+    /// The client has requested a progress notice and not got it yet.
     owes_progress: bool,
 }
 
@@ -81,17 +80,17 @@ struct V3Watch {
     span: Span,
     /// The revision from which the client asked to watch; 0 for "from now on".
     start: i64,
-    /// The first revision that it has not been told of.
+    /// The first revision that has not been sent to it.
     next: i64,
     place: WatchState,
     without: Without,
     form: EventForm,
     wants_progress: bool,
-    /// Whether it has been told nothing since [`Watches::remind`].
+    /// Whether it has got no notice since the last [`Watches::remind`].
     is_quiet: bool,
 }
 
-/// What a watch is not told of.
+/// The kinds of events that a watch does not want.
 #[derive(Debug, Clone, Copy)]
 struct Without {
     puts: bool,
@@ -111,14 +110,14 @@ impl V3Watch {
         change.at.main >= self.next && !is_filtered
     }
 
-    /// The lowest revision that it may be told as progress. A client that reconnects goes on from there, so a lower one would
-    /// give it changes from before its start, or those again that it has read from the history.
+    /// The lowest revision that a progress notice may have. A client that reconnects resumes from there, so a lower one would give it
+    /// changes from before its start, or repeat changes that it has read from the history.
     fn least_progress(&self) -> i64 {
         self.start.max(self.next - 1)
     }
 }
 
-/// Changes that concern watches: the watch, and the place of the change among those looked at.
+/// Pairs of a watch and the index of a change that it matches.
 type ConcernedWatches = Vec<(usize, usize)>;
 
 fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> ConcernedWatches {
@@ -135,7 +134,7 @@ fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> 
 }
 
 impl<S: NoticeSink> Watches<S> {
-    /// None yet, and never more than take about `most_bytes`.
+    /// Creates an empty set, whose watches may take about `most_bytes`.
     pub fn new(seed: u64, most_bytes: usize) -> Watches<S> {
         Watches {
             streams: BTreeMap::new(),
@@ -151,17 +150,17 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Whether there are none.
+    /// Whether there are no watches.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// How many there are.
+    /// The number of watches.
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// How many of them have not been told everything yet.
+    /// The number of watches that are not current.
     pub fn behind(&self) -> usize {
         self.behind
     }
@@ -243,7 +242,7 @@ impl<S: NoticeSink> Watches<S> {
         self.remove(number);
     }
 
-    /// Tells a stream up to where it has been told everything, as soon as all its watches are current and have reached their start.
+    /// Sends a stream a progress notice, as soon as all its watches are current and have reached their start revision.
     pub fn progress(&mut self, stream: u64) {
         if let Some(opened) = self.streams.get_mut(&stream) {
             opened.owes_progress = true;
@@ -251,7 +250,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Tells a stream the progress that it is owed, if that can be done.
+    /// Sends the progress notice that a stream has requested, if that is possible now.
     fn settle(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         if !opened.owes_progress || opened.late > 0 {
@@ -267,7 +266,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Settles the streams that have waited for the current revision.
+    /// Sends the progress notices that have waited for the current revision.
     fn settle_due(&mut self) {
         let due = self.progress_due.iter().filter(|(_, least)| **least <= self.revision);
         for stream in due.map(|(stream, _)| *stream).collect::<Vec<_>>() {
@@ -276,7 +275,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Tells watches that want it, and that have been told nothing since the last call, that nothing has happened.
+    /// Sends periodic progress notices: to the watches that want them and have got no notice since the last call.
     pub fn remind(&mut self) {
         for (_, watch) in &mut self.all {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
@@ -288,7 +287,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// A stream has room again.
+    /// Resumes the watches of a stream whose queue has room again.
     pub fn resume(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         for number in std::mem::take(&mut opened.full) {
@@ -299,7 +298,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// The next changes, which must be all of their revisions. `before` finds the value that a key had before a change.
+    /// Handles the next changes, which must be whole revisions. `before` finds the value that a key had before a change.
     ///
     /// # Errors
     /// Those of `before`.
@@ -316,7 +315,7 @@ impl<S: NoticeSink> Watches<S> {
         Ok(())
     }
 
-    /// The changes up to `revision` will not come: the watches that are current must read them.
+    /// The changes up to `revision` will not come in, so the current watches must read them from the history.
     pub fn skip(&mut self, revision: i64) {
         let from = self.revision + 1;
         self.revision = revision;
@@ -332,7 +331,7 @@ impl<S: NoticeSink> Watches<S> {
         self.settle_due();
     }
 
-    /// Reads at most `most` changes, and the rest of their last revision, for those that are furthest behind.
+    /// Reads history for the watches that are furthest behind: at most `most` changes, plus the rest of the last revision.
     ///
     /// # Errors
     /// [`ArchiveError`].
@@ -368,7 +367,7 @@ impl<S: NoticeSink> Watches<S> {
         Ok(())
     }
 
-    /// Ends the watches that would have to read what a compaction has removed.
+    /// Cancels the watches whose next revision has been compacted.
     fn cut_off(&mut self, compacted: i64) {
         let later = self.reading.split_off(&compacted);
         for number in std::mem::replace(&mut self.reading, later).into_values().flatten() {
@@ -385,7 +384,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Tells watches of changes. `until` is the revision that has been read, if it is not that of the last change.
+    /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of the last change.
     fn tell(
         &mut self,
         found: &ConcernedWatches,
@@ -413,7 +412,7 @@ impl<S: NoticeSink> Watches<S> {
         Ok(())
     }
 
-    /// Tells one watch, in as many notices as it takes. If there is no room, returns the first revision that it was not told of.
+    /// Sends changes to one watch, in as many notices as needed. If the queue is full, returns the first revision that was not sent.
     fn tell_one(
         &mut self,
         number: usize,
@@ -444,7 +443,7 @@ impl<S: NoticeSink> Watches<S> {
         send(waiting, until)
     }
 
-    /// Moves a watch, which must not be among the readers of a revision.
+    /// Moves a watch to another state. It must not be in `reading`.
     fn place(&mut self, number: usize, place: WatchState) {
         let watch = &mut self.all[number];
         let before = std::mem::replace(&mut watch.place, place);
@@ -477,7 +476,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Forgets a watch that its stream has forgotten.
+    /// Removes a watch that is already out of its stream's list.
     fn remove(&mut self, number: usize) {
         let watch = self.all.remove(number);
         self.bytes -= watch.bytes;

@@ -4,24 +4,23 @@
 //! reaches nothing else: no socket, no clock, no thread. [`Core::process`] keeps the order that Raft's
 //! safety rests on:
 //!
-//! 1. messages that depend on nothing new leave (a leader's appends: followers persist while it does),
-//! 2. entries and hard state are given to the log, which may take its time,
-//! 3. once they are durable, the messages leave that depend on them.
+//! 1. messages that depend on nothing new are sent (a leader's appends: followers persist while it does),
+//! 2. entries and hard state go to the log, which may write them asynchronously,
+//! 3. once they are durable, the messages that depend on them are sent.
 //!
-//! Every message with a term depends on that term. The crate lets a leader send at once, because it has saved its term before it
-//! asked for votes. A lone voter asks nobody, though: if it told a learner of an unsaved term and crashed, it would lead that term
-//! again, with other entries at the same indexes.
+//! A message with a term must wait until that term is durable. The raft crate lets a leader send at once, because it saved its term
+//! before it asked for votes. But a single voter asks nobody: if it sent an unsaved term to a learner and crashed, it would lead that
+//! term again, with other entries at the same indexes.
 //!
-//! A snapshot from the leader takes the same way: the caller replaces the applied state by it, the log begins anew after it, and
-//! this member tells the leader that it has it once both are durable.
+//! A snapshot from the leader follows the same order: the caller replaces the applied state by it, the log is reset, and this member
+//! acknowledges the snapshot once both are durable.
 //!
-//! Committed entries and confirmed reads are handed on at once. What is committed is on the disks of a majority, so it does not
-//! matter whether this member's own is among them: after a restart it gets the entries from the others. Only what is written of
-//! the applied state must wait until the log has got as far (see [`fit`]).
+//! Committed entries and confirmed reads are returned at once. A majority has a committed entry on disk, so this member's own disk need
+//! not: after a restart it gets the entry from the others. Only writing the applied state to disk must wait for the log (see [`fit`]).
 //!
-//! The exception is a membership change among two voters. A voter that is removed stops for good. If the other one forgot in a crash
-//! that the change is committed, it would wait for that vote for ever. So it saves the commit index before it tells or applies it,
-//! and the removed voter applies the change only when the other one has told it.
+//! The exception is a membership change with two voters. A removed voter stops permanently. If the other one crashed and forgot that
+//! the change is committed, it would wait forever for the removed voter's vote. So it saves the commit index before it sends or applies
+//! it, and the removed voter applies the change only after it has received that commit index.
 
 mod change;
 mod logger;
@@ -65,7 +64,7 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 const MAX_IN_FLIGHT: usize = 256;
 /// The most bytes of uncommitted entries that a leader accepts.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
-/// How many committed entries a learner may lack when it becomes a voter: it gets them in a moment.
+/// The most committed entries that a learner may lack when it is promoted.
 const CAUGHT_UP_WITHIN: u64 = 1000;
 /// The most bytes of committed entries returned at once.
 const MAX_COMMITTED_BYTES: u64 = 16 << 20;
@@ -120,13 +119,13 @@ pub struct Effects {
     pub reads: Vec<ReadState>,
 }
 
-/// What raft had ready at one time, and the log has not made durable yet.
+/// A `Ready` of the raft crate that the log has not made durable yet.
 struct Unsaved {
-    /// The number that raft has given it.
+    /// The number of the `Ready`.
     ready: u64,
     /// How many appends must be durable.
     appends: u64,
-    /// What may leave then.
+    /// The messages to send once they are.
     messages: Vec<Message>,
 }
 
@@ -135,9 +134,9 @@ pub struct Core<L: LogStore> {
     raw: RawNode<RaftStorage<L>>,
     warnings: Arc<Warnings>,
     unsaved: VecDeque<Unsaved>,
-    /// The number of the last ready that must be durable before any message with a term leaves.
+    /// The number of the last `Ready` that must be durable before any message with a term is sent.
     messages_wait_for: u64,
-    /// The number of the last ready that must be durable before committed entries are handed on.
+    /// The number of the last `Ready` that must be durable before committed entries are returned.
     entries_wait_for: u64,
     /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
     /// entry, which may be one.
@@ -146,9 +145,9 @@ pub struct Core<L: LogStore> {
     commit_heard: u64,
     /// How many ReadIndex requests this member has taken as leader.
     reads_taken: u64,
-    /// Index of the last committed entry that was handed on.
+    /// Index of the last committed entry that was returned to the caller.
     handed_on: u64,
-    /// How far the state is applied. Raft is not told of what the log has not saved.
+    /// The applied index. Raft is told of it only as far as the log is durable.
     applied: u64,
 }
 
@@ -254,7 +253,7 @@ impl<L: LogStore> Core<L> {
     /// Whether a correct member can have sent this message.
     ///
     /// # Errors
-    /// [`InvalidMessage`]: none has.
+    /// [`InvalidMessage`] if not.
     pub fn check(&self, message: &Message) -> Result<(), InvalidMessage> {
         let raft = &self.raw.raft;
         let status = RaftStatus {
@@ -299,12 +298,12 @@ impl<L: LogStore> Core<L> {
         proposed.map_err(|error| ChangeRefused::Invalid(error.to_string()))
     }
 
-    /// Whether a change of the members is in the log and not applied yet, or may be.
+    /// Whether the log may have a membership change that is not applied yet.
     pub fn is_changing(&self) -> bool {
         self.raw.raft.has_pending_conf()
     }
 
-    /// Whether a learner has so much of the log that it can vote at once. Only the leader knows.
+    /// Whether a learner is close enough to the commit index to be promoted. Only the leader knows.
     pub fn has_caught_up(&self, id: u64) -> bool {
         let committed = self.raw.raft.raft_log.committed;
         self.raw.raft.prs().get(id).is_some_and(|progress| {
@@ -313,7 +312,7 @@ impl<L: LogStore> Core<L> {
         })
     }
 
-    /// Whether the voters that this leader reaches and hears are a majority also without member `id`.
+    /// Whether the voters that this leader is in contact with are still a majority without member `id`.
     pub fn has_majority_without(&self, id: u64, reaches: impl Fn(u64) -> bool) -> bool {
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
@@ -340,9 +339,9 @@ impl<L: LogStore> Core<L> {
 
     /// If this member leads, adds a number to the context of a ReadIndex request.
     ///
-    /// The crate matches answers to heartbeats with requests by their context alone, and confirms all earlier requests with them. If a
-    /// repeated request had the same context, a late answer to the first one would confirm reads that began after that answer was
-    /// sent, when another member may lead.
+    /// The raft crate matches heartbeat responses to requests by their context alone, and confirms all earlier requests with them. If a
+    /// repeated request had the same context, a late response to the first would confirm reads that began after that response was sent.
+    /// By then another member may lead.
     fn unique_context(&mut self, mut context: Vec<u8>) -> Vec<u8> {
         if self.leadership().leads {
             self.reads_taken += 1;
@@ -383,7 +382,7 @@ impl<L: LogStore> Core<L> {
         self.raw.raft.raft_log.committed
     }
 
-    /// Whether leadership is on its way to another member.
+    /// Whether a leadership transfer is in progress.
     pub fn is_handing_over(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
@@ -466,7 +465,7 @@ impl<L: LogStore> Core<L> {
         self.unsaved.is_empty()
     }
 
-    /// Whether every message with a term waits for the disk. The leader then hears nothing of this member, and sends it no entries.
+    /// Whether all messages with a term wait for the disk. The leader then gets no responses from this member, and sends it no entries.
     pub fn is_silenced(&self) -> bool {
         self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
     }
@@ -476,7 +475,7 @@ impl<L: LogStore> Core<L> {
         self.raw.raft.raft_log.persisted
     }
 
-    /// Gives the log what raft has ready, and returns what follows from it. `None` if there was nothing.
+    /// Passes raft's `Ready` to the log, and returns its effects. `None` if raft has nothing ready.
     ///
     /// # Errors
     /// [`CoreError`]; the member must stop.
@@ -492,7 +491,7 @@ impl<L: LogStore> Core<L> {
         Ok((is_busy || !effects.committed.is_empty()).then_some(effects))
     }
 
-    /// Returns the messages that have waited for the log, if it has made more durable, and whether there is more to do.
+    /// Returns the messages whose entries have become durable, and whether there is more to process.
     ///
     /// # Errors
     /// [`CoreError`]; the member must stop.
@@ -502,8 +501,8 @@ impl<L: LogStore> Core<L> {
         Ok((messages, self.committed() > self.handed_on || !self.raw.raft.msgs.is_empty()))
     }
 
-    /// Gives the log what raft has ready. Adds to `effects` the messages that need not wait for that, the confirmed reads, and the
-    /// committed entries that raft has at hand: those that are in this member's log on disk.
+    /// Passes raft's `Ready` to the log. Adds to `effects` the messages that need not wait for the write, the confirmed reads, and the
+    /// committed entries that the `Ready` contains, which are only those on this member's disk.
     fn write(&mut self, effects: &mut Effects) -> Result<(), CoreError> {
         let mut ready = self.raw.ready();
         let (entries, hard_state) = (ready.take_entries(), ready.hs().cloned());
@@ -535,7 +534,7 @@ impl<L: LogStore> Core<L> {
             self.send_after(self.messages_wait_for, message, &mut effects.messages);
         }
         for message in ready.take_persisted_messages() {
-            // Questions to the leader and answers to heartbeats say nothing about the log. So a slow disk keeps nobody from reading.
+            // Requests to the leader and heartbeat responses promise nothing about the log, so a slow disk does not block reads.
             let after = match message.get_msg_type() {
                 MessageType::MsgPropose | MessageType::MsgReadIndex => 0,
                 MessageType::MsgHeartbeatResponse => self.messages_wait_for,
@@ -548,14 +547,14 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Whether a membership change among two voters is committed, and the log has not been told. Waiting for the disk costs no
-    /// availability then: two voters commit nothing without both disks.
+    /// Whether a membership change with two voters is committed, and that commit index is not in the log yet. Waiting for the disk
+    /// costs no availability then: two voters need both disks for every commit anyway.
     fn must_save_commit(&self) -> bool {
         self.open_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
     }
 
-    /// Whether this committed change removes this member from two voters, and the other one may not know that it is committed. That
-    /// happens when this member has committed it as leader. The other one cannot find out without it.
+    /// Whether this committed change removes this member from two voters, while the other may not know that it is committed. That
+    /// happens when this member committed it as leader; the other voter can learn it from nobody else.
     fn must_stay_for(&self, entry: &Entry) -> bool {
         let raft = &self.raw.raft;
         entry.index > self.commit_heard
@@ -568,7 +567,7 @@ impl<L: LogStore> Core<L> {
         self.raw.raft.prs().conf().voters().ids().iter().count() == 2
     }
 
-    /// Holds a message until the ready with this number is durable. If it is already, adds the message to `at_once`.
+    /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `at_once`.
     fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
         self.fix_append_start(&mut message);
         match self.unsaved.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
@@ -594,7 +593,7 @@ impl<L: LogStore> Core<L> {
         Ok(is_any)
     }
 
-    /// Leaves of these committed entries those that have not been handed on. If the next one is not among them, reads from the log.
+    /// Drops from `entries` those that were already returned. If the next committed entry is not among the rest, reads it from the log.
     fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), CoreError> {
         let is_saving = self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
         if is_saving || self.must_save_commit() {

@@ -31,8 +31,8 @@ pub struct Unapplied {
 pub const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 16 * 1024, bytes: 64 << 20 };
 /// Ticks without progress after which a leader that will soon accept nothing transfers leadership. It tries again after as many ticks.
 const STUCK_TICKS: u32 = 30;
-/// The same for one with little to save. While its disk stalls, the other members save what it accepts, so no client notices. Its own
-/// clients would notice another leader: it could not save the new term, and until then gets no entries.
+/// The same for a leader with a small backlog. While its disk stalls, the other members commit what it accepts, so no client notices. A
+/// transfer would hurt its own clients: it gets no entries until it has saved the new term.
 const SILENT_TICKS: u32 = 300;
 
 /// The committed entries that wait for the apply thread, and what is held back meanwhile.
@@ -98,8 +98,8 @@ impl Backlog {
         self.arrived = Unapplied { entries: 0, bytes: 0 };
     }
 
-    /// Whether something `waits` and no entry beyond `done` has been done for so long that another member should lead. Then returns
-    /// `false` until as much time has passed again.
+    /// Whether the leader should transfer leadership, because work `waits` and `done` has not advanced for too long. After `true` it
+    /// returns `false` until as much time has passed again.
     pub(super) fn track_progress(
         &mut self,
         waits: bool,

@@ -36,9 +36,9 @@ pub(super) struct Duties {
 /// What the leader has proposed about leases.
 #[derive(Debug, Default)]
 struct LeaseProposals {
-    /// The last entry at the beginning of this term: what comes after it has the times of this leader's clock.
+    /// The last index when this term began. Later entries have times by this leader's clock.
     begin: u64,
-    /// Whether the leases from before have been started anew. None ends before that.
+    /// Whether this leader has restarted the time of all leases. No lease expires before that.
     is_restarted: bool,
     /// The index of the last entry about leases.
     proposed: u64,
@@ -110,7 +110,7 @@ impl Duties {
         self.expiry.is_some()
     }
 
-    /// What is due about leases, to be proposed in this order and all at once. `next` is when the next one ends.
+    /// The lease operations that are due, to be proposed together and in this order. `next` is when the next lease expires.
     pub(super) fn leases(&mut self, now: Now, applied: u64, next: Option<i64>) -> Vec<V3Op> {
         if applied < self.leases.begin.max(self.leases.proposed) {
             return Vec::new();
@@ -135,8 +135,8 @@ impl Duties {
         self.leases.is_restarted = true;
     }
 
-    /// Promises to renew a lease before any lease is ended. In the applied state it ends at `ends_ns`. Returns `false` if an entry that
-    /// is in the log already may end it: one of an earlier leader, or one of this leader.
+    /// Promises to renew a lease before any lease is ended. `ends_ns` is its expiry time in the applied state. Returns `false` if an
+    /// entry that is already in the log may end it, from this leader or an earlier one.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
         let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
         let may_end = applied < self.leases.begin
@@ -186,8 +186,8 @@ impl Duties {
         pending_alarm
     }
 
-    /// The command that sets the cluster version, unless it is set or proposed: `possible` is what all members can serve, as
-    /// far as is known, and `set` what the state says. A version is only ever raised.
+    /// The command that sets the cluster version, unless it is set or proposed. `possible` is the API that all members are known to
+    /// serve, and `set` the one in the applied state. The version is never lowered.
     pub(super) fn version(
         &mut self,
         possible: impl FnOnce() -> ClusterApi,

@@ -1,4 +1,4 @@
-//! What one member does with the inputs of its raft thread, and with what is committed.
+//! The logic of one member: what its raft thread does with inputs, and its apply thread with committed entries.
 //!
 //! Everything here is decided from values: events, the time, and what the applied state returns. There is no
 //! socket, clock, thread or randomness, so the same inputs give the same outputs, and the simulator
@@ -18,12 +18,11 @@
 //! | [`backlog`] | how much may wait to be applied, and what happens when it does |
 //! | [`apply`] | when the image on disk must follow what is applied |
 //!
-//! The shell hands in everything that waits ([`Replica::propose`], [`Replica::read`], [`Replica::step`],
-//! ...); this has no effect outside yet. Then one [`Replica::round`] writes the log, and returns the messages to send and
-//! what else follows. Then the shell takes the [`ApplyTask`]s for which the apply thread has room. It reports
-//! how far the state is applied ([`Replica::note_applied`]) twice: before the inputs, because that decides whether
-//! entries are accepted, and after the round, because that decides which reads are served. The next round is
-//! due when there is input, or at [`Replica::next_tick`].
+//! The shell passes in all pending inputs ([`Replica::propose`], [`Replica::read`], [`Replica::step`], ...), which has no outside
+//! effect yet. Then one [`Replica::round`] writes the log, and returns the messages to send and the other results. Then the shell takes
+//! the [`ApplyTask`]s for which the apply thread has room. It reports the applied index ([`Replica::note_applied`]) twice: before the
+//! inputs, because that decides whether entries are accepted, and after the round, because that decides which reads are served. The
+//! next round is due when there is input, or at [`Replica::next_tick`].
 
 pub mod apply;
 pub mod backlog;
@@ -85,7 +84,7 @@ pub struct ReplicaSettings {
     pub max_unapplied: Unapplied,
     /// How long clients wait for an answer.
     pub request_timeout: Duration,
-    /// Whether the leader removes a member only while those who answer are a majority without it.
+    /// Whether the leader removes a member only if the active voters are a majority without it.
     pub strict_removals: bool,
     /// The most nodes that one `Expire` entry removes: [`duties::EXPIRE_MOST`].
     pub expire_most: u32,
@@ -172,7 +171,7 @@ pub trait Surroundings {
 /// A secret for tokens that the members have to agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingSecret {
-    /// It, drawn at random.
+    /// The new secret, drawn at random.
     pub new: Vec<u8>,
     /// Whether nobody can log in until then.
     pub is_urgent: bool,
@@ -183,14 +182,14 @@ pub struct MissingSecret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateBusy;
 
-/// The results of a round. Its entries are with the log by then.
+/// The results of a round. Its entries have been passed to the log, but may not be durable yet.
 #[derive(Debug)]
 pub struct RoundResult {
     /// Messages to other members, to be sent in this order. They may be lost.
     pub messages: Vec<Message>,
     /// The request numbers of proposals that were refused, because too many wait: see [`TooManyWait`].
     pub refused: Vec<u64>,
-    /// Renewals of leases that can be answered, although they are not applied.
+    /// Lease renewals that the leader has promised, whose clients can be answered before they are applied.
     pub promises: Vec<Promise>,
     /// The new leader and term, if they have changed.
     pub leadership: Option<Leadership>,
@@ -209,14 +208,14 @@ pub struct Replica<L: LogStore, R> {
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
     last_commit: (u64, Instant),
-    /// While this member can take no entries: how far entries are done, and since when.
+    /// While this member accepts no entries: the index that is applied and on disk, and since when it has not moved.
     blocked: Option<(u64, Instant)>,
     leadership: Leadership,
     applied: u64,
     log_sizes: LogSizes,
     refusal_throttle: LogThrottle<u64>,
     leader_clock: LeaderClock,
-    /// The members that have answered a heartbeat, and what they can apply: see [`raft_message::level`].
+    /// The feature level of each member that has answered a heartbeat: see [`raft_message::level`].
     levels: BTreeMap<u64, u64>,
     removal: Removal,
     /// The time of the last round.
@@ -377,8 +376,8 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         self.backlog.is_full(self.unapplied())
     }
 
-    /// Whether this member has been unable to take entries for a while, because of its disk. It can answer neither writes nor
-    /// linearizable reads, and its watches are told nothing. Leases are still renewed.
+    /// Whether this member has accepted no entries for a while, because of its disk. It can serve neither writes nor linearizable
+    /// reads, and its watches get no events. Leases are still renewed.
     pub fn is_stalled(&self) -> bool {
         self.blocked.is_some_and(|(_, since)| self.now - since >= self.settings.tick * STALLED_TICKS)
     }
@@ -401,7 +400,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
     }
 
-    /// Up to where entries are applied and on disk.
+    /// The index up to which entries are both applied and on disk.
     fn done(&self) -> u64 {
         self.applied.min(self.core.saved())
     }
@@ -532,7 +531,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
             }
         }
         self.track_stall();
-        // The log has caught up in this round: what waited for that goes on in the next one.
+        // The backlog has cleared in this round, so the next round is due at once.
         self.unblocked |= behind && !self.is_behind();
         if let Some(wanted) = self.core.wanted_snapshot() {
             tracing::info!(at_least = wanted.index, "a follower is far behind: making a snapshot");
@@ -543,7 +542,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
 
-    /// The log has made more durable. Returns the messages that have waited for that, and whether a round is due at once.
+    /// Returns the messages whose entries have become durable, and whether a round is due at once.
     ///
     /// # Errors
     /// [`CoreError`]; the member must stop.
@@ -624,9 +623,9 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         changed
     }
 
-    /// A leader that has stopped applying accepts no proposals, and one whose disk has stopped saving will not for long. So it
-    /// transfers leadership to a member that can, unless nothing is committed either. Then a majority cannot save, and so cannot vote:
-    /// there would be no leader to confirm reads and to renew leases.
+    /// Transfers leadership if this leader has stopped applying or saving entries, because it accepts no proposals then, or soon will
+    /// not. It stays leader if nothing is committed either: then a majority cannot save, and so cannot vote, and there would be no
+    /// leader to confirm reads and renew leases.
     fn step_down_if_stuck(&mut self) {
         let (is_waiting, done) = (self.is_behind() || !self.core.is_saved(), self.done());
         let unapplied = self.unapplied();
@@ -676,7 +675,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
     }
 
-    /// If this member leads, starts the time of all leases anew, writes the renewals that it has promised, and ends those whose time is over.
+    /// If this member leads: restarts the time of all leases once in a term, writes the promised renewals, and ends expired leases.
     fn propose_leases(&mut self, now: Now, around: &impl Surroundings) {
         if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
             return;
@@ -692,7 +691,7 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
 
     /// If this member leads, answers the questions about renewals.
     fn promise_renewals(&mut self, around: &impl Surroundings) {
-        // Right after a change, the duties are still those of the former term.
+        // Right after a change of leader, `duties` still has the state of the previous term.
         if !self.leadership.leads || self.leadership != self.core.leadership() {
             return;
         }
@@ -722,13 +721,13 @@ impl<L: LogStore, R: Asker> Replica<L, R> {
         }
     }
 
-    /// If this member leads, draws the secret for tokens where none has been drawn, once all members can apply that.
+    /// If this member leads, proposes a secret for tokens if there is none, once all members can apply that.
     fn propose_secret(&mut self, around: &impl Surroundings) {
         if !self.core.leadership().leads || self.duties.is_secret_under_way(self.applied) {
             return;
         }
         let Some(MissingSecret { new, is_urgent }) = around.missing_secret() else { return };
-        // A member that has not answered may be of an earlier release. Not after a restore: that was made by this one.
+        // A member that has not answered may be of an earlier release. After a restore none is, because this release has made it.
         let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
         if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
             return;
@@ -752,8 +751,8 @@ fn own_entry(command: Command) -> Entry {
     time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
 }
 
-/// What all members can apply, by what those other than `me` have said; `None` while some have not answered a heartbeat, and none
-/// is known to be of the first release.
+/// The lowest feature level of the members other than `me`. `None` while some have not answered a heartbeat, unless one is known to be
+/// of the first release.
 fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
     let mut common = Some(raft_message::SECRETS);
     for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {
@@ -765,7 +764,7 @@ fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option
     common
 }
 
-/// Puts this member's clock into heartbeats, and what it can apply into their answers.
+/// Adds this member's clock to heartbeats, and its feature level to heartbeat responses.
 fn complete(messages: &mut [Message], wall_ns: i64) {
     for message in messages {
         match message.get_msg_type() {

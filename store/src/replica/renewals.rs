@@ -1,12 +1,12 @@
-//! Renewals of leases that do not wait for disks.
+//! Renews leases while disks are slow.
 //!
-//! A renewal is an entry of the log, like any write. If it is not applied within [`PATIENCE_TICKS`], the member asks the leader for a
-//! promise, and answers its client with that. The leader promises from memory, and writes the renewal into the log
-//! [before it ends any lease](super::duties). Its answer leaves once a majority has confirmed that it still leads. So any other leader
-//! begins later, and starts the time of all leases anew.
+//! A renewal is a log entry, like any write. If it is not applied within [`PATIENCE_TICKS`], the member asks the leader for a promise,
+//! and answers its client with that. The leader promises from memory, and writes the renewal into the log [before it expires any
+//! lease](super::duties). It sends the promise only after a majority has confirmed its leadership. So any other leader starts later,
+//! and restarts the time of all leases.
 //!
-//! Question and answer travel as the context of a ReadIndex request, which no disk holds up. A leader of an earlier release returns
-//! the question as it is. That is no answer, and the client goes on waiting for the log.
+//! Question and answer travel as the context of a ReadIndex request, which waits for no disk. A leader of an earlier release returns
+//! the question unchanged; the client then keeps waiting for the log.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -24,13 +24,13 @@ use crate::wire::command::Command;
 
 /// Ticks after which the leader is asked about a renewal, and asked again.
 const PATIENCE_TICKS: u32 = 3;
-/// A question takes no more renewals once it has this size. Heartbeats carry the answer, which is no larger.
+/// A question of this size takes no more renewals. Heartbeats carry the answer, which is no larger.
 const MAX_QUESTION_BYTES: usize = 64 << 10;
 /// The most bytes that a renewal takes in a question, beside the name of its user.
 const RENEWAL_BYTES: usize = 24;
 /// The most questions that wait at the leader. Others are dropped, as if lost on the network.
 const MAX_QUESTIONS: usize = 16;
-/// How the contexts begin. Those of reads begin with the id of a member, which is never 0.
+/// Prefixes of the contexts. The context of a read begins with a member id, which is never 0.
 const QUESTION: &[u8] = b"\0\0\0\0\0\0\0\0?";
 const ANSWER: &[u8] = b"\0\0\0\0\0\0\0\0!";
 
@@ -71,7 +71,7 @@ pub struct Promise {
 #[derive(Debug)]
 struct Question {
     from: u64,
-    /// The leader's commit index when the question came: a lease may have been revoked up to there.
+    /// The leader's commit index when the question arrived. It must be applied first, because it may revoke a lease.
     committed: u64,
     /// With the numbers of their requests.
     renewals: Vec<(u64, Renewal)>,
@@ -80,9 +80,9 @@ struct Question {
 #[derive(Debug)]
 pub(super) struct Renewals {
     patience: Duration,
-    /// Renewals of this member's clients with the numbers of their requests, in the order of when to ask about them.
+    /// Renewals of this member's clients: when to ask the leader, the request number, and the renewal. Earliest first.
     own: VecDeque<(Instant, u64, Renewal)>,
-    /// What this member has been asked as leader.
+    /// The questions that wait for this member's answer as leader.
     questions: VecDeque<Question>,
 }
 
@@ -91,7 +91,7 @@ impl Renewals {
         Renewals { patience: tick * PATIENCE_TICKS, own: VecDeque::new(), questions: VecDeque::new() }
     }
 
-    /// Notes a renewal that is on its way to the log.
+    /// Remembers a renewal that is being proposed.
     pub(super) fn take(&mut self, number: u64, renewal: Renewal, now: Instant) {
         self.own.push_back((now + self.patience, number, renewal));
     }
@@ -129,8 +129,8 @@ impl Renewals {
         self.questions.clear();
     }
 
-    /// Makes the promises that a state applied up to `applied` allows. Returns them as ReadIndex requests in the name of those who
-    /// asked: raft sends them back when a majority has confirmed this leader.
+    /// Makes the promises that the state at `applied` allows. Returns them as ReadIndex requests on behalf of the members that asked:
+    /// raft sends them back when a majority has confirmed this leader.
     pub(super) fn answer(
         &mut self,
         duties: &mut Duties,
@@ -146,7 +146,7 @@ impl Renewals {
                     Ok(Some(times)) if duties.promise(renewal.lease, times.ends_ns, applied) => {
                         promises.push(Promise { number: *number, ttl_s: times.ttl_s });
                     }
-                    // Only the log says that a lease has ended, or that a user may not renew it.
+                    // An expired lease or a missing permission is reported only through the log.
                     Ok(_) => {}
                 }
             }

@@ -1,13 +1,13 @@
 //! Expiry times are computed from the leader's clock, whichever member took the request.
 //!
-//! The log holds the moment at which a key expires, so that it is the same on every member. The member that takes a request
-//! computes this moment from its own clock, which may be wrong, and adds the time to live as the context of the proposed
-//! entry. The leader computes the moment anew from its clock and removes the context before the entry goes into the log.
+//! The log holds the absolute expiry time of a key, so that it is the same on every member. The member that takes a request computes it
+//! from its own clock, which may be wrong, and puts the time to live into the context of the proposed entry. The leader recomputes the
+//! expiry time from its clock, and removes the context before it appends the entry.
 //!
-//! A leader of the first release ignores the context and keeps the follower's moment.
+//! A leader of the first release ignores the context and keeps the follower's expiry time.
 //!
-//! Leases of the v3 API are timed by the leader's steady clock, which no correction of the wall clock moves: many locks would
-//! end at once. A new leader restarts their time.
+//! Leases of the v3 API use the leader's monotonic clock, because a step of the wall clock would release many locks at once. A new
+//! leader restarts their time.
 //!
 //! Responses also show the remaining time to live by the leader's clock, which heartbeats carry to the
 //! followers.
@@ -25,14 +25,13 @@ pub(super) fn entry(data: Bytes, ttl_ns: Option<i64>) -> Entry {
     Entry { data, context, ..Entry::default() }
 }
 
-/// Whether the context of a proposed entry is empty or can be a time to live. A longer one would take memory that no
-/// limit counts.
+/// Whether the context of a proposed entry is empty or has the length of a time to live. A longer one would escape the memory limits.
 pub(super) fn is_sound(entry: &Entry) -> bool {
     matches!(entry.context.len(), 0 | 8)
 }
 
-/// Computes when the node that a proposed entry writes expires, from its time to live and the leader's clock `now`; a request
-/// of the v3 API gets the time itself.
+/// Sets the expiry time in a proposed entry, from its time to live and the leader's clock `now`. A request of the v3 API gets the
+/// current time instead.
 pub(super) fn set_expiry(entry: &mut Entry, now: Now) {
     let context = std::mem::take(&mut entry.context);
     let Ok(ttl_ns) = <[u8; 8]>::try_from(&*context).map(i64::from_le_bytes) else { return };
@@ -46,8 +45,7 @@ pub(super) fn set_expiry(entry: &mut Entry, now: Now) {
     entry.data = CommandWithId { id, command }.encode().into();
 }
 
-/// How long a heartbeat travels; deliberately an overestimate, so that no client is shown more seconds than it has
-/// asked for.
+/// The assumed delay of a heartbeat. It is overestimated, so that no client sees a longer time to live than it asked for.
 const UNDERWAY_NS: i64 = 10_000_000;
 /// If the clock in a heartbeat is behind the estimate by less than this, the heartbeat was late. If by more, the
 /// leader's clock has been changed.

@@ -1,4 +1,4 @@
-//! What the client port asks of the member: replicate a command, make a read linearizable, read a key.
+//! The client port's handle to the member: it proposes commands, makes reads linearizable, and reads keys.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
@@ -78,8 +78,8 @@ impl MemberHandle {
         self.election
     }
 
-    /// Replicates a command that is none of the v3 API. `ttl_ns` is the time to live of the node that it writes, if it has
-    /// one.
+    /// Replicates a command of any kind but v3 requests and membership changes. `ttl_ns` is the time to live of the node that it
+    /// writes, if any.
     ///
     /// # Errors
     /// The tree's refusal, or one of [`MemberHandle::replicate`].
@@ -94,7 +94,7 @@ impl MemberHandle {
         }
     }
 
-    /// Replicates a request of the v3 API. `user` wants it: empty for a client that gives no name, `None` for the store itself.
+    /// Replicates a request of the v3 API on behalf of `user`: empty for an anonymous client, `None` for the store itself.
     ///
     /// # Errors
     /// [`CORRUPT`], for clients; and those of [`MemberHandle::replicate`]. The keyspace's refusal is inside.
@@ -103,7 +103,7 @@ impl MemberHandle {
         op: V3Op,
         user: Option<String>,
     ) -> Result<Result<mvcc::request::V3Answer, mvcc::V3Refusal>, ApiError> {
-        // Decided here, because members of earlier releases carry out whatever is in the log.
+        // Checked before proposing, because members of earlier releases apply whatever is in the log.
         if user.is_some() && op.needs_equal_members() && self.shared.is_corrupt() {
             return Err(ApiError::raft(CORRUPT));
         }
@@ -127,8 +127,8 @@ impl MemberHandle {
         }
     }
 
-    /// Replicates a command and waits until this member has applied it. It is on its way when this returns, also if nobody
-    /// waits.
+    /// Proposes a command at once. The future waits until this member has applied it; dropping the future does not withdraw the
+    /// command.
     ///
     /// # Errors
     /// Code 300 if consensus did not answer in time; the command may still be carried out later then.
@@ -137,7 +137,7 @@ impl MemberHandle {
         command: Command,
         ttl_ns: Option<i64>,
     ) -> impl Future<Output = Result<CommandAnswer, ApiError>> + use<'_> {
-        // What waits does not keep the command.
+        // Outside the future, so that the future does not hold the command.
         let pending = self.begin(command, ttl_ns);
         async move {
             let answer = match pending {
@@ -162,7 +162,7 @@ impl MemberHandle {
         }
     }
 
-    /// Puts a command on its way.
+    /// Registers a waiter, and sends the command to the raft thread.
     fn begin(&self, command: Command, ttl_ns: Option<i64>) -> Result<PendingCommand<'_>, ApiError> {
         if let Some(why) = self.shared.disk.refuses(&command) {
             return Err(ApiError::raft(&*why));
@@ -211,7 +211,7 @@ impl MemberHandle {
         }
     }
 
-    /// Joins the reads for which the leader has not been asked yet, or is the first of them.
+    /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
     fn join_reads(&self) -> Result<ReadTicket, ApiError> {
         let mut newest = self.reads.lock();
         if let Some(ticket) = newest.upgrade().and_then(|group| group.join()) {
@@ -219,13 +219,13 @@ impl MemberHandle {
         }
         let (group, ticket) = ReadGroup::begin();
         let begun = Arc::downgrade(&group);
-        // Under the lock: nobody may join a group that the raft thread has no room for.
+        // Under the lock, so that no read joins a group that the raft thread's queue then refuses.
         self.input(Input::Read(group))?;
         *newest = begun;
         Ok(ticket)
     }
 
-    /// Has this member, which leads, hand leadership over to member `to`. Returns whether that one leads within an election.
+    /// Transfers leadership from this member to `to`. Returns whether `to` leads within two election timeouts.
     pub async fn hand_over(&self, to: u64) -> bool {
         let mut leadership = self.shared.leadership.subscribe();
         if self.input(Input::HandOver(Some(vec![to]))).is_err() {
@@ -262,13 +262,13 @@ impl MemberHandle {
     }
 }
 
-/// A command on its way. When whoever waits for it is gone, its request is forgotten.
+/// A proposed command. Dropping it removes its waiter.
 struct PendingCommand<'a> {
     shared: &'a SharedState,
     number: u64,
     receiver: oneshot::Receiver<ProposalResult>,
     begun: Instant,
-    /// Whoever answered has forgotten it.
+    /// The thread that answered has already removed the waiter.
     is_answered: bool,
 }
 
@@ -280,23 +280,23 @@ impl Drop for PendingCommand<'_> {
     }
 }
 
-/// An encoded command that counts among those on their way for as long as anybody holds it: who gives up waiting
-/// does not take his command out of the queues.
+/// An encoded command that counts towards the limit on proposals until it is dropped. A client that disconnects does not take its
+/// command out of the queues, so it must keep counting.
 struct Weighed {
     data: Vec<u8>,
     total: Arc<AtomicUsize>,
 }
 
-/// What a queued command takes beside its bytes.
+/// The memory of a queued command, without its bytes.
 const COMMAND_BYTES: usize = 256;
 
 impl Weighed {
-    /// The command as bytes to be passed on; `None` if there are too many already.
+    /// Wraps the command as `Bytes`; `None` if it would exceed the limit.
     fn pack(data: Vec<u8>, total: &Arc<AtomicUsize>) -> Option<Bytes> {
         let weighed = Weighed { data, total: Arc::clone(total) };
         let before = total.fetch_add(weighed.weight(), Ordering::Relaxed);
         let fits = before + weighed.weight() <= host_memory::within(MAX_PROPOSAL_BYTES);
-        // Dropped where it does not fit, which takes its weight off again.
+        // If it does not fit, dropping it subtracts its size again.
         fits.then(|| Bytes::from_owner(weighed))
     }
 

@@ -1,4 +1,4 @@
-//! Every limit on what clients can make a member hold, and for how long. `docs/dev/limits.md` lists them.
+//! Every limit on the memory, connections and time that clients can take from a member. `docs/dev/limits.md` lists them.
 //!
 //! Sizes are in bytes. Each timeout is long enough for a client on a slow link, and short enough that a client that
 //! keeps connections or memory without using them loses them before other clients time out.
@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use crate::mvcc::chunks::ChunkSize;
 
-/// Connections that are refused with a message at one time; beyond that they are closed without one.
+/// The most connections that are being refused with a message at one time. Further ones are closed without a message.
 pub(super) const MAX_TURNED_AWAY: usize = 32;
 
-/// Time for the TLS handshake, from the first packet on.
+/// Time for the TLS handshake, from the first packet.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for request line and headers, from their first byte on.
+/// Time for the request line and headers, from their first byte.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time without a request: so long that a client's own limit on idle connections (90 seconds in Go) comes first, and
-/// no request meets a connection that is just being closed.
+/// Time without a request. It is longer than clients' own idle timeouts (90 seconds in Go), so that no request races with the close.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time in which a client must take at least one byte of what waits for it.
+/// Time in which a client must read at least one byte of a pending response.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Bytes of request line and headers: the longest key, each byte escaped, is 12 KiB, and a value may stand in the
@@ -25,36 +24,36 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const HEAD_BYTES: usize = 128 << 10;
 /// The largest form, as in etcd.
 pub(super) const MAX_FORM_BYTES: usize = 10 << 20;
-/// The largest body in JSON of the v2 API, for users, roles and members, and what it may hold: parsed, short names take eight times
-/// their size.
+/// The largest JSON body of the v2 API (users, roles, members), and the most values in it: short strings take eight times their size
+/// when parsed.
 pub(super) const MAX_JSON_BYTES: usize = 1 << 20;
 pub(super) const MAX_JSON_VALUES: usize = 10_000;
 /// The size up to which a form or response is not counted against the memory limits.
 pub(super) const UNCOUNTED_BYTES: usize = 16 << 10;
-/// Memory for forms over [`UNCOUNTED_BYTES`] while they arrive: the largest form, and the bytes of all together.
+/// Memory for receiving forms over [`UNCOUNTED_BYTES`]: the largest form, and the total.
 pub(super) const FORM_MEMORY: [(usize, usize); 1] = [(MAX_FORM_BYTES, 256 << 20)];
-/// The same for responses and events until they are sent, in two size classes: a list of a thousand keys does not wait
-/// for a client that fetches everything.
+/// The same for unsent responses and events. There are two size classes, so that a list of a thousand keys does not wait for a client
+/// that fetches everything.
 pub(super) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.
 pub(super) const INLINE_GET_BYTES: usize = 64 << 10;
-/// How many larger ones are encoded at one time: up to some size, and above it.
+/// How many larger responses are encoded at one time, for each size class: its largest size, and the number.
 pub(super) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];
 /// The size of the pieces in which a large response is sent.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
-/// A chunk of `RangeStream`. It is small beside the memory for one address, so that a client can read many lists at once. It has few
-/// keys, because writes wait while they are looked up.
+/// One chunk of `RangeStream`. It is small compared to the memory limit of one address, so that a client can read many lists at once.
+/// It has few keys, because writes wait while they are selected.
 pub(super) const RANGE_CHUNK: ChunkSize = ChunkSize { keys: 1024, bytes: 256 << 10 };
 
-/// Streams on one HTTP/2 connection. Clients of the v3 API share one among all that they do, with a stream for each call and
-/// each group of watches. All connections together have as many as there may be requests.
+/// Streams on one HTTP/2 connection. A v3 client uses one connection for everything, with a stream for each call and each group of
+/// watches. The limit on requests bounds the streams of all connections together.
 pub(super) const MAX_STREAMS: u32 = 4096;
-/// Bytes that an HTTP/2 client may send before we have read them: for a stream, and for all of a connection.
+/// HTTP/2's flow-control windows: for a stream, and for a connection.
 ///
-/// Half of the latter is also what small frames may take that have not been read, at 256 bytes each, or h2 ends the connection
-/// with all that is on it. A client may renew as many leases at once as fit into a stream, each in a frame of 8 bytes or more.
+/// h2 closes a connection whose unread small frames, counted as 256 bytes each, take more than half of its window. A client may fill a
+/// stream's window with lease renewals, each in a frame of 8 bytes or more. The assertion below checks that these fit.
 pub(super) const WINDOW_BYTES: (u32, u32) = (64 << 10, 4 << 20);
-/// The same for a connection when others have an eighth of the host's memory in that way.
+/// The window of a connection when the windows of the others add up to an eighth of the host's memory.
 pub(super) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
 const _: () = assert!(WINDOW_BYTES.0 / 8 * (256 - 8) <= WINDOW_BYTES.1 / 2);
 /// Streams that an HTTP/2 client may open and reset before we have handled them; more ends the connection.
@@ -62,25 +61,25 @@ pub(super) const MAX_PENDING_RESETS: usize = 20;
 
 /// Events that may wait for one watcher; a watch that lags further behind is ended, as in etcd.
 pub(super) const WATCHER_BACKLOG: usize = 100;
-/// And their bytes, unless it is only one event.
+/// The bytes of those events. A single event may be larger.
 pub(super) const WATCHER_BACKLOG_BYTES: usize = 4 << 20;
 
-/// Bytes of the names of watches of the v3 API, and what each takes beside them: room for some 200,000.
+/// Memory for v3 watches, with their keys: enough for about 200,000.
 pub(super) const MAX_V3_WATCH_BYTES: usize = 128 << 20;
-/// Bytes of changes that wait for the thread that tells those watches; they read more from the history.
+/// Bytes of changes that wait for the watch thread. Beyond that, watches read from the history.
 pub(super) const MAX_UNTOLD_BYTES: usize = 32 << 20;
-/// Bytes of changes that wait for one stream of those watches, and for all of them; they read more from the history.
+/// Bytes of notices that wait for one watch stream, and for all streams. Beyond that, watches read from the history.
 pub(super) const STREAM_NOTICE_BYTES: usize = 4 << 20;
 pub(super) const MAX_NOTICE_BYTES: usize = 256 << 20;
-/// What a call of gRPC may have beside the largest request, as in etcd.
+/// By how much a gRPC message may exceed the largest request, as in etcd.
 pub(super) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Bytes of all events that some watcher has not read, unless it is only one event; each event counts once.
+/// Bytes of all events that some watcher has not read; each event counts once. A single event may be larger.
 pub(super) const MAX_UNREAD_BYTES: usize = 256 << 20;
 
 /// Requests waiting for consensus at one time; more are refused.
 pub(super) const MAX_PROPOSALS: usize = 16 * 1024;
-/// Bytes of commands on the way to the log, whether somebody still waits for them or not; more are refused.
+/// Bytes of queued proposals, including those whose client has gone; more are refused.
 pub(super) const MAX_PROPOSAL_BYTES: usize = 256 << 20;
 
 /// TCP keepalive: idle time before the first probe, interval, and number of unanswered probes.
@@ -88,12 +87,12 @@ pub(super) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15)
 /// Time in which a client's host must acknowledge sent data (`TCP_USER_TIMEOUT`).
 pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time for a form of which so many bytes have come: a grace, and then at least 64 KiB a second.
+/// Time for a form of which `bytes` have arrived: a grace period, and then at least 64 KiB a second.
 pub(super) const fn form_time(bytes: usize) -> Duration {
     allowance(10, 64 << 10, bytes)
 }
 
-/// Time to take an answer of that length: as long as a silent reader has, and then at least 256 KiB a second.
+/// Time for a client to read a response of `bytes`: the stall timeout, and then at least 256 KiB a second.
 pub(super) const fn answer_time(bytes: usize) -> Duration {
     allowance(STALL_TIMEOUT.as_secs(), 256 << 10, bytes)
 }

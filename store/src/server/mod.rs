@@ -11,18 +11,18 @@
 //! | module | what it does |
 //! |---|---|
 //! | [`start`] | starts everything in order, and stops it |
-//! | [`proxy`] | passes clients on to the members, on a host that has none |
-//! | [`upkeep`] | compacts the history of the v3 keyspace, and mirrors the overlay's keys |
+//! | [`proxy`] | forwards clients to the members, on a host that runs none |
+//! | [`background`] | the leader's background jobs: compaction of the v3 history, mirroring of the overlay's keys |
 //! | [`clients`] | serves the client port: connections, limits, routes, both APIs |
 //! | [`handle`] | proposes commands and reads for the client port |
-//! | [`data_dir`] | opens the data directory, makes that of a new member, and reads that of another one |
+//! | [`data_dir`] | opens, creates, restores and reads data directories |
 //! | [`threads`] | apply what is committed, and write the log and the state |
 //! | [`peers`] | sends to the other members and receives from them |
 //! | [`shared`] | the state that the threads and the client port share |
 //! | [`metrics`], [`tls`] | counters for Prometheus; certificates |
 //! | [`names`] | compares peer URLs by their resolved addresses |
-//! | `socket` | TCP ports and Unix sockets for clients, behind one type |
-//! | `limits`, `news` | every limit on clients, as constants; whether a line of the log says something new |
+//! | `socket`, `bind`, `dns` | TCP and Unix sockets behind one type; opens listeners; looks up SRV records |
+//! | `limits`, `log_site`, `signals`, `dirs` | limits on clients; throttles repeated log lines; waits for SIGTERM; creates and locks directories |
 //! | `allocator` | gives freed memory back to the system |
 //! | [`clock`], `host`, `host_memory` | clocks; which addresses belong to one host; how much memory there is |
 //!

@@ -1,4 +1,4 @@
-//! Which lines of the log say something new.
+//! Throttles repeated log lines, for each call site separately.
 
 use std::panic::Location;
 
@@ -7,8 +7,7 @@ use parking_lot::Mutex;
 use super::clock::now;
 use crate::log_throttle::{Admitted, LogThrottle};
 
-/// Whether the caller is to log a line whose cause may last, so that it comes up again and again: the first time, and then
-/// every half minute. Each place in the code counts for itself.
+/// Whether the caller should log a line about a lasting `cause`: the first time, and then every half minute.
 #[track_caller]
 pub(super) fn news(cause: &str) -> Option<Admitted> {
     static TOLD: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());

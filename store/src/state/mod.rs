@@ -1,8 +1,8 @@
 //! The applied state on disk: an image of the state machine, together with the position of the last applied
 //! entry.
 //!
-//! The image may lag behind the log, which is the durable truth: at start the entries after the image's
-//! position are applied again. Before entries are dropped from the log the image is made durable.
+//! The image may lag behind the log, which is the source of truth: a start applies the entries after the image's position again. The
+//! image is made durable before the log is compacted.
 
 mod changes;
 mod delta;

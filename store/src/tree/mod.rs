@@ -9,7 +9,7 @@
 //! | [`path`] | cleaning and splitting of key paths |
 //! | [`node`] | files and directories, and the view of them that responses show |
 //! | [`children`] | the children of a directory, cheap to copy for a snapshot |
-//! | [`frozen`] | a tree, or a part of it, that no longer changes |
+//! | [`frozen`] | an immutable copy of a tree, or of a part of it |
 //! | [`event`] | events, and the history of the last ones |
 //! | [`hash`] | a hash of all nodes, updated with each change |
 //! | [`ops`] | the operations: set, create, update, compare-and-swap, delete, expire |

@@ -33,7 +33,7 @@ pub enum TreeOp {
         value: String,
         /// When it expires, in nanoseconds of Unix time; `None` if it does not.
         expires_ns: Option<i64>,
-        /// Use the new index, with 20 digits, as the name.
+        /// Name the key by the new index, with 20 digits.
         in_order: bool,
     },
     /// Changes an existing file, or the expiry time of a directory.

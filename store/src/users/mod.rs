@@ -1,17 +1,17 @@
 //! Users and roles of the v3 API. The rules are etcd's, and so are the words of each refusal.
 //!
-//! They are replicated as the value of the empty key, which no client can name: so they are stored, sent to other members and
-//! compared as every key is, and take effect between the same two writes on all members.
+//! They are replicated as the value of the empty key, which no client can address. So they are stored, sent to other members and
+//! compared like every key, and a change takes effect at the same point on all members.
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`change`] | who may be changed how |
-//! | [`permission`] | what a user may do |
+//! | [`change`] | changes of users and roles |
+//! | [`permission`] | checks of a user's permissions |
 //! | [`password`] | passwords and their hashes |
-//! | [`etcd`] | how they are in etcd's database |
-//! | [`jwt`] | the same, where others are to understand it |
-//! | [`token`] | what a client shows after it has given its password |
-//! | [`v2`] | users and roles of the v2 API, which are others |
+//! | [`etcd`] | their format in etcd's database |
+//! | [`token`] | the tokens that a client gets for its password |
+//! | [`jwt`] | JSON web tokens, which other programs can verify |
+//! | [`v2`] | the separate users and roles of the v2 API |
 
 pub mod change;
 pub mod etcd;
@@ -29,13 +29,13 @@ use std::collections::BTreeMap;
 use etcd_proto::authpb::Permission;
 use prost::Message;
 
-/// The user who has to be there before anybody has to give a name.
+/// The user who must exist before authentication can be enabled.
 pub const ROOT: &str = "root";
 
 /// Why a request is refused. The words are etcd's, because clients compare them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UserRefusal {
-    /// A client that gives no name, while users are required; or a user without a name.
+    /// A client without credentials while authentication is enabled; or an empty user name.
     #[error("etcdserver: user name is empty")]
     NoName,
     /// A role without a name.
@@ -62,40 +62,40 @@ pub enum UserRefusal {
     /// A grant without a permission.
     #[error("etcdserver: permission not given")]
     NoPermission,
-    /// Users cannot be required without [`ROOT`].
+    /// Authentication cannot be enabled without the user [`ROOT`].
     #[error("etcdserver: root user does not exist")]
     NoRootUser,
-    /// The same for its role.
+    /// The same without the role `root`.
     #[error("etcdserver: root user does not have root role")]
     NoRootRole,
-    /// It would leave nobody who may change users; or a permission for no key.
+    /// The change would leave nobody who can manage users; or a permission covers no key.
     #[error("etcdserver: invalid auth management")]
     Locked,
     /// The user may not do this.
     #[error("etcdserver: permission denied")]
     Denied,
-    /// Users are not required, so there is nothing to authenticate for.
+    /// A client tries to authenticate while authentication is disabled.
     #[error("etcdserver: authentication is not enabled")]
     NotEnabled,
-    /// No such user, or another password.
+    /// The user is unknown, or the password is wrong.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     WrongPassword,
     /// This member has no private key for JSON web tokens.
     #[error("etcdserver: this member can only check tokens: --auth-token has no priv-key")]
     NoTokens,
-    /// The members have not drawn the secret for tokens yet, after a restore.
+    /// After a restore, the members have not generated a new secret for tokens yet.
     #[error(
         "etcdserver: no tokens yet: the members draw a new secret for them as soon as all of them run this release; try again"
     )]
     NoSecret,
-    /// A token that has ended, or was never given.
+    /// The token has expired, or was never issued.
     #[error("etcdserver: invalid auth token")]
     InvalidToken,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct User {
-    /// The hash of the password; empty for one who only has a certificate.
+    /// The hash of the password; empty for a user who authenticates by certificate only.
     #[prost(string, tag = "1")]
     pub password: String,
     /// The roles, in order.
@@ -105,22 +105,22 @@ pub struct User {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Role {
-    /// What it permits, in the order of keys.
+    /// Its permissions, sorted by key.
     #[prost(message, repeated, tag = "1")]
     pub permissions: Vec<Permission>,
 }
 
-/// All users and roles. Numbers are on disk, and are never given to something else.
+/// All users and roles. The field numbers are stored on disk, and must never be reused.
 #[derive(Clone, PartialEq, Message)]
 pub struct Users {
-    /// Whether clients have to be users.
+    /// Whether authentication is enabled.
     #[prost(bool, tag = "1")]
     pub is_enabled: bool,
     /// Grows with every change of users and roles.
     #[prost(uint32, tag = "2")]
     pub revision: u32,
-    /// Signs tokens. Drawn whenever users become required, so older tokens end then. No backup has it: after a restore the members draw
-    /// another one.
+    /// Signs tokens. It is regenerated whenever authentication is enabled, which invalidates older tokens. Backups do not contain it,
+    /// so the members generate a new one after a restore.
     #[prost(bytes = "vec", tag = "3")]
     secret: Vec<u8>,
     /// The users by their names.
@@ -132,22 +132,22 @@ pub struct Users {
 }
 
 impl Users {
-    /// Reads what was stored. What cannot be read locks the keys: open to all would be worse.
+    /// Decodes the stored users. If that fails, all access is denied, which is safer than allowing it.
     pub fn stored(value: &[u8]) -> Users {
         Users::decode(value).unwrap_or_else(|_| Users { is_enabled: true, ..Users::default() })
     }
 
-    /// The revision as etcd counts it: from 1 on, and without the change that makes users required.
+    /// The revision as etcd counts it: from 1, and without the change that enables authentication.
     pub fn etcd_revision(&self) -> u32 {
         self.revision + u32::from(!self.is_enabled)
     }
 
-    /// The names of the users with the role that may do everything.
+    /// The names of the users with the role `root`.
     pub fn roots(&self) -> Vec<String> {
         self.users.keys().filter(|name| self.is_root(name)).cloned().collect()
     }
 
-    /// Whether the user has the role that may do everything.
+    /// Whether the user has the role `root`.
     pub fn is_root(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.roles.iter().any(|role| role == ROOT))
     }

@@ -1,4 +1,4 @@
-//! What a user may do with which keys.
+//! Checks a user's permissions for keys and key ranges.
 
 use etcd_proto::authpb::permission::Type;
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
@@ -8,22 +8,22 @@ use super::{UserRefusal, Users};
 use crate::mvcc::lease::V3Leases;
 use crate::mvcc::request::V3Op;
 
-/// What is done with keys.
+/// The kind of access to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyAccess {
-    /// Their values are read, or compared.
+    /// Reading or comparing values.
     Read,
-    /// They are put or deleted.
+    /// Putting or deleting.
     Write,
 }
 
-/// Keys from the first one on, up to but without the second; `None` stands behind all keys.
+/// A half-open range of keys; `None` means no upper end.
 type Interval<'a> = (&'a [u8], Option<Vec<u8>>);
 
-/// The meaning of the fields `key` and `range_end`.
+/// The range that the fields `key` and `range_end` stand for.
 fn interval<'a>(key: &'a [u8], range_end: &[u8]) -> Interval<'a> {
     match range_end {
-        // The next key is this one with a zero behind it.
+        // The smallest greater key is this one with a zero byte appended.
         [] => (key, Some([key, &[0]].concat())),
         [0] => (key, None),
         end => (key, Some(end.to_vec())),
@@ -31,7 +31,7 @@ fn interval<'a>(key: &'a [u8], range_end: &[u8]) -> Interval<'a> {
 }
 
 impl Users {
-    /// Checks that a client is one of the users, where it has to be.
+    /// Checks that the user exists, if authentication is enabled.
     ///
     /// # Errors
     /// [`UserRefusal`].
@@ -40,7 +40,8 @@ impl Users {
         if !self.is_enabled || self.users.contains_key(name) { Ok(()) } else { Err(UserRefusal::Denied) }
     }
 
-    /// Checks that a client gives a name, where it has to. What is in the log goes by this, on members of every release.
+    /// Checks that the client has a user name, if authentication is enabled. Applying an entry depends on this rule, so it must stay
+    /// the same in every release.
     ///
     /// # Errors
     /// [`UserRefusal::NoName`].
@@ -57,7 +58,7 @@ impl Users {
         if !self.is_enabled || self.is_root(name) { Ok(()) } else { Err(UserRefusal::Denied) }
     }
 
-    /// Checks that a user may do something with all keys of a range.
+    /// Checks that a user has this access to all keys of a range.
     ///
     /// # Errors
     /// [`UserRefusal`].
@@ -104,7 +105,7 @@ impl Users {
         false
     }
 
-    /// Checks what a user does with a request that changes something.
+    /// Checks a user's permissions for a replicated request.
     ///
     /// # Errors
     /// [`UserRefusal`].
@@ -127,7 +128,7 @@ impl Users {
         }
     }
 
-    /// Checks a transaction with those inside it, whichever way it will go.
+    /// Checks both branches of a transaction, including nested transactions.
     ///
     /// # Errors
     /// [`UserRefusal`].
@@ -149,7 +150,7 @@ impl Users {
         Ok(())
     }
 
-    /// Checks that a user may do something with all keys of a lease.
+    /// Checks that a user has this access to all keys of a lease.
     ///
     /// # Errors
     /// [`UserRefusal`].
@@ -168,7 +169,7 @@ impl Users {
 
     fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
         self.check(name, KeyAccess::Write, &put.key, &[])?;
-        // Whoever ends the lease deletes its other keys too.
+        // Whoever revokes the lease deletes its other keys too.
         self.check_lease(name, KeyAccess::Write, put.lease, leases)?;
         if put.prev_kv { self.check(name, KeyAccess::Read, &put.key, &[]) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! What travels and what is stored, byte for byte: both HTTP APIs, replicated commands, peer frames.
+//! Wire formats: requests and responses of both APIs, replicated commands, and the frames between members.
 
 pub use store_client::json;
 

@@ -1,4 +1,4 @@
-//! Requests to `/v2/keys`: query and form to a checked [`V2Request`], in etcd's order of checks.
+//! Parses the query and form of a request to `/v2/keys` into a [`V2Request`], in etcd's order of checks.
 //!
 //! docs/etcd-v2.md has the rules, under "Parameters" and "Operations"; tests/store/compat.rs compares with etcd 3.4.
 
@@ -162,7 +162,7 @@ fn check_escapes(text: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether a request that reads or deletes is about everything below the key too. [`parse`] refuses a query that cannot be read.
+/// Whether a read or delete also covers everything below the key. [`parse`] refuses a query that cannot be read.
 pub fn is_recursive(query: &str) -> bool {
     let flag = RequestParameters::new(query, None).and_then(|form| form.flag("recursive", ""));
     flag.is_ok_and(|flag| flag == Some(true))

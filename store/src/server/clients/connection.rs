@@ -1,7 +1,7 @@
 //! One client connection: TLS or plain, HTTP/1 or HTTP/2.
 //!
-//! It ends when the client closes it, when a timeout of [`super::activity`] expires, when a new connection needs its
-//! slot, when its certificate no longer counts, or when the member stops.
+//! It ends when the client closes it, when a timeout of [`super::activity`] expires, when a new connection needs its slot, when its
+//! certificate is no longer trusted, or when the member stops.
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -41,7 +41,7 @@ use crate::server::tls::{self, Guarded, ServerTls, TlsStream};
 
 /// Time for requests to end when the member stops. Watches never end by themselves and are cut off then.
 const STOPPING: Duration = Duration::from_secs(1);
-/// Bytes of HTTP/2 answers handed over before they can be sent.
+/// Bytes of HTTP/2 responses that the library may buffer.
 const SEND_BUFFER: usize = 64 << 10;
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
@@ -49,17 +49,17 @@ pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 const PLAIN_ON_TLS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
-/// For the log, when a request or a whole connection is reset for its form.
+/// The log message for a malformed request or connection that is reset.
 const MALFORMED: &str =
     "reset a client that breaks the rules of HTTP/2; --log-level=info,h2=debug shows which rule";
 
-/// An answer that is being made; or the stream is reset.
+/// A pending response. An error resets the stream.
 type AnswerFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
 
 /// Why this member ended a connection.
 #[derive(Debug)]
 enum ConnectionEnd {
-    /// It took too long.
+    /// A timeout has expired.
     TimedOut(Timeout),
     /// A new connection needs its slot.
     Evicted,
@@ -81,22 +81,22 @@ impl From<io::Error> for ConnectionEnd {
 
 /// A client's connection and what serves it.
 pub(super) struct ClientConnection {
-    /// What requests are answered from.
+    /// The state that the handlers use.
     pub(super) api: Arc<ApiContext>,
-    /// The client.
+    /// The client's address.
     pub(super) from: SocketAddr,
     /// Its certificate, if it has shown one.
     pub(super) certificate: Option<Arc<ClientCertificate>>,
     pub(super) slot: Slot,
-    /// Whether the member stops.
+    /// Becomes true when the member stops.
     pub(super) stop: watch::Receiver<bool>,
 }
 
 impl ClientConnection {
-    /// Serves it to its end, and logs what the client did wrong.
+    /// Serves the connection until it ends, and logs the client's errors.
     pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
         tune_client(&socket);
-        // Each in memory of its own, or every connection would take as much as the larger one.
+        // Boxed separately, or a plain connection's future would be as large as that of a TLS connection.
         let ended = match tls {
             None => Box::pin(self.plain(socket)).await,
             Some(side) => Box::pin(self.secure(socket, side)).await,
@@ -120,7 +120,7 @@ impl ClientConnection {
 
     async fn secure(&mut self, socket: Socket, side: ServerTls) -> Result<(), ConnectionEnd> {
         let config = Arc::clone(&side.config);
-        // In memory of its own, which is free when it is done.
+        // Boxed, so that the handshake's memory is freed afterwards.
         let Some(stream) = Box::pin(self.shake_hands(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let shown = stream.session().peer_certificates().and_then(<[_]>::first);
@@ -138,8 +138,8 @@ impl ClientConnection {
         if is_http2 { Box::pin(self.http2(stream)).await } else { self.http1(stream).await }
     }
 
-    /// Makes a TLS connection; `None` if the client fails to. It is boxed because every function that it is passed through has a
-    /// place for it.
+    /// Does the TLS handshake; `None` if the client fails it. The stream is boxed, because each async function that it passes through
+    /// would reserve space for it.
     async fn shake_hands(
         &mut self,
         mut socket: Socket,
@@ -171,7 +171,7 @@ impl ClientConnection {
         let state = Arc::clone(&self.slot.state);
         let mut stream = FirstLine::new(stream, Arc::clone(&state), b"");
         loop {
-            // In memory of its own, which is free while a watch waits.
+            // Boxed, so that this memory is freed while a watch waits.
             let Some((back, answer, read)) = Box::pin(self.requests(stream)).await? else { return Ok(()) };
             let (mut back, mut rest) = back.into_parts();
             rest.splice(0..0, read);
@@ -183,7 +183,7 @@ impl ClientConnection {
         }
     }
 
-    /// Answers requests of HTTP/1 up to a watch. Returns that with the connection; `None` if the connection has ended.
+    /// Serves HTTP/1 requests until one is a watch. Returns the connection and that watch; `None` if the connection has ended.
     async fn requests<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         stream: FirstLine<S>,
@@ -198,7 +198,7 @@ impl ClientConnection {
             Ok(ParkedOrEnded::Ended(ended)) => Ok(ended.map(|()| None)?),
             Ok(ParkedOrEnded::Parked(answer)) => {
                 let http1::Parts { io, read_buf, .. } = connection.into_parts();
-                // Copied: the buffer that it is in has room for much more.
+                // Copied, because hyper's buffer is much larger than the bytes left in it.
                 Ok(Some((io.into_inner(), answer, read_buf.to_vec())))
             }
             Err(ConnectionEnd::Stopping) => {
@@ -237,7 +237,7 @@ impl ClientConnection {
         let ended = self.supervise(&mut poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx))).await;
         match ended {
             Ok(ended) => Ok(ended?),
-            // The client is told, and sends its next request on another connection: it may be about to send one.
+            // GOAWAY tells the client, which may be about to send a request, to use another connection.
             Err(end @ (ConnectionEnd::Stopping | ConnectionEnd::TimedOut(Timeout::Idle))) => {
                 connection.as_mut().graceful_shutdown();
                 let rest = poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx));
@@ -247,14 +247,14 @@ impl ClientConnection {
         }
     }
 
-    /// Answers one request. With HTTP/1 there is a place for a watch that waits.
+    /// The handler for each request. With HTTP/1, a waiting watch is left in `parking`.
     fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> AnswerFuture + use<> {
         let is_http2 = parking.is_none();
         let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
         let certificate = self.certificate.clone();
         move |request| {
-            // Here, and then passed on by reference: what is passed by value through async functions takes space in
-            // each of them, and all of that is allocated for every request.
+            // Split here and passed on by reference: a value that is passed through async functions takes space in each of their
+            // futures, which are allocated for every request.
             let (mut parts, body) = request.into_parts();
             if let Some(certificate) = &certificate {
                 parts.extensions.insert(Arc::clone(certificate));
@@ -270,8 +270,8 @@ impl ClientConnection {
                 let turn = Arc::clone(&api.admission.requests).try_acquire_owned();
                 let answer = match &turn {
                     Ok(_) => route::route(&api, from, &parts, body).await,
-                    // An HTTP/2 client could leave any number of refusals with us. This code tells it that nothing
-                    // has been done yet, so that it may ask again, here or elsewhere (RFC 9113 section 8.7).
+                    // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
+                    // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7).
                     Err(_) if is_http2 => {
                         api.admission.log_limit(from, "stream reset: this member answers as many as it can");
                         return Err(h2::Reason::REFUSED_STREAM.into());
@@ -307,15 +307,15 @@ impl ClientConnection {
             if stopped.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(ConnectionEnd::Stopping));
             }
-            // Last: only `future` moves the deadline nearer.
+            // Polled last, because only `future` can bring the deadline forward.
             poll_deadline(&state, timer.as_mut(), cx).map(|late| Err(ConnectionEnd::TimedOut(late)))
         })
         .await
     }
 }
 
-/// Ready when the connection is late. The timer is moved only where it would fire too late, so that a request that
-/// is answered at once costs nothing here.
+/// Ready when the connection has timed out. The timer is reset only if it would fire too late, so that a quick request costs nothing
+/// here.
 fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<Timeout> {
     loop {
         let Some((by, late)) = state.activity.lock().deadline() else { return Poll::Pending };

@@ -1,8 +1,7 @@
-//! Who a client is: by a token, by a name with its password, or by its certificate. What it may do is decided in
-//! [`permit`](super::permit).
+//! Authenticates clients: by token, by name and password, or by certificate. [`permit`](super::permit) decides what they may do.
 //!
-//! Hashing a password keeps a processor busy for a while, so a few are hashed at a time, apart from those who serve clients, and
-//! only one of each host: whoever guesses passwords does not delay others. A password that was right is known again without that.
+//! Hashing a password is slow. So only a few are hashed at a time, outside the threads that serve clients, and only one for each host:
+//! a host that guesses passwords does not delay others. Correct passwords are cached.
 
 use std::collections::HashMap;
 use std::fs;
@@ -31,21 +30,21 @@ use crate::users::{UserRefusal, Users, jwt, password, v2};
 
 /// Passwords hashed at the same time.
 const HASHED_AT_ONCE: usize = 2;
-/// Passwords and tokens that are known again. Beyond that, they are forgotten.
+/// The most passwords and tokens that are cached.
 const KNOWN: usize = 10_000;
 const SECOND_NS: i64 = 1_000_000_000;
-/// The hash of no password: checking one for a user who does not exist takes as long as for one who does.
+/// A dummy hash, so that checking the password of an unknown user takes as long as for a known one.
 const NOBODY: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
 
 /// What a client's certificate says.
 pub(super) struct ClientCertificate {
-    /// The name of a user. A proxy has none: it asks for others.
+    /// The user's name. `None` for a proxy, which sends the requests of other clients.
     pub(super) name: Option<String>,
     pub(super) identity: CertificateIdentity,
 }
 
 impl ClientCertificate {
-    /// The one that a request comes with.
+    /// The certificate of a request's connection.
     pub(super) fn of(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
         parts.extensions.get()
     }
@@ -56,37 +55,37 @@ impl ClientCertificate {
     }
 }
 
-/// What is known of clients.
+/// The settings and caches for authentication.
 pub struct Identities {
-    /// How expensive new hashes are.
+    /// The bcrypt cost of new hashes.
     cost: u32,
-    /// How long a token lasts that is not used.
+    /// The time after which an unused token expires.
     token_ttl: Duration,
-    /// What makes and checks tokens, if it is not the store's own secret.
+    /// Issues and verifies JSON web tokens; `None` if tokens are signed with the store's own secret.
     jwt: Option<jwt::Tokens>,
     /// When each token was used last.
     tokens: Mutex<HashMap<String, Instant>>,
-    /// Hashes, and the password that each was found to fit: as a digest that only this process can make.
+    /// For each bcrypt hash, the password that matched it, as an HMAC with a key that only this process has.
     passwords: Mutex<HashMap<String, Tag>>,
     key: Key,
     turns: Arc<Semaphore>,
-    /// One turn for each host.
+    /// One permit to hash for each host.
     turns_of_hosts: HostShares,
 }
 
-/// What a client shows of itself with a request.
+/// The credentials that a client sends with a request.
 #[derive(Clone)]
 pub(super) struct Credentials {
     from: IpAddr,
     /// The header `token`, which clients of gRPC send.
     token: Option<HeaderValue>,
-    /// A token by the JSON gateway; or a name with its password.
+    /// A token, from clients of the JSON gateway; or a name and a password.
     authorization: Option<HeaderValue>,
     certificate: Option<Arc<ClientCertificate>>,
 }
 
 impl Credentials {
-    /// Those of a request from the client at `from`.
+    /// Extracts the credentials from a request of the client at `from`.
     pub(super) fn new(from: SocketAddr, parts: &Parts) -> Credentials {
         Credentials {
             from: from.ip(),
@@ -96,12 +95,12 @@ impl Credentials {
         }
     }
 
-    /// Whose its certificate is.
+    /// The identity in the client's certificate.
     pub(super) fn identity(&self) -> Option<&CertificateIdentity> {
         self.certificate.as_ref().map(|certificate| &certificate.identity)
     }
 
-    /// The client as a node, if it has the certificate of one. No token and no password lifts its limits.
+    /// The client as a node, if it has a node's certificate. No token or password lifts a node's limits.
     pub(super) fn node(&self) -> Option<Node<'_>> {
         Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from })
     }
@@ -110,7 +109,7 @@ impl Credentials {
         self.certificate.as_ref()?.name.as_deref()
     }
 
-    /// Whether it shows a name with a password.
+    /// Whether the client has sent a name and a password.
     pub(super) fn has_password(&self) -> bool {
         self.password().is_some()
     }
@@ -121,7 +120,7 @@ impl Credentials {
 }
 
 impl Identities {
-    /// Nobody is known yet.
+    /// Starts with empty caches.
     pub fn new(cost: u32, token_ttl: Duration, jwt: Option<jwt::Tokens>) -> Identities {
         Identities {
             cost,
@@ -138,7 +137,7 @@ impl Identities {
     /// Reads the keys of `--auth-token`, if it has any.
     ///
     /// # Errors
-    /// Which of them cannot be used.
+    /// A key cannot be used; the error names it.
     pub fn keys(settings: Option<&Jwt>) -> anyhow::Result<Option<jwt::Tokens>> {
         let Some(jwt) = settings else { return Ok(None) };
         let read = |path: &Option<PathBuf>| {
@@ -152,9 +151,9 @@ impl Identities {
         Ok(Some(tokens.context("--auth-token")?))
     }
 
-    /// Waits until something may be hashed for the client at `from`.
+    /// Waits for a permit to hash a password for the client at `from`.
     async fn turn(&self, from: IpAddr) -> impl Send + 'static + use<> {
-        // Its own first: who has many passwords hashed waits behind itself. Neither is ever closed.
+        // The host's permit first, so that a host with many requests queues behind itself. Neither semaphore is ever closed.
         let own = self.turns_of_hosts.of(host(from)).acquire_owned().await;
         (Arc::clone(&self.turns).acquire_owned().await, own)
     }
@@ -162,18 +161,18 @@ impl Identities {
     /// Hashes a new password for the client at `from`.
     ///
     /// # Errors
-    /// It cannot be used as one.
+    /// The password cannot be hashed.
     pub(super) async fn hash(&self, from: IpAddr, password: String) -> Result<String, String> {
         let (turn, cost) = (self.turn(from).await, self.cost);
         let hashing = tokio::task::spawn_blocking(move || {
-            // Kept also if nobody waits any more.
+            // Held until the hash is done, even if the client has gone.
             let _turn = turn;
             password::hash(&password, cost)
         });
         hashing.await.map_err(|error| error.to_string())?
     }
 
-    /// Whether the password of the client at `from` fits a hash. Without a hash it does not, and that takes as long.
+    /// Whether a password matches a hash. Without a hash the result is `false`, and takes just as long.
     pub(super) async fn fits(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
         let is_known = |hash: &str| {
             let passwords = self.passwords.lock();
@@ -201,7 +200,7 @@ impl Identities {
         fits
     }
 
-    /// A token for a user whose password was right.
+    /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
     /// There is no such user any more; or this member can only check tokens.
@@ -212,7 +211,7 @@ impl Identities {
         }
     }
 
-    /// The user who has a token.
+    /// The user to whom a token was issued.
     fn user_of(&self, shared: &SharedState, token: &str) -> Result<String, UserRefusal> {
         if let Some(jwt) = &self.jwt {
             return jwt.check(shared.machine.read().keyspace.users(), token);
@@ -223,7 +222,7 @@ impl Identities {
         let (now, ttl) = (now(), self.token_ttl);
         let is_current = match used.get(token) {
             Some(last) => now.duration_since(*last) < ttl,
-            // Another member has given it, or it is long ago.
+            // Another member issued it, or it has left the cache.
             None => unix_s().abs_diff(said.given_s) < ttl.as_secs(),
         };
         if !is_current {
@@ -246,7 +245,7 @@ pub(super) fn unix_s() -> u64 {
 }
 
 impl Identities {
-    /// As which user of the v3 API a client acts; empty if it gives no name, or no names are needed.
+    /// The client's user in the v3 API; empty if it sends no credentials, or authentication is disabled.
     ///
     /// # Errors
     /// [`UserRefusal::InvalidToken`].
@@ -254,7 +253,8 @@ impl Identities {
         if !shared.requires_users() {
             return Ok(String::new());
         }
-        // By the JSON gateway it comes as HTTP has it. A name with its password is for the v2 API, which a snapshot needs too.
+        // The JSON gateway's clients send the token as `Authorization`. A name and password there are for the v2 API, whose root a
+        // snapshot needs too.
         let authorization = || shown.authorization.as_ref().filter(|_| !shown.has_password());
         if let Some(token) = shown.token.as_ref().or_else(authorization) {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
@@ -263,7 +263,7 @@ impl Identities {
         Ok(shown.certificate_name().unwrap_or_default().to_owned())
     }
 
-    /// Which user of the v3 API a client is by its name and password, which clients of the v2 API send; `None` if it is none.
+    /// The v3 user that matches the name and password which a client of the v2 API has sent; `None` if there is none.
     pub(super) async fn v3_user_by_password(
         &self,
         shared: &SharedState,
@@ -275,7 +275,7 @@ impl Identities {
         self.fits(shown.from, &password, hash.as_deref()).await.then_some(name)
     }
 
-    /// As whom a client of the v2 API acts, where that has users.
+    /// Authenticates a client of the v2 API, while that has authentication enabled.
     pub(super) async fn v2_client(&self, shared: &SharedState, shown: &Credentials) -> V2Client {
         let find = |name: &str| v2::V2Users(&shared.machine.read().tree).user(name).ok();
         if shown.authorization.is_none() {
@@ -289,12 +289,12 @@ impl Identities {
     }
 }
 
-/// As whom a client of the v2 API acts.
+/// The result of authenticating a client of the v2 API.
 pub(super) enum V2Client {
-    /// It gives no name.
+    /// It has sent no credentials.
     Guest,
     User(v2::V2User),
-    /// It gives a wrong password, or a name that is unknown.
+    /// It has sent a wrong password or an unknown name.
     Impostor,
 }
 

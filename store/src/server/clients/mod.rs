@@ -4,21 +4,21 @@
 //! |---|---|
 //! | [`listen`] | accepts connections; at the limit, closes the one that was idle longest |
 //! | `connection` | speaks TLS, HTTP/1 and HTTP/2; ends connections that time out |
-//! | `first_line` | escapes what is sent unescaped |
-//! | `http2` | takes any `:authority`; finds the requests that are reset for their form; runs a connection's requests |
-//! | `route` | finds what answers a request, by the table of [`crate::access`] |
-//! | `browser` | keeps web pages out that have no business here |
-//! | `permit` | refuses what a client may not ask for, by the same table |
-//! | `identity` | finds out who a client is |
+//! | `first_line` | escapes characters that clients send unescaped in the request line |
+//! | `http2` | accepts any `:authority`; logs malformed requests; runs a connection's requests |
+//! | `route` | finds the handler of a request, by the table of [`crate::access`] |
+//! | `browser` | refuses requests from web pages of other sites |
+//! | `permit` | authorizes a request, by the same table |
+//! | `identity` | authenticates the client |
 //! | `v2` | serves etcd's v2 API; `v2::keys` reads and writes through the member's [handle](super::handle) |
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
-//! | `parked` | sends the events of watches that wait long |
-//! | `response`, `body` | build responses, and track which are not sent yet |
+//! | `parked` | serves waiting HTTP/1 watches outside hyper, to save memory |
+//! | `response`, `body`, `grpc_status` | build responses, and track which are not sent yet; gRPC's codes with etcd's messages |
 //!
-//! They use [`api`] (what every endpoint can reach), [`admission`] (what clients hold at the moment, within the
-//! [limits](super::limits)) and its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies.
+//! They use [`api`] (the state that all handlers share) and [`admission`] (the resources that clients hold, within the
+//! [limits](super::limits)) with its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies.
 //!
 //! Another API gets a folder beside `v2` and `v3`, and its paths in [`crate::access`] and `route`.
 

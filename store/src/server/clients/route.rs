@@ -1,4 +1,4 @@
-//! Finds what answers a request, as etcd's HTTP server does, once [`permit`] has found that the client may make it.
+//! Routes a request to its handler, as etcd's HTTP server does, after [`permit`] has allowed it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use crate::wire::v2::ApiError;
 /// Where the keys of the v2 API are.
 const KEYS: &str = "/v2/keys";
 
-/// The answer to a request when there are too many already.
+/// The response when too many requests are in progress.
 pub(super) fn too_many_requests(api: &ApiContext, from: SocketAddr) -> Response<ResponseBody> {
     keys::api_error(api, from, &ApiError::busy("this member answers as many as it can"))
 }
 
-/// Answers a request from the client at `from`, whatever protocol it comes by.
+/// Handles a request from the client at `from`, over HTTP/1 or HTTP/2.
 pub(super) async fn route(
     api: &Arc<ApiContext>,
     from: SocketAddr,
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
-    // A browser speaks no HTTP/2 without TLS.
+    // Browsers use HTTP/2 only over TLS.
     let is_http2 = parts.version >= Version::HTTP_2;
     if is_http2 && grpc::is_call(parts) && !api.is_for_metrics {
         return grpc::answer(api, from, parts, body).await;
@@ -55,8 +55,8 @@ pub(super) async fn route(
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }
 
-/// The answer to HEAD: the length of the body, and not the body. Over HTTP/1 hyper leaves it out by itself; over HTTP/2
-/// it would send it, at which clients reset the stream.
+/// The response to HEAD: the length of the body, without the body. Over HTTP/1 hyper omits it by itself. Over HTTP/2 it would send it,
+/// and clients would reset the stream.
 fn without_body(response: Response<ResponseBody>) -> Response<ResponseBody> {
     let (mut parts, body) = response.into_parts();
     if let Some(length) = body.size().filter(|&length| length > 0) {
@@ -75,7 +75,7 @@ async fn answer(
     if has_bad_escape(path) {
         return text(StatusCode::BAD_REQUEST, "400 Bad Request");
     }
-    // From here on there is one spelling of each path: rights, handlers and the tree see the same.
+    // From here on each path has one spelling, so access control, handlers and the tree all see the same one.
     let path = percent_decode_str(path).decode_utf8_lossy();
     let found = find_route(&path).filter(|found| found.is_for_metrics || !api.is_for_metrics);
     if api.is_for_metrics && found.is_none() {
@@ -104,7 +104,7 @@ async fn answer(
     }
     let who = found.who(reads);
     let Some(reach) = permit::route(api, from, (who, below), parts).await else {
-        // A client that still sends would not see the answer.
+        // A client that is still sending its body would not see the response.
         discard(body).await;
         return no_credentials(api, from, found, who);
     };
@@ -141,7 +141,7 @@ fn no_credentials(
     message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who))
 }
 
-/// Whether a `%` stands for nothing.
+/// Whether a `%` is not followed by two hex digits.
 fn has_bad_escape(path: &str) -> bool {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     !path.split('%').skip(1).all(is_escape)

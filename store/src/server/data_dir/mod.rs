@@ -1,7 +1,7 @@
 //! The data directory: opens and checks it, or creates it at the first start.
 //!
-//! [`keyspace`] opens the v3 keyspace, which may lack entries that the raft log has. [`restore`] makes the directory of a new member
-//! from a [`source`], and [`offline`] reads that of a member.
+//! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory of a new member from a
+//! [`source`], and [`offline`] reads a directory without starting its member.
 
 pub(in crate::server) mod dirs;
 mod keyspace;
@@ -36,7 +36,7 @@ use crate::tree::Tree;
 
 /// A data directory, opened and checked.
 pub(in crate::server) struct OpenedDataDir {
-    /// Who this member is.
+    /// The ids of this member and its cluster.
     pub(in crate::server) identity: MemberIdentity,
     /// The applied state.
     pub(in crate::server) machine: Machine,
@@ -45,23 +45,23 @@ pub(in crate::server) struct OpenedDataDir {
     pub(in crate::server) state: SledState,
     /// Where the v3 keyspace is kept.
     pub(in crate::server) archive: Arc<DiskArchive>,
-    /// Where all of them are.
+    /// The parent directory of all v3 keyspaces.
     pub(in crate::server) home: Home,
-    /// Whether the raft log is still empty: this member has promised nothing yet, or has lost what it promised.
-    /// It stays empty until the other members have been asked which.
+    /// Whether the raft log is empty: this member is new, or has lost its log and its vote. The log stays empty until the other members
+    /// have said which.
     pub(in crate::server) fresh: bool,
-    /// Whether there was no state in it: this start has made that.
+    /// Whether this start has created the state.
     pub(in crate::server) is_new: bool,
-    /// Whether there is room on it.
+    /// Monitors its free space.
     pub(in crate::server) space: Arc<Mutex<Space>>,
     /// Keeps a second process out.
     pub(in crate::server) _lock: nix::fcntl::Flock<fs::File>,
 }
 
-/// Whether the data directory is one of ours, or may become one.
+/// Checks that the data directory belongs to this store, or is unused.
 ///
 /// # Errors
-/// An etcd has written it.
+/// It was written by etcd.
 pub(in crate::server) fn check_owner(config: &Config) -> anyhow::Result<()> {
     let member_dir = config.data_dir.join("member");
     let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
@@ -107,7 +107,7 @@ pub(in crate::server) fn open(
             );
         }
         let bootstrap = first_position(&machine);
-        // A cluster of its own owes nothing to others.
+        // With `--force-new-cluster` no other member relies on the lost log.
         let is_lost = log.is_empty() && !config.force_new_cluster;
         if is_lost && ![bootstrap, Position::default()].contains(&machine.applied) {
             bail!(
@@ -125,7 +125,7 @@ pub(in crate::server) fn open(
             let log = (fit == Fit::Continues).then_some(&log);
             survivor::stand_alone(&mark, identity, log, &mut machine, &mut state)?;
         } else {
-            // The flag is not there: the next one counts again.
+            // This start is without the flag, so the next start with it takes effect again.
             mark.remove()?;
         }
         tracing::debug!(dir = %config.data_dir.display(), "the initial-* flags are ignored: the data directory knows");
@@ -160,22 +160,22 @@ pub(in crate::server) fn open(
     Ok(OpenedDataDir { identity, machine, log, state, archive, home, fresh, is_new, space, _lock: lock })
 }
 
-/// Where a member of a new cluster stands before it has run.
+/// The log position of a new cluster's member before it has run.
 pub(in crate::server) fn first_position(machine: &Machine) -> Position {
     Position { index: machine.membership.ids().len() as u64, term: 1 }
 }
 
-/// Whether this member is to join a running cluster and has nothing of it yet.
+/// Whether this member is to join a running cluster, and has no state yet.
 pub(in crate::server) fn is_to_join(config: &Config) -> bool {
     config.existing && !has_member(config)
 }
 
-/// Whether there is the state of a member.
+/// Whether the data directory holds a member's state.
 pub(in crate::server) fn has_member(config: &Config) -> bool {
     SledState::is_in(&config.data_dir.join("member").join("state"))
 }
 
-/// The state of a member that has joined a cluster: who belongs to it. The leader sends the rest.
+/// The initial state of a member that has joined a cluster: only the membership. The leader sends the rest.
 fn newcomer(joined: JoinedCluster) -> (MemberIdentity, Machine) {
     let JoinedCluster { cluster, me, members } = joined;
     let membership = Membership::seen_by_newcomer(cluster, members);
@@ -183,7 +183,7 @@ fn newcomer(joined: JoinedCluster) -> (MemberIdentity, Machine) {
     (MemberIdentity { cluster_id: cluster, member_id: me }, machine)
 }
 
-/// Whether log and applied state belong together, said with the names of files.
+/// Checks that the log and the applied state belong together. The error names their files.
 fn check_fit(log: &EngineLog, state: &SledState, applied: Position) -> anyhow::Result<Fit> {
     match node::fit(log, applied) {
         Ok(fit) => Ok(fit),

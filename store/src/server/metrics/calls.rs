@@ -1,4 +1,4 @@
-//! Counts what clients ask for: calls of gRPC, and requests of the v2 API.
+//! Counts clients' requests: gRPC calls, and requests of the v2 API.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -23,14 +23,14 @@ pub struct Calls {
     requests: IntCounterVec,
     answers: IntCounterVec,
     by_client: IntCounterVec,
-    /// Those to the keys, which are called most.
+    /// The counters of the most frequent calls, with their labels resolved in advance.
     keys: Vec<(&'static str, KeyCalls)>,
     received: IntCounter,
     sent: IntCounter,
     unread: IntCounterVec,
 }
 
-/// Calls of one method, with what they are labelled.
+/// The counters of one method.
 #[derive(Debug, Clone)]
 struct KeyCalls {
     started: IntCounter,
@@ -48,7 +48,7 @@ const KEY_CALLS: [&str; 5] = [
     "/etcdserverpb.KV/Compact",
 ];
 
-/// The services whose calls etcd counts from its start on.
+/// The services whose counters etcd exports before their first call.
 const COUNTED: [&str; 2] = ["/etcdserverpb.", "/grpc.health."];
 
 /// All codes that a call can end with, as Go names them.
@@ -72,7 +72,7 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// All calls, and whether each has one message or a stream of them in either direction.
+/// The `grpc_type` of every call: whether its requests and its responses are streamed.
 static KINDS: LazyLock<BTreeMap<String, &'static str>> = LazyLock::new(|| {
     let kind = |method: &MethodDescriptor| match (method.is_client_streaming(), method.is_server_streaming())
     {
@@ -109,7 +109,7 @@ impl Calls {
             make.histograms("grpc_server_handling_seconds", "Time of calls until their end.", LABELS, None);
         let requests = make.counters("grpc_server_msg_received_total", "Messages that have come.", LABELS);
         let answers = make.counters("grpc_server_msg_sent_total", "Messages that were sent.", LABELS);
-        // Dashboards subtract the calls that have ended from those that were begun, and show nothing if either is missing.
+        // Dashboards subtract handled calls from started ones, and show nothing if either series is missing.
         for (path, kind) in
             KINDS.iter().filter(|(path, _)| COUNTED.iter().any(|begin| path.starts_with(begin)))
         {
@@ -160,7 +160,7 @@ impl Calls {
         self.keys.iter().find(|(known, _)| *known == path).map(|(_, calls)| calls)
     }
 
-    /// A call has begun. `is_stream` says whether it may have many messages, and `client` which version the client says it has.
+    /// Counts the start of a call. `client` is the version that the client reports.
     pub fn started(&self, path: &str, is_stream: bool, client: Option<&str>) {
         let client = client.filter(|version| is_version(version)).unwrap_or("unknown");
         self.by_client.with_label_values(&[client, if is_stream { "stream" } else { UNARY }]).inc();
@@ -171,7 +171,7 @@ impl Calls {
         self.started.with_label_values(&[method, service, kind(path, is_stream)]).inc();
     }
 
-    /// A call that has `begun` then has ended, with a code of gRPC's; `None` for success.
+    /// Counts the end of a call that started at `begun`. `failure` is its gRPC code; `None` for success.
     pub fn handled(&self, path: &str, is_stream: bool, begun: Instant, failure: Option<&str>) {
         let took = now().duration_since(begun).as_secs_f64();
         if failure.is_none()
@@ -186,7 +186,7 @@ impl Calls {
         self.handled.with_label_values(&[failure.unwrap_or(OK), method, service, kind]).inc();
     }
 
-    /// The request of a call that has one has come, of so many bytes.
+    /// Counts the request of a unary call, and its size.
     pub fn received(&self, path: &str, bytes: usize) {
         match self.key(path) {
             Some(calls) => calls.requests.inc(),
@@ -195,7 +195,7 @@ impl Calls {
         self.received.inc_by(bytes as u64);
     }
 
-    /// Its answer is sent, of so many bytes.
+    /// Counts the response of a unary call, and its size.
     pub fn sent(&self, path: &str, bytes: usize) {
         match self.key(path) {
             Some(calls) => calls.answers.inc(),
@@ -204,12 +204,12 @@ impl Calls {
         self.sent.inc_by(bytes as u64);
     }
 
-    /// A stream has ended because a request on it could not be read. `api` is etcd's name for it.
+    /// Counts a stream that has ended because a request could not be read. `api` is etcd's label for it.
     pub fn unread(&self, api: &str) {
         self.unread.with_label_values(&[api, "receive"]).inc();
     }
 
-    /// The requests of a call that may have many, and its answers.
+    /// The counters for the requests and for the responses of a streaming call.
     pub fn stream(&self, path: &str) -> [CallTraffic; 2] {
         let flows = [(&self.requests, &self.received), (&self.answers, &self.sent)];
         flows.map(|(messages, bytes)| CallTraffic {
@@ -232,14 +232,14 @@ pub struct CallTraffic {
 }
 
 impl CallTraffic {
-    /// There is one more, of so many bytes.
+    /// Counts a message and its size.
     pub fn add(&self, bytes: usize) {
         self.messages.inc();
         self.bytes.inc_by(bytes as u64);
     }
 }
 
-/// Whether a client names a version of etcd, such as 3.5. Labels are only made of what there may be.
+/// Whether a text is a version of etcd, such as 3.5. Other texts do not become labels, or clients could create any number of series.
 fn is_version(text: &str) -> bool {
     let minor = text.strip_prefix("3.").unwrap_or_default();
     (1..=2).contains(&minor.len()) && minor.bytes().all(|byte| byte.is_ascii_digit())
@@ -271,12 +271,12 @@ impl Http {
         }
     }
 
-    /// A request has come.
+    /// Counts a request.
     pub fn received(&self, method: &str) {
         self.received.with_label_values(&[method]).inc();
     }
 
-    /// It was answered with this status after this time.
+    /// Counts a response, with its status and duration.
     pub fn answered(&self, method: &str, status: u16, took: Duration) {
         if status < 400 {
             self.times.with_label_values(&[method]).observe(took.as_secs_f64());

@@ -22,38 +22,38 @@ use self::work::{ApplyTimes, DiskWork};
 use crate::log::engine::WRITE_TIMES;
 use crate::mvcc;
 
-/// What raft-engine calls the time of its syncs, and etcd's name for it.
+/// raft-engine's metric for the duration of syncs, and etcd's name for it.
 const SYNC: (&str, &str) = ("raft_engine_sync_log_duration_seconds", "etcd_disk_wal_fsync_duration_seconds");
-/// What raft-engine calls the bytes of its writes.
+/// raft-engine's metric for the size of writes.
 const WRITTEN: &str = "raft_engine_write_size";
-/// What etcd 3.4 shows by two names: the other one begins with `etcd_debugging`.
+/// The metrics that etcd 3.4 also exports with the prefix `etcd_debugging`.
 const SHOWN_TWICE: [&str; 4] =
     ["etcd_mvcc_delete_total", "etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total"];
 const TRIP_BUCKETS: Buckets = (0.0001, 16);
 
-/// Counters that are added to where something happens. What can be read elsewhere is not kept here.
+/// Counters that are incremented where the event happens. Values that can be read from the state are not kept here.
 #[derive(Debug)]
 pub struct Metrics {
     make: Maker,
     pub calls: Calls,
     /// Requests of the v2 API.
     pub http: Http,
-    /// What is done with the v3 keyspace.
+    /// Operations on the v3 keyspace.
     pub keyspace: KeyspaceCounts,
     pub disk: DiskWork,
     /// Snapshots between members.
     pub transfers: Transfers,
     apply_times: ApplyTimes,
-    /// Writes that had no answer in time, or were refused for want of room.
+    /// Writes that timed out or were refused.
     pub failed_writes: IntCounter,
-    /// Reads through a quorum that had no answer in time, and those that were refused.
+    /// Linearizable reads that timed out.
     pub slow_reads: IntCounter,
-    /// See `slow_reads`.
+    /// Linearizable reads that were refused.
     pub failed_reads: IntCounter,
     pub leader_changes: IntCounter,
     /// Heartbeats that this member sent late.
     pub late_heartbeats: IntCounter,
-    /// Members that began to vote while this one led.
+    /// Learners that were promoted while this member led.
     pub promotions: IntCounter,
     /// Watches of the v2 API that were begun.
     pub v2_watches: IntCounter,
@@ -126,24 +126,24 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Another member has answered a heartbeat after this time.
+    /// Records the round-trip time of a heartbeat to another member.
     pub fn count_round_trip(&self, member: u64, took: Duration) {
         self.round_trips.with_label_values(&[&format!("{member:x}")]).observe(took.as_secs_f64());
     }
 
-    /// Somebody was told how this member is.
+    /// Counts a response of `/health`.
     pub fn count_health_answer(&self, is_healthy: bool) {
         if is_healthy { &self.healthy } else { &self.unhealthy }.inc();
     }
 
-    /// A check of `/livez` or `/readyz`, which is its `kind`, was made.
+    /// Counts a check of `/livez` or `/readyz`; `kind` says which.
     pub fn count_check(&self, kind: &str, name: &str, has_passed: bool) {
         self.checks.with_label_values(&[name, kind]).set(i64::from(has_passed));
         let status = if has_passed { "success" } else { "error" };
         self.checked.with_label_values(&[name, status, kind]).inc();
     }
 
-    /// A request to the v3 keyspace was applied. `leads` says whether this member does.
+    /// Counts an applied v3 request. `leads` says whether this member is the leader.
     pub fn count_applied(&self, outcome: &mvcc::V3Outcome, leads: bool) {
         self.keyspace.applied(outcome, leads);
     }
@@ -153,7 +153,7 @@ impl Metrics {
         self.apply_times.clone()
     }
 
-    /// What is counted here, as text for Prometheus, and the bytes that were written to the raft log.
+    /// These metrics in Prometheus's text format, and the bytes written to the raft log.
     pub fn text(&self) -> (String, f64) {
         let mut families = self.make.0.gather();
         let twice: Vec<MetricFamily> =

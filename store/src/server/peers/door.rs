@@ -34,10 +34,10 @@ enum Origin {
     Strangers(IpAddr),
 }
 
-/// Signals between a place and the connection that has it.
+/// Signals between the list and one of its connections.
 #[derive(Debug, Default)]
 struct PlaceSignals {
-    /// Another one needs it.
+    /// A new connection needs its slot.
     needed: Notify,
     /// Its connection is closed or has said hello.
     left: Notify,
@@ -54,7 +54,7 @@ pub(super) struct Door {
 }
 
 impl Door {
-    /// Nobody waits. `members` says where members are, by address.
+    /// Creates an empty list. `members` has the members' ids by address.
     pub(super) fn new(members: BTreeMap<IpAddr, Vec<u64>>) -> Door {
         Door { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
     }
@@ -69,7 +69,7 @@ impl Door {
         self.members.get(&from.to_canonical()).map_or(&[], Vec::as_slice)
     }
 
-    /// What an address counts as, and how many may wait from there.
+    /// The group of an address, and the most connections in that group.
     fn origin(&self, from: IpAddr) -> (Origin, usize) {
         let from = from.to_canonical();
         match self.members_at(from).len() {
@@ -78,7 +78,7 @@ impl Door {
         }
     }
 
-    /// Takes a place; also says whose place that was, if all were taken.
+    /// Takes a slot. If all were taken, also returns the connection that is evicted.
     fn enter(&mut self, from: IpAddr) -> (Origin, u64, Arc<PlaceSignals>, Option<Arc<PlaceSignals>>) {
         let (origin, limit) = self.origin(from);
         let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
@@ -105,7 +105,7 @@ impl Door {
         most.map(|(origin, _)| *origin)
     }
 
-    /// Gives a place back, unless it has been taken away.
+    /// Releases a slot, unless its connection was evicted.
     fn leave(&mut self, origin: Origin, id: u64) {
         let at = self.waiting.get(&origin).and_then(|here| here.iter().position(|(other, _)| *other == id));
         if let Some(at) = at {
@@ -124,7 +124,7 @@ impl Door {
     }
 }
 
-/// A place at the door, given back when dropped.
+/// The slot of a connection that has not said hello; released when dropped.
 pub(super) struct DoorPlace {
     door: Arc<Mutex<Door>>,
     origin: Origin,
@@ -132,12 +132,12 @@ pub(super) struct DoorPlace {
     place: Arc<PlaceSignals>,
 }
 
-/// A connection that has lost its place to a new one and is about to close.
+/// A connection that has lost its slot to a new one and is about to close.
 pub(super) struct Leaving(Arc<PlaceSignals>);
 
 impl DoorPlace {
-    /// Takes a place. If all are taken, the connection that had it is told to close; the new one should wait for that, so
-    /// that there are never more connections than places.
+    /// Takes a slot. If all are taken, an old connection is told to close. The caller should wait for that, so that there are never
+    /// more connections than slots.
     pub(super) fn enter(door: &Arc<Mutex<Door>>, from: IpAddr) -> (DoorPlace, Option<Leaving>) {
         let (origin, id, place, gone) = door.lock().enter(from);
         let leaving = gone.map(|gone| {
@@ -147,14 +147,14 @@ impl DoorPlace {
         (DoorPlace { door: Arc::clone(door), origin, id, place }, leaving)
     }
 
-    /// Returns when the place is needed for another connection.
+    /// Returns when another connection needs the slot.
     pub(super) async fn until_needed(&self) {
         self.place.needed.notified().await;
     }
 }
 
 impl Leaving {
-    /// Returns when it has left.
+    /// Returns when the connection has closed.
     pub(super) async fn until_left(self) {
         self.0.left.notified().await;
     }

@@ -28,7 +28,7 @@ use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind, frame_head};
 pub(super) const QUEUE: usize = 4096;
 /// And the bytes of the entries in them, unless it is only one message.
 pub(super) const QUEUE_BYTES: usize = 64 << 20;
-/// Bytes written at one time: the raft thread and the task wait for each other.
+/// The most bytes written under the lock, which the raft thread and the task share.
 const TURN_BYTES: usize = 4 * WRITE_BUFFER;
 /// How often [`Lane::switch_to`] checks whether the old connection has taken its last frame.
 const SWITCH_RETRY: Duration = Duration::from_millis(5);
@@ -37,7 +37,7 @@ const SWITCH_RETRY: Duration = Duration::from_millis(5);
 #[derive(Default)]
 pub(super) struct Lane {
     inner: Mutex<LaneState>,
-    /// The task has something to do.
+    /// Wakes the link's task.
     turn: Notify,
     /// Bytes written to all connections.
     sent: Arc<AtomicU64>,
@@ -194,7 +194,7 @@ impl LaneState {
         self.queue.is_empty() && self.frames.is_empty()
     }
 
-    /// Something to send if nothing was sent since the last time.
+    /// Queues a keep-alive frame if nothing was sent since the last call.
     fn keep_alive(&mut self) -> Result<(), LinkError> {
         if self.total == self.seen && self.is_idle() {
             self.frames.extend(frame_head(PeerFrameKind::KeepAlive, 0)?);
@@ -257,7 +257,7 @@ impl LaneState {
         }
     }
 
-    /// Some messages from the queue as frames.
+    /// Encodes queued messages as frames, until the write buffer is full.
     fn fill(&mut self) -> Result<(), LinkError> {
         while self.frames.len() < WRITE_BUFFER
             && let Some(message) = self.queue.pop_front()

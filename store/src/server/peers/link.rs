@@ -22,8 +22,8 @@ use crate::server::shared::inputs::Input;
 use crate::snapshot::Snapshot;
 use crate::wire::peer::LinkPurpose;
 
-/// A link that lasts so long is no part of what went wrong before. Longer than it takes to notice that the other side gives
-/// and takes nothing.
+/// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect a silent
+/// peer.
 const SETTLED: Duration = Duration::from_secs(10);
 /// Pause before the raft thread's queue is tried again.
 const RETRY: Duration = Duration::from_millis(20);
@@ -42,7 +42,7 @@ pub struct Peers {
 
 struct PeerSender {
     lane: Arc<Lane>,
-    /// Dials, and looks after the lane.
+    /// The task that dials and serves the queue.
     keeper: AbortHandle,
     peer: PeerLink,
     /// The snapshot on its way.
@@ -69,7 +69,7 @@ impl Peers {
         peers
     }
 
-    /// Links to these from now on, and to nobody else. A member that has moved is dialled at its new URLs.
+    /// Keeps links to exactly these peers. A member that has moved is dialled at its new URLs.
     pub fn follow(&mut self, others: Vec<PeerLink>) {
         self.links
             .retain(|id, link| others.iter().any(|other| other.id == *id && other.urls == link.peer.urls));
@@ -87,7 +87,7 @@ impl Peers {
         PeerSender { lane, keeper, peer, sending: Mutex::default() }
     }
 
-    /// Puts messages on their way; drops those for which a peer is too slow.
+    /// Sends messages without blocking; drops those for which a peer is too slow.
     pub fn send(&self, messages: Vec<Message>) {
         for message in messages {
             self.enqueue(message);
@@ -172,8 +172,7 @@ impl Peers {
     }
 }
 
-/// Tells the raft thread something that must not be lost; tries again while its queue is full, and gives up
-/// when the thread has ended.
+/// Sends the raft thread an input that must not be lost: retries while its queue is full, and gives up when the thread has ended.
 pub async fn insist(inputs: &SyncSender<Input>, mut input: Input) {
     while let Err(TrySendError::Full(back)) = inputs.try_send(input) {
         input = back;
@@ -181,7 +180,7 @@ pub async fn insist(inputs: &SyncSender<Input>, mut input: Input) {
     }
 }
 
-/// Dials a peer for ever, and looks after its lane while linked. Ends when the peer says that this member has been removed.
+/// Keeps a connection to a peer, and serves its queue. Ends when the peer says that this member has been removed.
 async fn keep_linked(peer: PeerLink, dialler: Dialler, lane: Arc<Lane>, inputs: SyncSender<Input>) {
     let PeerLink { id, urls, stats } = peer;
     let mut words = Words { peer: format!("{id:x}"), complaints: LogThrottle::new() };
@@ -252,7 +251,7 @@ struct Words {
 }
 
 impl Words {
-    /// There is a link; `false` if that is not worth saying yet.
+    /// Logs a new link. Returns `false` if the message was throttled.
     fn log_link(&mut self, now: Instant, url: &Url) -> bool {
         let said = self.complaints.admit(now, &"linked", "");
         if let Some(Admitted { held_back }) = said {
@@ -261,7 +260,7 @@ impl Words {
         said.is_some()
     }
 
-    /// It lasts: whatever happens now is news. `told` is what [`Words::log_link`] said.
+    /// Resets the throttle for a stable link, and logs the link unless [`Words::log_link`] has (`told`).
     fn log_lasting_link(&mut self, url: &Url, told: bool) {
         self.complaints.clear();
         if !told {
@@ -269,7 +268,7 @@ impl Words {
         }
     }
 
-    /// There is none any more, or not yet.
+    /// Logs that the link is lost, or cannot be made.
     fn log_fault(&mut self, now: Instant, what: &'static str, url: &Url, error: &LinkError) {
         if let Some(Admitted { held_back }) = self.complaints.admit(now, &what, &error.to_string()) {
             tracing::warn!(peer = %self.peer, %url, %error, held_back, "{what}");

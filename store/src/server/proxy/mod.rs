@@ -1,7 +1,7 @@
-//! `--proxy`: no member, but a way to the members for the clients of this host.
+//! `--proxy`: forwards clients to the members, from a host that runs none.
 //!
-//! It asks the members that `--initial-cluster` names who belongs to the cluster, again and again, and keeps their peer URLs in
-//! `proxy/cluster` below the data directory, so that it finds them when the first ones are gone.
+//! It polls the members that `--initial-cluster` names for the list of members. It saves their peer URLs in `proxy/cluster` below the
+//! data directory, so that it still finds the cluster when the initial members are gone.
 //!
 //! Members see only the proxy's certificate. So a proxy that verifies its clients refuses revoked certificates itself, and those of nodes.
 
@@ -34,7 +34,7 @@ use crate::membership::Member;
 use crate::server::data_dir::dirs;
 use crate::server::start::bind::bind_shared;
 
-/// The words are etcd's.
+/// The response when no member can be reached. The words are etcd's.
 const NOBODY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
 Content-Length: 49\r\n\r\nhttpproxy: zero endpoints currently available: 0\n";
@@ -44,7 +44,7 @@ const NO_NODES: &[u8] =
 a proxy does not take a node's certificate: ask the members themselves\n";
 /// How often a proxy that verifies its clients asks for revocations.
 const REVOCATIONS_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause until the members are asked again that could not say who belongs to the cluster.
+/// Pause before the list of members is requested again after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The peer URLs of the members, as etcd keeps them.
@@ -58,13 +58,13 @@ fn place(config: &Config) -> PathBuf {
     config.data_dir.join("proxy").join("cluster")
 }
 
-/// The peer URLs that were known last; `None` at the first start.
+/// The saved peer URLs; `None` at the first start.
 fn kept(config: &Config) -> Option<Vec<Url>> {
     let known: Known = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
     Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
-/// Whether a proxy has run with this data directory, which knows the members since.
+/// Whether a proxy has run with this data directory and saved the members there.
 pub(in crate::server) fn has_run(config: &Config) -> bool {
     kept(config).is_some()
 }
@@ -111,7 +111,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let refresh = if verifies_clients { proxy.refresh.min(REVOCATIONS_INTERVAL) } else { proxy.refresh };
     let client_tls = tls::client_config(&config.peer_tls, &revoked)?;
     let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
-    // As in etcd, the files of the peers serve where clients have none of their own.
+    // As in etcd, the peer certificates are used if there are no client certificates.
     let own = tls::client_config(&config.client_tls, &revoked)?;
     let is_made = config.client_tls.made_for.is_some();
     let onward = if is_made { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
@@ -137,7 +137,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     let (mut is_ready, mut complaints) = (false, LogThrottle::new());
     let mut round = 0;
     loop {
-        // Each in turn: one that is cut off, or revoked itself, does not know the latest revocations.
+        // Rotates through the members: one that is partitioned or revoked does not know the latest revocations.
         let mut asked = urls.clone();
         asked.rotate_left(round % urls.len().max(1));
         round += usize::from(verifies_clients);
@@ -149,7 +149,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
         let members = told.members;
         members.iter().for_each(warn_of_sockets);
         let clients = parse(members.iter().flat_map(|member| &member.client_urls));
-        // New members say only after a moment where they serve clients.
+        // New members publish their client URLs only after a moment.
         let pause = if clients.is_empty() { RETRY } else { refresh };
         let found = clients.iter().map(|url| ProxyTarget {
             host: url.host().to_owned(),
@@ -172,7 +172,7 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// Passes on what comes to a listener.
+/// Accepts clients on a listener and forwards them.
 pub(in crate::server) async fn accept(
     listener: Listener,
     tls: Option<ServerTls>,
@@ -181,7 +181,7 @@ pub(in crate::server) async fn accept(
     turns: Arc<Semaphore>,
 ) {
     loop {
-        // Others wait in the listener's queue.
+        // At the limit, further clients wait in the listener's backlog.
         let Ok(turn) = Arc::clone(&turns).acquire_owned().await else { return };
         let socket = match listener.accept().await {
             Ok((socket, _)) => socket,

@@ -1,4 +1,4 @@
-//! The disk alarm: whether this member takes writes, and why not.
+//! The disk alarm: whether this member accepts writes, and if not, why.
 //!
 //! `threads::space` measures the disk and sets it. The raft and image threads wait here for free space.
 
@@ -17,10 +17,10 @@ use crate::wire::command::Command;
 #[derive(Default)]
 pub struct DiskStatus {
     reasons: Mutex<Reasons>,
-    /// The v3 keyspace is larger than it may be. This is told to the others as an alarm too, and refuses nothing here.
+    /// The v3 keyspace exceeds its quota. This is replicated as an alarm too, but [`DiskStatus::refuses`] ignores it.
     is_over_quota: AtomicBool,
     takes_deletes: AtomicBool,
-    /// A write of the log waits for room.
+    /// A write of the log waits for free space.
     write_waits: AtomicBool,
     stopping: Mutex<bool>,
     stopped: Condvar,
@@ -36,15 +36,15 @@ struct Reasons {
 }
 
 impl DiskStatus {
-    /// Why this member takes no writes, if it does not.
+    /// Why this member accepts no writes; `None` without an alarm.
     pub fn alarm(&self) -> Option<Arc<str>> {
         let reasons = self.reasons.lock();
         reasons.low.as_ref().or(reasons.held.as_ref()).cloned()
     }
 
-    /// Why this member refuses to propose `command`, if it does. It still publishes itself, so that it can serve reads.
-    /// Deletes and compactions are accepted as long as the log has space for them, because they let a client free space;
-    /// so are renewals of leases, whose keys would be lost.
+    /// Why this member refuses to propose `command`, if it does. During an alarm it still publishes itself, so that it can serve reads.
+    /// While the log has space it also accepts deletes and compactions, which free space, and lease renewals, without which keys would
+    /// be lost.
     pub fn refuses(&self, command: &Command) -> Option<Arc<str>> {
         let is_taken = match command {
             Command::Publish { .. } => true,
@@ -65,19 +65,19 @@ impl DiskStatus {
         self.alarm().filter(|_| !is_taken)
     }
 
-    /// Raises the alarm because a snapshot does not fit, or ends that. Returns whether it is new.
+    /// Raises or clears the alarm for a snapshot that does not fit. Returns whether the alarm is new.
     pub fn hold(&self, why: Option<String>) -> bool {
         let mut reasons = self.reasons.lock();
         let before = std::mem::replace(&mut reasons.held, why.map(Into::into));
         before.is_none() && reasons.held.is_some()
     }
 
-    /// Raises the alarm because the disk is low, or ends that.
+    /// Raises or clears the alarm for low disk space.
     pub(in crate::server) fn set_low(&self, why: Option<Arc<str>>) {
         self.reasons.lock().low = why;
     }
 
-    /// Sets whether the v3 keyspace is larger than it may be.
+    /// Sets whether the v3 keyspace exceeds its quota.
     pub(in crate::server) fn set_over_quota(&self, is_over: bool) {
         self.is_over_quota.store(is_over, Ordering::Relaxed);
     }
@@ -87,31 +87,31 @@ impl DiskStatus {
         self.takes_deletes.store(take, Ordering::Relaxed);
     }
 
-    /// A write of the log has found no room and waits.
+    /// Records that a write of the log has found the disk full, and waits.
     pub(in crate::server) fn note_disk_full(&self) {
         self.write_waits.store(true, Ordering::SeqCst);
         self.allow_deletes(false);
     }
 
-    /// Whether a write of the log waits for room.
+    /// Whether a write of the log waits for free space.
     pub(in crate::server) fn write_waits(&self) -> bool {
         self.write_waits.load(Ordering::SeqCst)
     }
 
-    /// Every write of the log that was begun has succeeded.
+    /// Records that all pending writes of the log have succeeded.
     pub fn note_write_succeeded(&self) {
         if self.write_waits.load(Ordering::Relaxed) {
             self.write_waits.store(false, Ordering::SeqCst);
         }
     }
 
-    /// The command that tells the other members of the alarm or its end, if `alarms` does not say it yet.
+    /// The command that raises or clears this member's replicated alarm, if `alarms` is out of date.
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
         let kind = AlarmKind::NoSpace;
         let over_quota = || self.is_over_quota.load(Ordering::Relaxed).then(|| OVER_QUOTA.into());
         let (raise, text) = match (self.alarm().or_else(over_quota), alarms.get(me, kind)) {
             (Some(text), None) => (true, text.to_string()),
-            // It was raised for the other reason. That ends first, and then it is raised anew.
+            // The replicated alarm has the other cause. It is cleared first, and then raised again.
             (Some(text), Some(told)) if is_of_quota(&text) != is_of_quota(told) => (false, String::new()),
             (None, Some(told)) if !is_by_client(told) => (false, String::new()),
             _ => return None,
@@ -124,13 +124,13 @@ impl DiskStatus {
         self.alarm().is_some()
     }
 
-    /// Ends every wait for room: this member stops.
+    /// Wakes all threads that wait for free space, because this member stops.
     pub fn stop(&self) {
         *self.stopping.lock() = true;
         self.stopped.notify_all();
     }
 
-    /// Waits; returns whether this member goes on.
+    /// Sleeps for `time`. Returns `false` if this member stops.
     pub fn wait(&self, time: Duration) -> bool {
         let mut stopping = self.stopping.lock();
         if !*stopping {

@@ -1,8 +1,7 @@
 //! The state that the threads of a member share with the client port.
 //!
-//! [`disk_status`] is the disk alarm, [`event_queue`] has the events for watches of the v2 API, [`watch_inbox`] has those of
-//! the v3 API, [`stats`] and [`watch_totals`] count, and [`inputs`] are the messages to the raft thread, among them each
-//! [`read_group`].
+//! [`disk_status`] is the disk alarm. [`event_queue`] has the events for v2 watches, and [`watch_inbox`] those for v3 watches.
+//! [`stats`] and [`watch_totals`] are counters. [`inputs`] are the messages to the raft thread; a [`read_group`] is one of them.
 
 pub mod disk_status;
 pub mod event_queue;
@@ -42,18 +41,18 @@ use crate::tree::Hub;
 use crate::users::v2;
 use crate::voters::{RoleChange, Voters};
 
-/// The members in the applied state, and what they ask for.
+/// A copy of the membership in the applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberView {
-    /// All of them, those that are about to leave as well.
+    /// All members, including those that are being removed.
     pub members: Vec<Member>,
-    /// Who votes and who learns.
+    /// The voters and learners.
     pub voters: Voters,
-    /// Those that are about to leave.
+    /// The members that are being removed.
     pub leaving: Vec<u64>,
-    /// What raft's configuration lacks.
+    /// The changes that raft's configuration still needs.
     pub steps: Vec<RoleChange>,
-    /// Who has removed this member from the cluster, if somebody has: the member that says so, or itself.
+    /// Set once this member knows that it was removed: to the id of the member that told it, or to its own.
     pub removed_by: Option<u64>,
 }
 
@@ -64,24 +63,24 @@ const EMPTY_BYTES: u64 = 4096;
 pub struct SharedState {
     pub member_id: u64,
     pub cluster_id: u64,
-    /// Its cluster as answers name it, in hex.
+    /// The cluster id in hex, for response headers.
     pub cluster_header: HeaderValue,
     pub name: String,
     /// When it started.
     pub started: SystemTime,
     /// The replicated state. Written by the apply thread only.
     pub machine: RwLock<Machine>,
-    /// Who watches. Taken after `machine` where both are.
+    /// The v2 watchers. Lock order: after `machine`.
     pub hub: Mutex<Hub<EventSender>>,
-    /// What has changed for those who watch the v3 keyspace.
+    /// The queue to the watch thread, for v3 watches.
     pub watches: Arc<WatchInbox>,
-    /// Who waits for which request of ours.
+    /// The clients that wait for a proposal, by request number.
     pub waiters: Mutex<HashMap<u64, oneshot::Sender<ProposalResult>>>,
     /// A snapshot that the apply thread took for the raft thread.
     pub snapshot: Mutex<Option<Snapshot>>,
     /// The states of the leader's snapshots that the apply thread is to install.
     pub arrived: Mutex<Vec<ReceivedState>>,
-    /// The list of members, for those who must not wait for the state.
+    /// The membership, for threads that must not wait for the lock of `machine`.
     pub members: watch::Sender<MemberView>,
     /// Index of the last applied entry.
     pub applied: AtomicU64,
@@ -106,7 +105,7 @@ pub struct SharedState {
     next_lease_end: AtomicI64,
     /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
     next_expiry: AtomicI64,
-    /// Who leads, since when.
+    /// The leader, and since when it leads.
     pub leadership: watch::Sender<(Leadership, Instant)>,
     /// The certificates that this member refuses.
     pub revoked: Arc<RevocationList>,
@@ -124,7 +123,7 @@ pub struct SharedState {
     pub stats: StoreStats,
     /// Counters for Prometheus.
     pub metrics: Metrics,
-    /// Bytes of commands on their way to the log, and of those that nobody waits for any more but that are held.
+    /// Bytes of queued proposals, including those whose client has gone.
     pub waiting_bytes: Arc<AtomicUsize>,
 }
 
@@ -196,7 +195,7 @@ impl SharedState {
         });
     }
 
-    /// Publishes what is read of the state without its lock.
+    /// Copies the values that other threads read without the lock of `machine`.
     pub fn note(&self, machine: &Machine) {
         self.note_unwritten(machine.keyspace.records().unwritten_bytes());
         self.api.store(machine.membership.api() as u8, Ordering::Release);
@@ -213,8 +212,8 @@ impl SharedState {
         self.applied.store(machine.applied.index, Ordering::SeqCst);
     }
 
-    /// Bytes that the v3 keyspace takes on disk, and how many of them are in use, with those that are about to be written. Never 0:
-    /// clients and dashboards divide by it.
+    /// The size of the v3 keyspace on disk, and the part in use, including unwritten changes. Never 0, because clients and dashboards
+    /// divide by it.
     pub fn keyspace_usage(&self) -> ArchiveSize {
         let unwritten = self.unwritten.load(Ordering::Relaxed);
         let ArchiveSize { size, in_use } =
@@ -239,7 +238,7 @@ impl SharedState {
         archive.map_or(Ok(()), |archive| self.metrics.disk.defragment(|| archive.defragment()))
     }
 
-    /// The leader's clock, nanoseconds of Unix time: what a node has left to live is counted by it.
+    /// The leader's clock, in nanoseconds of Unix time. The remaining time to live of a key is computed from it.
     pub fn leader_now_ns(&self) -> i64 {
         now_ns().saturating_add(self.leader_ahead_ns.load(Ordering::Relaxed))
     }
@@ -255,12 +254,12 @@ impl SharedState {
         [ClusterApi::V2, ClusterApi::V3].into_iter().find(is).unwrap_or_default()
     }
 
-    /// Whether clients of the v3 API have to be users.
+    /// Whether the v3 API has authentication enabled.
     pub fn requires_users(&self) -> bool {
         self.requires_users.load(Ordering::Acquire)
     }
 
-    /// Whether no secret for tokens has been drawn that the members alone know.
+    /// Whether the members still have to generate a secret for tokens that only they know.
     pub fn needs_secret(&self) -> bool {
         self.needs_secret.load(Ordering::Acquire)
     }
@@ -270,12 +269,12 @@ impl SharedState {
         self.lacks_secret.load(Ordering::Acquire)
     }
 
-    /// Whether the v3 keyspace of some member is larger than it may be.
+    /// Whether the v3 keyspace of some member exceeds its quota.
     pub fn is_over_quota(&self) -> bool {
         self.is_over_quota.load(Ordering::Acquire)
     }
 
-    /// Whether the state of some member differs from the others', or a client says so.
+    /// Whether the alarm `CORRUPT` is raised, by a consistency check or by a client.
     pub fn is_corrupt(&self) -> bool {
         self.is_corrupt.load(Ordering::Acquire)
     }
@@ -298,12 +297,12 @@ impl SharedState {
         }
     }
 
-    /// Whether clients of the v2 API that give no name are only guests.
+    /// Whether the v2 API has authentication enabled.
     pub fn requires_v2_users(&self) -> bool {
         self.requires_v2_users.load(Ordering::Acquire)
     }
 
-    /// Which APIs require users.
+    /// Which APIs have authentication enabled.
     pub fn users_required(&self) -> UsersRequired {
         UsersRequired { v2: self.requires_v2_users(), v3: self.requires_users() }
     }

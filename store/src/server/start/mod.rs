@@ -1,7 +1,6 @@
-//! What happens once, when a member starts: [`run`] does it in order.
+//! Starts a member: [`run`] has the steps in order.
 //!
-//! [`bind`] opens the sockets, [`discovery`], [`registry`] and [`dns`] find the members of a new cluster that no flag names, and
-//! [`signals`] end the program.
+//! [`discovery`] and [`registry`] find the members of a new cluster, if no flag names them.
 
 pub(super) mod bind;
 mod discovery;

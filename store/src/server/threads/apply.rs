@@ -34,19 +34,19 @@ pub enum ApplyThreadError {
 /// Everything the apply thread owns.
 pub struct Applier {
     pub shared: Arc<SharedState>,
-    /// Where tasks come from.
+    /// From the raft thread.
     pub tasks: Receiver<ApplyTask>,
     /// To the raft thread.
     pub inputs: SyncSender<Input>,
     /// To the image thread.
     pub jobs: SyncSender<Job>,
-    /// Told when the last checkpoint is done.
+    /// Signalled when the last checkpoint is done.
     pub checkpointed: Option<Receiver<()>>,
-    /// Told when the last changes that were too many are written.
+    /// Signalled when the image thread has finished the last early write, which too many unwritten changes have caused.
     pub written: Option<Receiver<()>>,
-    /// What is decided here.
+    /// Decides when the image must be written.
     pub applying: Applying,
-    /// How long entries take.
+    /// Metrics for the time that entries take.
     pub times: ApplyTimes,
 }
 
@@ -88,7 +88,7 @@ impl Applier {
                     answers.push((applied.id.number, applied.into_answer()));
                 }
             }
-            // Before the index: whoever sees an entry as applied sees what it did to the members.
+            // Published before the index, so that a thread which sees an entry as applied also sees its membership change.
             if members_changed {
                 self.shared.show_members(&machine);
             }
@@ -97,12 +97,12 @@ impl Applier {
             (self.applying.checkpoint_due(&machine), image_due(&machine), is_compacted)
         };
         if is_compacted {
-            // Soon, because a defragmentation waits for it. If there is no room for the job, the image thread is awake.
+            // Written soon, because a defragmentation waits for it. If the queue is full, the image thread is awake anyway.
             let _ = self.jobs.try_send(Job::Write(sync_channel(1).0));
         }
         self.shared.watches.wake();
         self.wake_raft();
-        // Waking takes long, and every new request wants the lock.
+        // The waiters are woken outside the lock: waking is slow, and every new request needs the lock.
         let waiting: Vec<_> = {
             let mut waiters = self.shared.waiters.lock();
             answers
@@ -121,7 +121,7 @@ impl Applier {
         Ok(())
     }
 
-    /// More is applied: the raft thread may wait for that.
+    /// Wakes the raft thread if it waits for entries to be applied.
     fn wake_raft(&self) {
         if self.shared.reads_wait.load(Ordering::SeqCst) {
             let _ = self.inputs.try_send(Input::Wake);
@@ -158,8 +158,8 @@ impl Applier {
     }
 }
 
-/// Has the image thread write what is due, after `job`. While it has not done so for the last time, this does nothing, or waits for
-/// that if it is due now. Returns whether the image thread has been told.
+/// Sends `job` to the image thread if a write is due. If the previous such job is unfinished, this skips the write, or waits for that
+/// job if the write is urgent. Returns whether the job was sent.
 fn write(
     jobs: &SyncSender<Job>,
     last: &mut Option<Receiver<()>>,
@@ -170,7 +170,7 @@ fn write(
         (Due::No, _) => false,
         (_, None) => true,
         (Due::Soon, Some(last)) => last.try_recv() != Err(TryRecvError::Empty),
-        // If the image thread has ended, telling it fails.
+        // If the image thread has ended, sending the job below fails.
         (Due::Now, Some(last)) => {
             let _ = last.recv();
             true
@@ -186,7 +186,7 @@ fn write(
     Ok(is_free)
 }
 
-/// Events to those who watch.
+/// Sends a command's events to the watchers.
 fn publish(shared: &SharedState, done: &Done) {
     let outcomes = done.outcomes();
     if !outcomes.is_empty() {

@@ -1,8 +1,8 @@
 //! The raft thread: passes inputs to the [`Replica`], which decides, and carries out what it returns.
 //!
-//! [`turns`](super::turns) says which thread that is, and who writes the log. It never waits for the disk. It writes messages
-//! directly to the peers' connections and never blocks on one: what a connection does not take at once goes to a bounded queue,
-//! and is dropped when that is full, which raft allows.
+//! Two threads share this role and the writing of the log: see [`raft_pair`](super::raft_pair). The raft thread never waits for the
+//! disk. It writes messages directly to the peers' connections without blocking. What a connection does not take at once goes to a
+//! bounded queue, and is dropped when that is full, which raft allows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,7 @@ use crate::users::token::SECRET_BYTES;
 use crate::voters::RoleChange;
 use crate::wire::command::Command;
 
-/// Inputs taken before raft is asked what follows.
+/// The most inputs in one round.
 const MAX_BATCH: usize = 1024;
 
 /// Everything the raft thread owns.
@@ -45,21 +45,21 @@ pub struct Driver<L: LogStore> {
     stopping: bool,
     /// The next round is due even without input.
     is_due: bool,
-    /// Room for what peers have sent, of the messages in this round.
+    /// The memory permits of the peers' messages in this round.
     taken: Vec<OwnedSemaphorePermit>,
-    /// The states of the snapshots that raft is told of in this round. It may want one of them.
+    /// The snapshots received in this round. Raft decides whether to install one.
     arrived: Vec<ReceivedState>,
     /// To the apply thread.
     tasks: SyncSender<ApplyTask>,
 }
 
-/// Where a round looks up what it needs.
+/// The connections and the applied state, as the replica queries them during a round.
 struct DriverSurroundings<'a> {
     peers: &'a Peers,
     shared: &'a SharedState,
 }
 
-/// The list of members, as far as the links follow it.
+/// The list of members, and the table of peers that follows it.
 struct MemberLinks {
     list: watch::Receiver<MemberView>,
     table: Arc<PeerTable>,
@@ -130,7 +130,7 @@ impl Surroundings for DriverSurroundings<'_> {
 }
 
 impl<L: LogStore> Driver<L> {
-    /// Puts the thread's things together.
+    /// Creates the driver, with a replica at the applied index of `shared`.
     pub fn new(
         core: Core<L>,
         inputs: Receiver<Input>,
@@ -165,7 +165,7 @@ impl<L: LogStore> Driver<L> {
         self.replica.log()
     }
 
-    /// More of the log is durable: sends what has waited for that.
+    /// Sends the messages whose entries have become durable.
     ///
     /// # Errors
     /// As [`Driver::round`].
@@ -188,7 +188,7 @@ impl<L: LogStore> Driver<L> {
     /// Waits for inputs until a round is due, and runs it. Returns whether there is to be another.
     ///
     /// # Errors
-    /// What makes it impossible to go on; the member must end.
+    /// [`CoreError`]; the member must end.
     pub fn round(&mut self) -> Result<bool, CoreError> {
         let wait = if std::mem::take(&mut self.is_due) {
             Duration::ZERO
@@ -197,7 +197,7 @@ impl<L: LogStore> Driver<L> {
         };
         match self.inputs.recv_timeout(wait) {
             Ok(input) => {
-                // What has been applied meanwhile leaves room for what comes in.
+                // Entries applied since the last round make room in the backlog for these inputs.
                 self.show_applied();
                 self.take(input);
                 for _ in 1..MAX_BATCH {
@@ -212,7 +212,7 @@ impl<L: LogStore> Driver<L> {
         let time = time();
         let around = DriverSurroundings { peers: &self.peers, shared: &self.shared };
         let result = self.replica.round(time, &around)?;
-        // First of all: others wait for them, and go on while this member does.
+        // Sent first, so that the peers work in parallel with the rest of this round.
         self.send(result.messages);
         self.shared.leader_ahead_ns.store(self.replica.leader_ahead_ns(), Ordering::Relaxed);
         self.shared.metrics.committed.store(self.replica.committed(), Ordering::Relaxed);
@@ -236,12 +236,12 @@ impl<L: LogStore> Driver<L> {
         }
         let Ok(()) = self.hand_on() else { return Ok(false) };
         self.look_at_applied();
-        // Room that came before it was known that somebody waits for it.
+        // The apply thread may have made room before it could see that this thread waits for it.
         let Ok(()) = self.hand_on() else { return Ok(false) };
         Ok(!self.stopping)
     }
 
-    /// Links to those who are members now.
+    /// Updates the peer links if the list of members has changed.
     fn follow_members(&mut self) {
         if self.members.list.has_changed().unwrap_or(false) {
             let links = self.members.table.follow(&self.members.list.borrow_and_update().members);
@@ -312,12 +312,13 @@ impl<L: LogStore> Driver<L> {
             self.replica.provide_snapshot(position, Vec::new());
         }
         self.peers.forget_snapshot_except(self.replica.snapshot_index());
-        // Raised before the index is read: an index that is published after that finds it raised.
+        // Set before the index is read, so that the apply thread sees the flag if it publishes a later index.
         self.shared.reads_wait.store(self.replica.waits_for_apply(), Ordering::SeqCst);
         self.show_applied();
     }
 
-    /// What is durable is applied, and the log can only go as far as raft knows that.
+    /// Tells the replica the applied index, and serves the reads that have waited for it. The log can be compacted only up to that
+    /// index.
     fn show_applied(&mut self) {
         let applied = self.shared.applied.load(Ordering::SeqCst);
         for group in self.replica.note_applied(applied) {
@@ -325,7 +326,7 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// As much work as the apply thread has room for.
+    /// Sends tasks to the apply thread until its queue is full.
     fn hand_on(&mut self) -> Result<(), Gone> {
         let waiting = self.replica.tasks();
         while let Some(task) = waiting.pop_front() {

@@ -2,10 +2,10 @@
 //!
 //! | thread | what it does |
 //! |---|---|
-//! | raft, log | [`driver`]: one loop around [`crate::replica::Replica`], which sends messages and writes the log. [`turns`] says who does which |
-//! | apply | [`apply`]: committed entries change the state; watchers and callers hear of it |
+//! | raft, log | [`driver`]: the loop around [`crate::replica::Replica`], which sends messages and writes the log. The [`raft_pair`] swap these roles |
+//! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
 //! | image | [`image`]: writes the applied state to disk |
-//! | watch | [`watching`]: tells the watches of the v3 API what has changed |
+//! | watch | [`watching`]: sends changes to the watches of the v3 API |
 //! | space | [`space`]: measures free disk space, raises the alarm, keeps the reserve file |
 
 pub mod apply;

@@ -27,7 +27,7 @@ use crate::state::room::{KEEP_FREE, LOW_SPACE, free_bytes};
 
 /// Size of the reserve, in bytes: as much as one file of the log.
 pub const RESERVE: u64 = 16 << 20;
-/// With this much free, in bytes, it ends: more than [`LOW_SPACE`], so that it does not come and go.
+/// The free bytes at which the alarm ends. It is above [`LOW_SPACE`], so that the alarm does not flap.
 pub const ENOUGH: u64 = 48 << 20;
 /// With this much free, in bytes, deletes are accepted during an alarm: they are small, and free space in the image.
 const ENOUGH_FOR_DELETES: u64 = 8 << 20;
@@ -41,7 +41,7 @@ const RESERVE_FILE: &str = "reserve";
 const PERIOD: Duration = Duration::from_millis(500);
 /// How often a write that found no space is retried.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long a member with an alarm that is elected nevertheless leads before it hands leadership over again.
+/// How often a leader with an alarm tries to transfer leadership.
 const HAND_OVER_PERIOD: Duration = Duration::from_secs(30);
 
 /// Whether there is an alarm. Pure.
@@ -51,7 +51,7 @@ struct SpaceAlarm {
 }
 
 impl SpaceAlarm {
-    /// With `free` bytes free; `held` says whether the reserve is not among them.
+    /// The alarm after measuring `free` bytes. `held` says whether the reserve file exists, so that `free` does not include it.
     fn after(self, free: u64, held: bool) -> SpaceAlarm {
         let missing = if held { 0 } else { RESERVE };
         let least = if self.low { ENOUGH + missing } else { LOW_SPACE };
@@ -59,13 +59,13 @@ impl SpaceAlarm {
     }
 }
 
-/// The directories, and the reserve.
+/// Monitors the free space of the data directories, and owns the reserve file.
 pub struct Space {
     dirs: Vec<PathBuf>,
     reserve: PathBuf,
     held: bool,
     level: SpaceAlarm,
-    /// A write has failed since there was no alarm: see [`Space::prove_space`].
+    /// A write has failed during this alarm: see [`Space::prove_space`].
     failed: bool,
     status: Arc<DiskStatus>,
 }
@@ -84,7 +84,7 @@ impl Space {
         space
     }
 
-    /// What the threads share.
+    /// The alarm, which the other threads read.
     pub fn status(&self) -> &Arc<DiskStatus> {
         &self.status
     }
@@ -107,8 +107,7 @@ impl Space {
         }
     }
 
-    /// Whether there really is space: after a failed write another must have succeeded, and the
-    /// reserve must be there.
+    /// Whether writes really work again: after a failed write another must have succeeded, and the reserve file must exist.
     fn prove_space(&mut self) -> bool {
         if self.failed {
             self.failed = self.status.write_waits() || !(self.held || self.take_reserve());
@@ -134,7 +133,7 @@ impl Space {
         self.status.set_low(Some(text.into()));
     }
 
-    /// A write of the log has found no space.
+    /// Records that a write of the log has found the disk full.
     fn note_disk_full(&mut self) {
         self.failed = true;
         self.status.note_disk_full();
@@ -165,7 +164,7 @@ impl Space {
     }
 }
 
-/// What a write of the log calls when it finds no space; returns whether to retry.
+/// The callback for a write of the log that finds the disk full. It returns whether to retry.
 pub fn when_full(space: &Arc<Mutex<Space>>) -> WhenFull {
     let space = Arc::clone(space);
     let room = Arc::clone(space.lock().status());

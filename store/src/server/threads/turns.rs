@@ -1,5 +1,5 @@
-//! Two threads share raft and the log. While the disk is quick one of them does both, one after the other, so that a write costs no
-//! change of threads. When a write takes longer than [`PATIENCE`], the other thread goes on with raft.
+//! The two threads that run raft and write the log. While the disk is fast, one of them does both in turn, so that a write needs no
+//! thread switch. When a write takes longer than [`PATIENCE`], the other thread takes over raft.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -18,7 +18,7 @@ use crate::server::shared::inputs::Input;
 /// How long raft waits for the disk: longer than good disks take.
 const PATIENCE: Duration = Duration::from_millis(1);
 
-/// However one thread ends, so does the other.
+/// Stops the other thread when one ends, also by a panic.
 struct StopBoth<'a>(&'a Turns);
 
 impl Drop for StopBoth<'_> {
@@ -30,19 +30,19 @@ impl Drop for StopBoth<'_> {
 
 /// What the two threads share. Each runs [`Turns::take`].
 pub(in crate::server) struct Turns {
-    /// Raft, while nobody runs it.
+    /// The driver, while neither thread runs it.
     driver: Mutex<Option<Box<Driver<QueuedLog>>>>,
-    /// Wakes the thread that has nothing to do.
+    /// Wakes the idle thread.
     alarm: TimerFd,
     is_over: AtomicBool,
     inputs: SyncSender<Input>,
 }
 
 impl Turns {
-    /// Lets the first thread that comes begin.
+    /// Creates the shared state. The first thread to run takes the driver.
     ///
     /// # Errors
-    /// When the kernel has no timer left.
+    /// The timer cannot be created.
     pub(in crate::server) fn new(
         driver: Driver<QueuedLog>,
         inputs: SyncSender<Input>,
@@ -54,10 +54,10 @@ impl Turns {
         Ok(turns)
     }
 
-    /// Takes turns with the other thread until this member stops.
+    /// The body of both threads. Returns when this member stops.
     ///
     /// # Errors
-    /// What makes it impossible to go on; the member must end.
+    /// [`CoreError`]; the member must end.
     pub(in crate::server) fn take(&self) -> Result<(), CoreError> {
         let _end = StopBoth(self);
         while !self.is_over.load(Ordering::SeqCst) {
@@ -74,7 +74,7 @@ impl Turns {
     fn run(&self, mut driver: Box<Driver<QueuedLog>>) -> Result<(), CoreError> {
         let log = driver.log().writer();
         while driver.round()? {
-            // Otherwise the other thread is writing, and goes on with what has come.
+            // If the log is locked, the other thread is writing, and will write the new entries too.
             let Some(mut writer) = log.try_lock() else { continue };
             if !writer.fetch_next() {
                 continue;
@@ -90,14 +90,14 @@ impl Turns {
                 continue;
             }
             loop {
-                // If there is no room for that, raft is awake.
+                // If the queue is full, the raft thread is awake anyway.
                 let _ = self.inputs.try_send(Input::Wake);
                 if !writer.write_next() {
                     break;
                 }
             }
             drop(writer);
-            // What came after the last look.
+            // Entries may have been queued since the last check; the raft thread must write them.
             let _ = self.inputs.try_send(Input::Wake);
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Turns {
 
     fn ring_in(&self, time: Duration) {
         let time = TimeSpec::nanoseconds(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
-        // It can only fail for times that are none.
+        // Fails only for an invalid time.
         let _ = self.alarm.set(Expiration::OneShot(time), TimerSetTimeFlags::empty());
     }
 }

@@ -1,5 +1,5 @@
-//! The watch thread: finds the watches of the v3 API that a change concerns ([`Watches`]), and puts notices into the outbox of each
-//! client's stream. [`watch_inbox`](crate::server::shared::watch_inbox) has the queues between it and the other threads.
+//! The watch thread: finds the v3 watches that a change matches ([`Watches`]), and puts notices into the outbox of each client's
+//! stream. [`watch_inbox`](crate::server::shared::watch_inbox) has its queues to and from the other threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,12 @@ use crate::server::host_memory;
 use crate::server::limits::MAX_V3_WATCH_BYTES;
 use crate::server::shared::watch_inbox::{InboxItem, StreamOutbox, StreamRequest, WatchInbox};
 
-/// Never, for a thread that waits.
+/// Stands for "no timeout".
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
-/// Changes that are read from the history at one time, while the state cannot change.
+/// The most changes that are read from the history at one time. Writes wait meanwhile.
 const READ_MOST: usize = 256;
 
-/// Tells watches until the inbox is stopped.
+/// Runs the thread until the inbox is stopped.
 ///
 /// # Errors
 /// [`ArchiveError`]; the member must end.

@@ -1,7 +1,7 @@
-//! Ends open connections whose certificate no longer counts: it was revoked, or the CA file or the CRL file has changed.
+//! Closes open connections whose certificate is no longer trusted: it was revoked, or the CA file or the CRL file has changed.
 //!
 //! Connections with the same certificate share one record, so that thousands of watches cost one verification. A certificate that
-//! only expires while its connection is open stays good, or a forgotten renewal would stop a running cluster at once.
+//! merely expires does not close its connections, or a forgotten renewal would stop a running cluster at once.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
@@ -49,9 +49,9 @@ struct OpenCertificate {
     dialled: Option<ServerName<'static>>,
     accepted_at: UnixTime,
     revoked: Arc<RevocationList>,
-    /// How many revocations there were when none applied.
+    /// The number of revocations at the last check that found none applying.
     checked_revocations: AtomicUsize,
-    /// The version of the files by which it was verified again; 0 before that.
+    /// The version of the files against which it was last verified; 0 before the first check.
     checked_files: AtomicUsize,
     refusal: OnceLock<rustls::Error>,
     /// Wakes the connections once there is a refusal.
@@ -59,7 +59,7 @@ struct OpenCertificate {
 }
 
 impl OpenCertificate {
-    /// Why it no longer counts, as far as that is known without reading files.
+    /// Why it is no longer trusted, as far as that is known without reading files.
     fn refusal(&self) -> Option<&rustls::Error> {
         let count = self.revoked.count();
         if count != self.checked_revocations.load(Ordering::Acquire) {
@@ -122,7 +122,7 @@ impl OpenCertificates {
         let certificate = {
             let mut open = self.open.lock();
             let place = open.entry(hash.finish().as_ref().to_vec()).or_default();
-            // Files that refused it may have been put back.
+            // A refused record is replaced, because the old files may have been restored.
             let known = place.upgrade().filter(|known| known.refusal.get().is_none());
             let certificate = known.unwrap_or_else(|| Arc::new(new));
             *place = Arc::downgrade(&certificate);
@@ -158,8 +158,8 @@ impl OpenCertificates {
     }
 }
 
-/// Verifies again what was not verified by the files as they are. That includes new certificates: the files may have changed
-/// during their handshake.
+/// Verifies the certificates that were not checked against the current files. That includes new ones, because the files may have
+/// changed during their handshake.
 fn check_by_files(trust: &Trust, open: &[Arc<OpenCertificate>]) {
     let version = trust.files_version();
     for certificate in open {
@@ -171,14 +171,14 @@ fn check_by_files(trust: &Trust, open: &[Arc<OpenCertificate>]) {
     }
 }
 
-/// Tells one connection when the other side's certificate no longer counts.
+/// Tells one connection when the other side's certificate is no longer trusted.
 pub(in crate::server) struct Guard {
     certificate: Arc<OpenCertificate>,
     refused: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
 }
 
 impl Guard {
-    /// Whose the certificate is.
+    /// The identity in the certificate.
     pub(in crate::server) fn identity(&self) -> &CertificateIdentity {
         &self.certificate.identity
     }
@@ -189,7 +189,7 @@ impl Guard {
     }
 }
 
-/// A connection that fails every read and write once its guard says so. A read that waits is woken for that.
+/// A connection whose reads and writes fail once its guard refuses the certificate. A pending read is woken for that.
 pub(in crate::server) struct Guarded<S> {
     stream: S,
     /// `None` if the other side was not verified.
@@ -218,7 +218,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = self.checked()?.poll_read(cx, buf);
-        // Not in writes: the raft thread makes those without a waker. After a refusal this is not reached again.
+        // Only reads register the waker, because the raft thread writes without one. After a refusal this line is not reached again.
         if let Some(guard) = self.guard.as_mut().filter(|_| read.is_pending())
             && guard.refused.as_mut().poll(cx).is_ready()
         {

@@ -1,4 +1,4 @@
-//! Whom to trust: by the CA file, the CRL file and the revocations in the store.
+//! Verifies the other side's certificate: by the CA file, the CRL file and the revocations in the store.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -40,15 +40,15 @@ pub(super) struct Trust {
     hosts: Vec<ServerName<'static>>,
     /// A certificate must have one of these common names, if there are any.
     names: Vec<String>,
-    /// What was said already.
+    /// The warnings that were already logged.
     warnings: Mutex<BTreeSet<&'static str>>,
 }
 
-/// Whose key gets out can sign certificates for everybody.
+/// The warning for a certificate that is its own CA: if its key leaks, it can sign any other certificate.
 const OWN_CA: &str = "the other side shows a self-signed certificate that the CA file holds itself, so its key can sign others that are \
                       trusted as well; better have a CA, and certificates that it signs";
 
-/// Who shows certificates.
+/// Whose certificates are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Whom {
     Clients,
@@ -57,7 +57,7 @@ pub(super) enum Whom {
     LaxMembers,
 }
 
-/// What the files come to.
+/// The verifiers built from the CA file and the CRL file.
 #[derive(Debug, Clone)]
 struct Verifiers {
     /// Counts how often the files were read, from 1 on.

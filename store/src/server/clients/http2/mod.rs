@@ -1,8 +1,7 @@
-//! What an HTTP/2 connection passes between TLS, or the socket, and our HTTP/2 library.
+//! A filter between a connection and the HTTP/2 library.
 //!
-//! The library resets every request whose `:authority` is not a host with a port, and tells its caller nothing of requests that it
-//! resets. etcd does not look at that field, and its clients put all sorts of text there: `#initially=[ENDPOINTS]`, a URL, a list of
-//! addresses.
+//! The library resets every request whose `:authority` is not a host with a port, without telling its caller. etcd ignores that field,
+//! and its clients put all sorts of text there: `#initially=[ENDPOINTS]`, a URL, a list of addresses.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -58,7 +57,7 @@ impl FrameHead {
 pub(super) struct Http2Stream<S, F> {
     stream: S,
     requests: RequestFrames,
-    /// What was passed on and is not read yet.
+    /// Filtered bytes that the library has not read yet.
     unread: Bytes,
     resets: Resets,
     on_error: F,
@@ -95,7 +94,7 @@ impl<S: AsyncRead + Unpin, F: Unpin> AsyncRead for Http2Stream<S, F> {
         buf.put_slice(&this.unread[..length]);
         this.unread.advance(length);
         if this.unread.is_empty() {
-            // Frees the buffer: connections stay for long.
+            // Frees the buffer, because connections are long-lived.
             this.unread = Bytes::new();
         }
         Poll::Ready(Ok(()))

@@ -34,7 +34,8 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// Answers a request below `/v2/keys` from the client at `from`; `key` is the decoded rest of the path, of which it may use so much.
+/// Handles a request below `/v2/keys` from the client at `from`. `key` is the decoded rest of the path, with how much of it the client
+/// may use.
 pub(in crate::server::clients) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -47,7 +48,7 @@ pub(in crate::server::clients) async fn answer(
         hyper::Method::PUT => Method::Put,
         hyper::Method::POST => Method::Post,
         hyper::Method::DELETE => Method::Delete,
-        // There are no others.
+        // The table of routes allows no other methods.
         _ => Method::Get,
     };
     let (begun, mut counted) = (now(), None);
@@ -55,7 +56,7 @@ pub(in crate::server::clients) async fn answer(
         Ok(response) => response,
         Err(error) => api_error(api, from, &error),
     };
-    // A watch has only begun.
+    // A watch is not finished yet.
     if let Some(name) = counted.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
         let took = now().duration_since(begun);
         api.handle.shared().metrics.http.answered(name, response.status().as_u16(), took);
@@ -63,7 +64,7 @@ pub(in crate::server::clients) async fn answer(
     response
 }
 
-/// What etcd's metrics call a request.
+/// The request's label in etcd's metrics.
 fn name(method: Method, request: &V2Request) -> &'static str {
     match (method, request) {
         (_, V2Request::QuorumGet(_)) => "QGET",
@@ -74,7 +75,7 @@ fn name(method: Method, request: &V2Request) -> &'static str {
     }
 }
 
-/// `counted` gets the request's name as soon as it is one that is carried out.
+/// Sets `counted` to the request's label once the request is accepted.
 async fn try_answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -110,7 +111,7 @@ async fn try_answer(
         V2Request::Write { write, no_value } => {
             let by = now() + api.handle.timeout();
             if reach == Reach::Content {
-                // The form may have been on its way for long, or this member may be behind.
+                // The form may have taken long to arrive, or this member may be behind.
                 api.handle.linearize(None).await?;
                 if is_file(&api.handle.shared().machine.read().tree, &v2::full_path(key)) {
                     return Err(ApiError::no_credentials());
@@ -120,7 +121,7 @@ async fn try_answer(
             let op = write.into_op(now_ns());
             let kind = OperationKind::from(&op);
             let result = api.handle.propose(Command::V2(op), ttl_ns).await;
-            // What succeeds is counted where it is applied, at all members.
+            // Successes are counted on every member, where they are applied.
             if result.is_err() {
                 api.handle.shared().stats.count(kind, false);
             }
@@ -153,7 +154,7 @@ async fn look(api: &ApiContext, from: SocketAddr, get: &Get) -> Result<Response<
     Ok(response)
 }
 
-/// The response to a request that failed; a limit that it met is logged.
+/// The response to a failed request. Logs it if a limit was the cause.
 pub(crate) fn api_error(api: &ApiContext, from: SocketAddr, error: &ApiError) -> Response<ResponseBody> {
     if let Some(limit) = error.limit() {
         api.admission.log_limit_with(from, limit, &error.cause);
@@ -200,7 +201,7 @@ async fn read_form(
     read_body(memory, body, MAX_FORM_BYTES).await.map(Some)
 }
 
-/// What a body says in JSON.
+/// Reads a body and parses it as JSON.
 ///
 /// # Errors
 /// Why it cannot be read.
@@ -217,7 +218,7 @@ pub(in crate::server::clients) async fn read_json<T: DeserializeOwned>(
     serde_json::from_slice(&read).map_err(|error| error.to_string())
 }
 
-/// A whole body of at most so many bytes, with its reservation.
+/// Reads a whole body of at most `most` bytes. Returns it with its memory reservation.
 pub(in crate::server::clients) async fn read_body<B>(
     memory: &ClientMemory,
     mut body: B,
@@ -228,7 +229,7 @@ where
     B::Error: std::fmt::Display,
 {
     let (begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
-    // Told at once, before it is sent.
+    // Refused by its announced length, before the client sends it.
     if body.size_hint().lower() > most as u64 {
         return Err(ApiError::too_large());
     }

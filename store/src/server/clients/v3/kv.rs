@@ -1,4 +1,4 @@
-//! The service `KV`: keys.
+//! The gRPC service `KV`: range, put, delete, transactions and compaction.
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{
@@ -18,10 +18,10 @@ use crate::server::clock::now;
 use crate::server::limits::INLINE_GET_BYTES;
 use crate::users::permission::KeyAccess;
 
-/// Keys that may have to be read from disk by the task that serves the client.
+/// The most keys that the client's own task reads from disk. Larger reads move to another thread.
 const INLINE_READS: usize = 16;
 
-/// Reads keys. Returns the answer as it is sent.
+/// Reads keys. Returns the encoded response.
 pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Bytes, GrpcStatus> {
     check::range(&request)?;
     caller.check_node(|_| node::check_read(&request.key, &request.range_end))?;
@@ -50,7 +50,7 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<Bytes, Grp
     .await
 }
 
-/// Loads what a read has found. Returns the answer as it is sent.
+/// Loads the values that a read has selected. Returns the encoded response.
 pub(super) async fn answer<M: Message + Clone + 'static>(
     caller: &Caller,
     work: LoadCost,
@@ -60,7 +60,7 @@ pub(super) async fn answer<M: Message + Clone + 'static>(
         return caller.encode(&load(caller)?).await;
     }
     let making = caller.clone();
-    // In memory of its own, so that small ones need not carry its state.
+    // Boxed, so that the futures of small reads stay small.
     Box::pin(make_apart(&caller.api, caller.from, work.bytes, move || making.write(&load(&making)?))).await
 }
 
@@ -84,10 +84,10 @@ pub(super) async fn delete_range(
     Ok(answer)
 }
 
-/// Compares, and then does one thing or the other. One that only reads is not replicated. Returns the answer as it is sent.
+/// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
 pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
     if caller.shown.node().is_some() {
-        // In memory of its own, so that other transactions need not carry its state.
+        // Boxed, so that the futures of other transactions stay small.
         Box::pin(restrict_for_node(caller, &mut request)).await?;
     }
     let Some(reads) = check::reads(&request) else {
@@ -113,7 +113,7 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
     .await
 }
 
-/// Checks a node's transaction here, and not where it is applied: members of earlier releases carry out whatever is in the log.
+/// Checks a node's transaction before it is proposed, because members of earlier releases apply whatever is in the log.
 async fn restrict_for_node(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
     check::txn(request, caller.api.v3.max_txn_ops)?;
     caller.linearize().await?;
@@ -131,8 +131,8 @@ pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<Tx
     Ok(answer)
 }
 
-/// Forgets the history before a revision. The memory and the disk space are given back a little later, also where the client
-/// asks to wait for that: no reader can tell the difference.
+/// Compacts the history before a revision. Memory and disk space are freed a little later, even if the client asks to wait for that
+/// (`physical`): no reader can tell the difference.
 pub(super) async fn compact(
     caller: &Caller,
     request: CompactionRequest,
@@ -141,7 +141,7 @@ pub(super) async fn compact(
     Ok(CompactionResponse { header: caller.header_now() })
 }
 
-/// The answer to another kind of request: a fault of this member.
+/// The internal error for a result that belongs to another kind of request.
 pub(super) fn odd() -> GrpcStatus {
     GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
 }

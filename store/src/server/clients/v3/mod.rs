@@ -2,13 +2,13 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`grpc`], [`gateway`] | answer calls, `gateway` those in JSON |
+//! | [`grpc`], [`gateway`] | take calls in gRPC and in JSON |
 //! | `requests`, [`messages`] | read messages from the body of a request; answer with messages and a status |
-//! | `services` | finds what serves a call |
+//! | `services` | finds the handler of a call |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | a service each |
 //! | `range_stream`, `snapshot` | the calls that send a large answer in parts |
-//! | `caller` | what they all need: who asks, replication, headers |
-//! | `large` | makes large answers beside the threads that serve clients |
+//! | `caller` | what all services need: the client's user, replication, response headers |
+//! | `large` | encodes large responses outside the threads that serve clients |
 //! | `status` | gRPC's codes, with etcd's words |
 //!
 //! A service has one function for each call, which takes and returns messages and knows nothing of how they travel.

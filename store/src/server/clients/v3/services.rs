@@ -1,4 +1,4 @@
-//! Finds what serves a call, by its path. Whether the client may make it is decided before, by the table of [`crate::access`].
+//! Dispatches a gRPC call to its handler, by its path. The table of [`crate::access`] has allowed the call before.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use super::{
 use crate::access::Rpc;
 use crate::wire::v3_request::parsed_bytes;
 
-/// Serves a call with several requests or answers.
+/// Serves a streaming call.
 ///
 /// # Errors
 /// [`GrpcStatus`], before the first answer.
@@ -42,7 +42,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
     }
 }
 
-/// Serves a call with one request and one answer, and returns that as it is sent.
+/// Serves a unary call, and returns the encoded response.
 ///
 /// # Errors
 /// [`GrpcStatus`].
@@ -72,7 +72,7 @@ pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<
     }
 }
 
-/// All calls but those to the keys: apart, so that these need not carry the state of the others.
+/// All calls except those of `KV`. They have their own function, so that the futures of `KV` calls stay small.
 async fn rare(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, GrpcStatus> {
     macro_rules! serve {
         ($serve:path) => {{
@@ -134,7 +134,7 @@ async fn rare(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, Grpc
 const NO_DOWNGRADE: &str =
     "this store has no downgrade to prepare; install the older program on one member after another";
 
-/// There is no such call.
+/// The error for an unknown call.
 pub(super) fn unknown(path: &str) -> GrpcStatus {
     let text = match path.trim_start_matches('/').split_once('/') {
         Some((service, method)) => format!("unknown method {method} for service {service}"),

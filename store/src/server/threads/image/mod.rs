@@ -1,8 +1,8 @@
 //! The image thread: writes the applied state to disk in batches, off the path of a request.
 //!
-//! The image may lag behind, because the raft log holds what it lacks. Only before the log is compacted must the image
-//! be durable: that is a checkpoint. It is never ahead of the log: a committed entry may be applied before this member's own
-//! disk has it, so each write waits until the log has got as far.
+//! The image may lag behind, because the raft log holds what it lacks. It must be durable only before the log is compacted: that is a
+//! checkpoint. It must never be ahead of the log. A committed entry may be applied before this member's own disk has it, so each write
+//! waits for the log.
 //!
 //! A failed write (disk full or faulty) does not stop the member: the log keeps what the image lacks, and `/health`
 //! reports the fault. The changes go with the next write. After a failed sync, or when too many changes are pending,
@@ -37,24 +37,23 @@ use crate::state::{Delta, MemberIdentity, StateError, StateStore};
 
 /// Jobs that may wait for the image thread.
 pub const JOB_QUEUE: usize = 8;
-/// How often changes are written. Longer means that more changes of one key, and more events that have left the
-/// history again, cost nothing; a restart applies what came since from the log.
+/// How often changes are written. A longer period saves writes of keys that change often, and of events that leave the history again. A
+/// restart applies the newer changes from the log.
 const PERIOD: Duration = Duration::from_secs(3);
 /// The same while disk space is short.
 const SHORT_PERIOD: Duration = Duration::from_millis(500);
 /// How often installing a snapshot is retried while it does not fit on the disk.
 const INSTALL_PAUSE: Duration = Duration::from_secs(1);
-/// While more bytes than that of the v3 keyspace are in memory only, because they cannot be written, no more entries are
-/// applied.
+/// No more entries are applied while more bytes of the v3 keyspace than this cannot be written.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
 /// A job for the image thread.
 pub enum Job {
-    /// Write what changed, and say so.
+    /// Write the changes, and signal when done.
     Write(SyncSender<()>),
-    /// Write what changed, make it durable, and tell the raft thread up to where.
+    /// Write the changes, make them durable, and tell the raft thread the durable index.
     Checkpoint,
-    /// Replace the applied state by this one from the leader, say so, and then replace the image by it.
+    /// Replace the applied state by this one from the leader, signal that, and then replace the image.
     Install(Box<ReceivedState>, SyncSender<()>),
 }
 
@@ -84,24 +83,24 @@ pub struct Imager<S> {
     shared: Arc<SharedState>,
     jobs: Receiver<Job>,
     inputs: SyncSender<Input>,
-    /// The tree's index that the image stands at.
+    /// The tree index of the image.
     written: u64,
-    /// The raft index that the image stands at.
+    /// The raft index of the image.
     applied: u64,
-    /// The raft index up to which the image is durable for certain, and what of it the raft thread has been told.
+    /// The raft index up to which the image is durable, and the last such index sent to the raft thread.
     durable: u64,
     told: u64,
-    /// A checkpoint was asked for and has not been made.
+    /// A checkpoint is pending.
     owed: bool,
-    /// What has changed beyond `written`, as far as the tree does not remember it.
+    /// The paths changed since `written` that were taken from the tree but not written.
     unwritten: UnwrittenPaths,
-    /// Before changes are written again.
+    /// The back-off after a failed write of changes.
     changes_pause: Pause,
-    /// Before everything is written again.
+    /// The back-off after a failed write of a whole image.
     whole_pause: Pause,
     /// How scarce disk space was when last checked.
     room: Scarcity,
-    /// A new image could not be written for another reason than want of room; changes go on.
+    /// Writing a new image has failed, and not for lack of space. Changes are still written.
     whole_fault: bool,
     /// The v3 keyspace on disk; `None` leaves it in memory.
     keyspace: Option<KeyspaceWriter>,
@@ -117,7 +116,7 @@ enum Scarcity {
     Alarm,
 }
 
-/// However the image thread ends, the log no longer waits for a snapshot to be on disk.
+/// Stops the log from waiting for a snapshot to reach the disk, however the image thread ends.
 struct ReleaseLog(Arc<AppendProgress>);
 
 impl Drop for ReleaseLog {
@@ -127,7 +126,7 @@ impl Drop for ReleaseLog {
 }
 
 impl<S: StateStore> Imager<S> {
-    /// An image thread's things, for an image that holds what is in `shared`.
+    /// Creates the thread's state. The image on disk must equal the state in `shared`.
     pub fn new(
         state: S,
         identity: MemberIdentity,
@@ -165,10 +164,10 @@ impl<S: StateStore> Imager<S> {
         Imager { keyspace: Some(keyspace), ..self }
     }
 
-    /// Runs until the apply thread is gone; writes what is left then.
+    /// Runs until the apply thread has ended, and then writes the remaining changes.
     ///
     /// # Errors
-    /// [`ImageError`] if a snapshot from the leader cannot be put on disk, and not for want of room; the member must end.
+    /// [`ImageError`] if a snapshot from the leader cannot be written, other than for lack of space; the member must end.
     pub fn run(mut self) -> Result<(), ImageError> {
         let _release = ReleaseLog(Arc::clone(&self.shared.log));
         loop {
@@ -195,9 +194,9 @@ impl<S: StateStore> Imager<S> {
         Ok(())
     }
 
-    /// Shows the leader's state to clients, and then writes it to disk: a crash at any point leaves the old image or the new one, each
-    /// whole. The log begins anew after that ([`AppendProgress`]). Without room this waits, because the old
-    /// state is of no use any more. Returns whether it is done; otherwise the member stops.
+    /// Serves the leader's state to clients, and then writes it to disk. A crash at any point leaves either the old or the new image
+    /// intact. The log is reset afterwards ([`AppendProgress`]). On a full disk this waits, because the old state is obsolete. Returns
+    /// `false` if the member stops first.
     fn install(&mut self, restored: ReceivedState, shown: &SyncSender<()>) -> Result<bool, ImageError> {
         let shared = Arc::clone(&self.shared);
         let timer = shared.metrics.disk.installs.clone().start_timer();
@@ -215,13 +214,13 @@ impl<S: StateStore> Imager<S> {
         let whole = machine.freeze();
         let old = {
             let mut shown = shared.machine.write();
-            // Watchers may have missed events: ending their watches makes them look again.
+            // Watchers may have missed events. Ending their watches makes them reread.
             shared.hub.lock().clear();
             shared.watches.note_replaced(machine.keyspace.revision());
             std::mem::replace(&mut *shown, machine)
         };
         let _ = shown.send(());
-        // Taking a large state apart takes a while, and nobody is to wait for that.
+        // Dropping a large state is slow, so it happens outside the lock.
         drop(old);
         let (tree_index, raft_index) = (whole.tree().index(), whole.applied().index);
         let is_done = shared.log.wait_for_mark(raft_index)
@@ -239,7 +238,7 @@ impl<S: StateStore> Imager<S> {
         Ok(true)
     }
 
-    /// Writes a part of the leader's state, again and again while there is no room for it. `None` if the member stops.
+    /// Writes a part of the leader's state, and retries while the disk is full. `None` if the member stops.
     fn until_room<T>(
         &mut self,
         mut write: impl FnMut(&mut Self) -> Result<T, ImageError>,
@@ -263,7 +262,7 @@ impl<S: StateStore> Imager<S> {
         }
     }
 
-    /// Does what is due, whatever happened last: what was owed, what makes room, and a new image.
+    /// Does the pending work after any job: a checkpoint that is owed, freeing space, and writing a new image.
     fn settle(&mut self) {
         let room = match (self.shared.disk.is_low(), self.state.usage().is_tight()) {
             (true, _) => Scarcity::Alarm,
@@ -279,7 +278,7 @@ impl<S: StateStore> Imager<S> {
             }
         }
         if self.is_short() && before == Scarcity::Enough {
-            // The log is to keep less now.
+            // Tells the raft thread again, so that it compacts more.
             self.told = 0;
         }
         if self.owed || self.is_short() && self.shared.applied.load(Ordering::SeqCst) > self.durable() {
@@ -295,13 +294,13 @@ impl<S: StateStore> Imager<S> {
         self.tell();
     }
 
-    /// Whether room is short, and the log to keep no more than it must. So it is long before there is an alarm: what the log
-    /// keeps for followers is then the room that a new image needs.
+    /// Whether space is so short that the log should keep as little as possible. That begins long before the alarm, because a new image
+    /// needs the space of the entries kept for followers.
     fn is_short(&self) -> bool {
         self.room != Scarcity::Enough
     }
 
-    /// Writes what changed and makes it durable. What cannot be written does not keep the rest from being made durable.
+    /// Writes the changes and makes them durable. If one part cannot be written, the rest is still made durable.
     fn checkpoint(&mut self) {
         let begun = now();
         let _written = self.shared.metrics.disk.state_writes.clone().start_timer();
@@ -323,7 +322,7 @@ impl<S: StateStore> Imager<S> {
         self.tell();
     }
 
-    /// Tells the raft thread how far the image is durable. If that is too busy to hear it, it is told later.
+    /// Tells the raft thread the durable index. If its queue is full, this is retried later.
     fn tell(&mut self) {
         let durable = self.durable();
         let input = if self.is_short() { Input::Shrink(durable) } else { Input::Durable(durable) };
@@ -371,13 +370,13 @@ impl<S: StateStore> Imager<S> {
         }
     }
 
-    /// Whether what changed is enough; otherwise everything has to be written.
+    /// Whether the image accepts changes. If not, a whole new image has to be written.
     fn takes_changes(&self) -> bool {
         self.state.takes_changes() && !self.unwritten.are_too_many()
     }
 
-    /// Writes what changed; returns whether the image then stands where the state stood. Entries without effect (a new
-    /// leader's) move the image only with `always`.
+    /// Writes the changes; returns whether the image has caught up with the state. Entries without effect, such as a new leader's, are
+    /// written only with `always`.
     fn write(&mut self, always: bool) -> bool {
         let is_due = self.takes_changes() && self.changes_pause.is_over(now());
         let delta = {
@@ -413,7 +412,7 @@ impl<S: StateStore> Imager<S> {
         }
     }
 
-    /// Writes everything. The state stands still for it without a copy, and the member goes on.
+    /// Writes a whole new image from a frozen state, which needs no copy and does not block the member.
     fn write_whole(&mut self) {
         let is_kept = self.write_keyspace(true);
         let whole = {
@@ -437,7 +436,7 @@ impl<S: StateStore> Imager<S> {
         }
     }
 
-    /// The image is durable up to here.
+    /// Records the indexes up to which the image is durable.
     fn note_durable(&mut self, tree_index: u64, raft_index: u64) {
         (self.written, self.applied, self.durable) = (tree_index, raft_index, raft_index);
         self.owed = false;
@@ -448,7 +447,7 @@ impl<S: StateStore> Imager<S> {
         self.clear_fault();
     }
 
-    /// Something has been written: the fault is over, unless something else still cannot be.
+    /// Clears the fault after a successful write, unless another part still cannot be written.
     fn clear_fault(&self) {
         let is_faulty = self.whole_fault || self.keyspace.as_ref().is_some_and(KeyspaceWriter::has_failed);
         if !is_faulty && !self.changes_pause.has_failed() {
