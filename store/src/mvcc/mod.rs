@@ -17,11 +17,13 @@
 //! | [`chunks`] | a range in parts, all of one revision |
 //! | [`write`] | puts, deletes, transactions |
 //! | [`check`] | validation of a request before it is replicated |
+//! | `authorize` | which permissions a request needs |
 //! | [`request`] | the replicated requests and their responses |
 //! | [`watch`] | which watches a change matches, and which notices they get |
 //! | [`retention`] | automatic compaction |
 //! | [`stored`] | what goes to disk and to other members |
 
+mod authorize;
 pub mod check;
 pub mod chunks;
 mod counts;

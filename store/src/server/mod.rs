@@ -26,12 +26,15 @@
 //! | `allocator` | gives freed memory back to the system |
 //! | [`clock`], `host`, `host_memory` | clocks; which addresses belong to one host; how much memory there is |
 //!
-//! A module imports only those below it in this table.
+//! Imports between these modules form no cycle: `start` uses all others, and none uses it.
 
 mod allocator;
+mod bind;
 pub mod clients;
 pub mod clock;
 pub mod data_dir;
+mod dirs;
+mod dns;
 pub mod handle;
 mod host;
 mod host_memory;
@@ -42,6 +45,7 @@ mod news;
 pub mod peers;
 pub mod proxy;
 pub mod shared;
+mod signals;
 mod socket;
 pub mod start;
 pub mod threads;

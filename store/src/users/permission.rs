@@ -1,12 +1,8 @@
 //! Checks a user's permissions for keys and key ranges.
 
 use etcd_proto::authpb::permission::Type;
-use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
-use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
 use super::{UserRefusal, Users};
-use crate::mvcc::lease::V3Leases;
-use crate::mvcc::request::V3Op;
 
 /// The kind of access to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +41,7 @@ impl Users {
     ///
     /// # Errors
     /// [`UserRefusal::NoName`].
-    fn check_known(&self, name: &str) -> Result<(), UserRefusal> {
+    pub(crate) fn check_known(&self, name: &str) -> Result<(), UserRefusal> {
         if self.is_enabled && name.is_empty() { Err(UserRefusal::NoName) } else { Ok(()) }
     }
 
@@ -103,80 +99,5 @@ impl Users {
             }
         }
         false
-    }
-
-    /// Checks a user's permissions for a replicated request.
-    ///
-    /// # Errors
-    /// [`UserRefusal`].
-    pub fn check_op(&self, name: &str, op: &V3Op, leases: &V3Leases) -> Result<(), UserRefusal> {
-        if !self.is_enabled {
-            return Ok(());
-        }
-        match op {
-            V3Op::Put(put) => self.check_put(name, put, leases),
-            V3Op::DeleteRange(delete) => self.check_delete(name, delete),
-            V3Op::Txn(txn) => self.check_txn(name, txn, leases),
-            V3Op::RevokeLease(id) | V3Op::RenewLease(id) => {
-                self.check_known(name)?;
-                self.check_lease(name, KeyAccess::Write, *id, leases)
-            }
-            V3Op::GrantLease(_) => self.check_known(name),
-            V3Op::Compact(_) | V3Op::Users(_) | V3Op::EndLeases(_) | V3Op::RestartLeases(()) => {
-                self.check_root(name)
-            }
-        }
-    }
-
-    /// Checks both branches of a transaction, including nested transactions.
-    ///
-    /// # Errors
-    /// [`UserRefusal`].
-    pub fn check_txn(&self, name: &str, txn: &TxnRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
-        for compare in &txn.compare {
-            self.check(name, KeyAccess::Read, &compare.key, &compare.range_end)?;
-        }
-        for op in txn.success.iter().chain(&txn.failure) {
-            match &op.request {
-                Some(TxnOp::RequestRange(range)) => {
-                    self.check(name, KeyAccess::Read, &range.key, &range.range_end)?;
-                }
-                Some(TxnOp::RequestPut(put)) => self.check_put(name, put, leases)?,
-                Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(name, delete)?,
-                Some(TxnOp::RequestTxn(inner)) => self.check_txn(name, inner, leases)?,
-                None => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that a user has this access to all keys of a lease.
-    ///
-    /// # Errors
-    /// [`UserRefusal`].
-    pub fn check_lease(
-        &self,
-        name: &str,
-        access: KeyAccess,
-        id: i64,
-        leases: &V3Leases,
-    ) -> Result<(), UserRefusal> {
-        let Some(lease) = leases.get(id).filter(|_| self.is_enabled && !self.is_root(name)) else {
-            return Ok(());
-        };
-        lease.keys().try_for_each(|key| self.check(name, access, key, &[]))
-    }
-
-    fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
-        self.check(name, KeyAccess::Write, &put.key, &[])?;
-        // Whoever revokes the lease deletes its other keys too.
-        self.check_lease(name, KeyAccess::Write, put.lease, leases)?;
-        if put.prev_kv { self.check(name, KeyAccess::Read, &put.key, &[]) } else { Ok(()) }
-    }
-
-    fn check_delete(&self, name: &str, delete: &DeleteRangeRequest) -> Result<(), UserRefusal> {
-        let DeleteRangeRequest { key, range_end, prev_kv } = delete;
-        self.check(name, KeyAccess::Write, key, range_end)?;
-        if *prev_kv { self.check(name, KeyAccess::Read, key, range_end) } else { Ok(()) }
     }
 }

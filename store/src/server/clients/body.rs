@@ -11,11 +11,9 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::HeaderMap;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::grpc_status::ok;
 use super::memory::holding;
 use super::slots::ConnectionState;
-use super::v2::watch::V2Watch;
-use super::v3::messages::MessageStream;
-use super::v3::status::ok;
 use crate::server::clock::{now, time_until, within};
 use crate::server::limits::{MAX_FORM_BYTES, PIECE_BYTES, UNCOUNTED_BYTES, form_time};
 
@@ -67,15 +65,36 @@ pub(super) async fn discard(mut body: RequestBody) {
     }
 }
 
+/// The events of a v2 watch, as the body of a response.
+pub(crate) trait WatchBody: Send {
+    /// Polls for the next event; `None` when there will be no more.
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
+
+    /// Whether there is no event for it yet.
+    fn is_waiting(&self) -> bool;
+
+    /// Whether more than one event is wanted.
+    fn is_stream(&self) -> bool;
+}
+
+/// The messages of a streaming v3 call, as the body of a response.
+pub(crate) trait StreamBody: Send {
+    /// Polls for the next message; `None` after the last.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
+
+    /// The trailers that come after the last message, once.
+    fn take_trailers(&mut self) -> Option<HeaderMap>;
+}
+
 pub(crate) enum ResponseBody {
     /// The whole body, until it is sent.
     Full(Option<Bytes>),
     /// Events as they come.
-    Watch(Box<V2Watch>),
+    Watch(Box<dyn WatchBody>),
     /// The answer to a call of gRPC, and then trailers which say that it has succeeded.
     Message(Option<Bytes>),
     /// Any number of answers, and then trailers.
-    Stream(Box<MessageStream>),
+    Stream(Box<dyn StreamBody>),
     /// A watch that has given its last.
     Ended,
 }

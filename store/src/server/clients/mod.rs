@@ -30,6 +30,7 @@ pub mod browser;
 mod connection;
 mod debug;
 mod first_line;
+mod grpc_status;
 mod health;
 mod host_shares;
 mod http2;

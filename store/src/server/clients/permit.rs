@@ -11,8 +11,8 @@ use hyper::Method;
 use hyper::http::request::Parts;
 
 use super::api::ApiContext;
+use super::grpc_status::{GrpcCode, GrpcStatus};
 use super::identity::{ClientCertificate, Credentials, V2Client};
-use super::v3::status::{GrpcCode, GrpcStatus};
 use crate::access::node::{self, NodeRefusal};
 use crate::access::{Api, Proof, RouteAccess, Who};
 use crate::tree::{Tree, path};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::dirs::sync_dir;
+use crate::server::dirs::sync_dir;
 
 /// Something that is so as long as its file is there.
 pub(in crate::server) struct Marker(PathBuf);

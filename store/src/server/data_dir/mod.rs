@@ -3,7 +3,6 @@
 //! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory of a new member from a
 //! [`source`], and [`offline`] reads a directory without starting its member.
 
-pub(in crate::server) mod dirs;
 mod keyspace;
 pub(in crate::server) mod mark;
 pub mod offline;
@@ -18,7 +17,6 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
 
-use self::dirs::{lock_dir, make_dirs, sync_dir};
 use self::mark::Marker;
 use crate::archive::DiskArchive;
 use crate::archive::files::Home;
@@ -28,6 +26,7 @@ use crate::machine::{Alarms, Machine, Position};
 use crate::membership::{Member, Membership};
 use crate::node::{self, CoreError, Fit, Misfit};
 use crate::private;
+use crate::server::dirs::{lock_dir, make_dirs, sync_dir};
 use crate::server::peers::JoinedCluster;
 use crate::server::threads::space::{self, Space};
 use crate::state::sled::SledState;
@@ -215,10 +214,10 @@ mod tests {
 
     use raft::eraftpb::Entry;
 
-    use super::dirs::is_locked;
     use super::*;
     use crate::config::Invocation;
     use crate::log::LogStore as _;
+    use crate::server::dirs::is_locked;
     use crate::state::Delta;
     use crate::tree::TreeOp;
 

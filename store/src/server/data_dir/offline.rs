@@ -15,7 +15,7 @@ use crate::etcd_dir::{self, member_dir};
 use crate::log::engine::EngineLog;
 use crate::machine::{Machine, Position};
 use crate::node::{self, Fit};
-use crate::server::data_dir::{self, dirs};
+use crate::server::{data_dir, dirs};
 use crate::state::StateStore as _;
 use crate::state::sled::SledState;
 use crate::tree::Tree;

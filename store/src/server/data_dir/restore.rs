@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::log::engine::EngineLog;
 use crate::machine::Machine;
 use crate::mvcc::records::ArchiveError;
-use crate::server::data_dir::{self, dirs};
+use crate::server::{data_dir, dirs};
 use crate::state::StateStore as _;
 use crate::state::sled::SledState;
 use crate::tree::Tree;

@@ -20,7 +20,7 @@ use crate::machine::Machine;
 use crate::membership::Membership;
 use crate::mvcc::Keyspace;
 use crate::mvcc::records::ArchiveError;
-use crate::server::data_dir::dirs;
+use crate::server::dirs;
 use crate::snapshot::Keep;
 use crate::tree::Tree;
 

@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 use super::passing::{May, ProxyTarget, Targets};
 use crate::flags::url::{self, HostPort, HostPortError};
 use crate::server::clients::admission::connections_of_this_process;
+use crate::server::dns;
 use crate::server::proxy;
+use crate::server::signals::Signals;
 use crate::server::socket::Listener;
-use crate::server::start::dns;
-use crate::server::start::signals::Signals;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// That of clients, where an endpoint has none.

@@ -31,8 +31,8 @@ use crate::config::{Config, Scheme, Url};
 use crate::flags::url::socket_path;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::membership::Member;
-use crate::server::data_dir::dirs;
-use crate::server::start::bind::bind_shared;
+use crate::server::bind::bind_shared;
+use crate::server::dirs;
 
 /// The response when no member can be reached. The words are etcd's.
 const NOBODY: &[u8] =

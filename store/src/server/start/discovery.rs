@@ -7,11 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
-use super::{dns, registry};
+use super::registry;
 use crate::client::{self, Client, ClientError, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url};
 use crate::flags::url::{self, HostPort};
 use crate::log_throttle::Admitted;
+use crate::server::dns;
 use crate::server::names::addresses;
 use crate::server::news::news;
 

@@ -22,10 +22,8 @@ use raft::eraftpb::HardState;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 
-use super::bind::{bind, bind_shared};
 use super::discovery;
 use super::registered::Discovered;
-use super::signals::Signals;
 use crate::config::{Config, Discovery, Note, Url, V2Support};
 use crate::log::LogStore as _;
 use crate::log::engine::EngineLog;
@@ -38,6 +36,7 @@ use crate::replica::backlog::MAX_UNAPPLIED;
 use crate::replica::duties::EXPIRE_MOST;
 use crate::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
 use crate::server::allocator;
+use crate::server::bind::{bind, bind_shared};
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::{ApiContext, CLUSTER_VERSION, V3Limits};
 use crate::server::clients::browser::Browsers;
@@ -52,6 +51,7 @@ use crate::server::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Pe
 use crate::server::proxy;
 use crate::server::shared::SharedState;
 use crate::server::shared::inputs::{INPUT_QUEUE, Input};
+use crate::server::signals::Signals;
 use crate::server::socket::Listener;
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
 use crate::server::threads::driver::Driver;

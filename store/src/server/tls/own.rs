@@ -15,7 +15,7 @@ use time::{Duration, OffsetDateTime};
 use super::{load, server_name};
 use crate::config::{Tls, Url};
 use crate::flags::url::without_zone;
-use crate::server::data_dir::dirs;
+use crate::server::dirs;
 
 /// Clocks of others may be behind by this much.
 const SKEW: Duration = Duration::hours(1);

@@ -13,6 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::ApiContext;
+use crate::server::clients::body::WatchBody;
 use crate::server::clients::memory::{ClientMemory, Reservation, holding_memory};
 use crate::server::clients::permit::Reach;
 use crate::server::shared::SharedState;
@@ -156,28 +157,6 @@ impl V2Watch {
         })
     }
 
-    /// Polls for the body of the next event; `None` when there will be no more.
-    pub(crate) fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        loop {
-            if let Some(waiting) = &mut self.waiting {
-                self.share = ready!(waiting.as_mut().poll(cx));
-                self.waiting = None;
-            }
-            // It stays in the queue until there is memory for its body: until then it is shared with other watchers.
-            let Some(event) = ready!(self.poll_event(cx)) else { return Poll::Ready(None) };
-            match fit(&self.memory, std::mem::take(&mut self.share), &event, self.shared.leader_now_ns()) {
-                Ok(body) => {
-                    self.take();
-                    return Poll::Ready(Some(body));
-                }
-                Err(needed) => {
-                    let memory = self.memory.clone();
-                    self.waiting = Some(Box::pin(async move { memory.reserve(needed).await }));
-                }
-            }
-        }
-    }
-
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Arc<Event>>> {
         if self.past.ahead.is_empty() && !self.past.is_done() {
             let read = self.past.read(&self.shared.machine.read().tree, &self.admission.unread);
@@ -213,14 +192,35 @@ impl V2Watch {
         self.admission.log_limit(self.from, "watch ended: it is read more slowly than events come");
         None
     }
+}
 
-    /// Whether there is no event for it yet.
-    pub(crate) fn is_waiting(&self) -> bool {
+impl WatchBody for V2Watch {
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        loop {
+            if let Some(waiting) = &mut self.waiting {
+                self.share = ready!(waiting.as_mut().poll(cx));
+                self.waiting = None;
+            }
+            // It stays in the queue until there is memory for its body: until then it is shared with other watchers.
+            let Some(event) = ready!(self.poll_event(cx)) else { return Poll::Ready(None) };
+            match fit(&self.memory, std::mem::take(&mut self.share), &event, self.shared.leader_now_ns()) {
+                Ok(body) => {
+                    self.take();
+                    return Poll::Ready(Some(body));
+                }
+                Err(needed) => {
+                    let memory = self.memory.clone();
+                    self.waiting = Some(Box::pin(async move { memory.reserve(needed).await }));
+                }
+            }
+        }
+    }
+
+    fn is_waiting(&self) -> bool {
         self.past.is_done() && self.queue.is_empty()
     }
 
-    /// Whether more than one event is wanted.
-    pub(crate) fn is_stream(&self) -> bool {
+    fn is_stream(&self) -> bool {
         self.stream
     }
 }

@@ -14,8 +14,8 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::mvcc::request::V3Op;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::users::change::{NewUser, UserChange, UserChangeKind};
 use crate::users::token::SECRET_BYTES;
 use crate::users::{ROOT, UserRefusal, Users};

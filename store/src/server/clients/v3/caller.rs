@@ -17,13 +17,13 @@ use tokio::time::timeout;
 
 use super::large::make_apart;
 use super::messages::{EncodedAnswers, encode, to_json};
-use super::status::{GrpcCode, GrpcStatus};
 use crate::access::node::{Node, NodeRefusal};
 use crate::access::{Api, Rpc, Who};
 use crate::machine::OVER_QUOTA;
 use crate::membership::ClusterApi;
 use crate::mvcc::request::{V3Answer, V3Op};
 use crate::server::clients::api::ApiContext;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::identity::Credentials;
 use crate::server::clients::memory::{Reservation, holding_memory};
 use crate::server::clients::permit::{Permit, node_refusal};

@@ -7,9 +7,9 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::machine::MemberRefusal;
 use crate::membership::Member;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::membership::{self, MembershipError, NOT_CAPABLE};
 use crate::voters::Voters;
 

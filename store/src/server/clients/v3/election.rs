@@ -17,8 +17,8 @@ use super::kv;
 use super::messages::{EncodedAnswers, encode};
 use super::recipe::{QueuedKey, failed, if_created_at, look, oldest, prefix};
 use super::requests::{CallRequests, decode};
-use super::status::{GrpcCode, GrpcStatus};
 use crate::mvcc::watch::{NoticeContent, WatchEvent};
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::shared::watch_inbox::WatchStream;
 
 /// Waits until the lease leads.

@@ -13,10 +13,10 @@ use super::caller::Caller;
 use super::messages::MessageStream;
 use super::requests::{CallRequests, RequestFrames};
 use super::services;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::access::{Rpc, find_rpc};
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clock::now;
 
 const GRPC: &str = "application/grpc";

@@ -7,7 +7,7 @@ use futures_util::stream::unfold;
 use super::caller::Caller;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, decode};
-use super::status::{GrpcCode, GrpcStatus};
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 
 /// Whether this member serves. As in etcd, only the member as a whole has a state, and no service by its name.
 pub(super) async fn check(

@@ -9,11 +9,11 @@ use prost::Message;
 
 use super::caller::Caller;
 use super::large::make_apart;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::access::node;
 use crate::mvcc::check;
 use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clock::now;
 use crate::server::limits::INLINE_GET_BYTES;
 use crate::users::permission::KeyAccess;

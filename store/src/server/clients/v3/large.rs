@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::status::{GrpcCode, GrpcStatus};
 use crate::server::clients::api::ApiContext;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::memory::holding_memory;
 use crate::server::clock::{now, time_until};
 

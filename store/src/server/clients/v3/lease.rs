@@ -13,9 +13,9 @@ use super::caller::Caller;
 use super::kv::odd;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, read};
-use super::status::GrpcStatus;
 use crate::access::node::NodeRefusal;
 use crate::mvcc::request::{GrantLease, V3Answer, V3Op};
+use crate::server::clients::grpc_status::GrpcStatus;
 use crate::server::clock::steady_ns;
 use crate::users::permission::KeyAccess;
 

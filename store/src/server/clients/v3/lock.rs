@@ -7,7 +7,7 @@ use etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRespo
 use super::caller::Caller;
 use super::kv;
 use super::recipe::{QueuedKey, failed};
-use super::status::GrpcStatus;
+use crate::server::clients::grpc_status::GrpcStatus;
 
 /// Waits until the lease has the lock. The key in the answer exists for as long.
 pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockResponse, GrpcStatus> {

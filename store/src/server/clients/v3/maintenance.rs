@@ -12,10 +12,10 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::access::Who;
 use crate::machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
 use crate::server::clients::api::ETCD_VERSION;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::shared::SharedState;
 use crate::wire::command::Command;
 

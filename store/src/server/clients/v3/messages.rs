@@ -10,9 +10,10 @@ use futures_util::Stream;
 use hyper::header::HeaderMap;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 
-use super::status::{GrpcCode, GrpcStatus, ok};
 use crate::access::Rpc;
 use crate::server::clients::api::ApiContext;
+use crate::server::clients::body::StreamBody;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus, ok};
 use crate::server::clock::now;
 use crate::server::metrics::calls::CallTraffic;
 
@@ -48,7 +49,7 @@ pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, 
 pub(super) type EncodedAnswers = Pin<Box<dyn Stream<Item = Result<Bytes, GrpcStatus>> + Send>>;
 
 /// The body of an answer that has any number of messages.
-pub(in crate::server::clients) struct MessageStream {
+pub(super) struct MessageStream {
     messages: EncodedAnswers,
     /// How it has ended.
     trailers: Option<HeaderMap>,
@@ -89,9 +90,10 @@ impl MessageStream {
         let [_, sent] = api.handle.shared().metrics.calls.stream(path);
         MessageStream { counted: Some(CountedCall { api, path, sent, begun: now(), failure: None }), ..self }
     }
+}
 
-    /// Polls for the next message; `None` after the last.
-    pub(in crate::server::clients) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+impl StreamBody for MessageStream {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.is_over {
             return Poll::Ready(None);
         }
@@ -120,8 +122,7 @@ impl MessageStream {
         Poll::Ready(None)
     }
 
-    /// The trailers that come after the last message, once.
-    pub(in crate::server::clients) fn take_trailers(&mut self) -> Option<HeaderMap> {
+    fn take_trailers(&mut self) -> Option<HeaderMap> {
         self.trailers.take()
     }
 }

@@ -9,7 +9,6 @@
 //! | `range_stream`, `snapshot` | the calls that send a large answer in parts |
 //! | `caller` | what all services need: the client's user, replication, response headers |
 //! | `large` | encodes large responses outside the threads that serve clients |
-//! | `status` | gRPC's codes, with etcd's words |
 //!
 //! A service has one function for each call, which takes and returns messages and knows nothing of how they travel.
 
@@ -25,12 +24,11 @@ mod large;
 mod lease;
 mod lock;
 mod maintenance;
-pub(super) mod messages;
+mod messages;
 mod range_stream;
 mod recipe;
 mod reflection;
 mod requests;
 mod services;
 mod snapshot;
-pub(super) mod status;
 mod watch;

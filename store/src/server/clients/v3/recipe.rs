@@ -17,10 +17,10 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
-use super::status::{GrpcCode, GrpcStatus};
 use super::{kv, lease};
 use crate::mvcc::request::V3Op;
 use crate::mvcc::watch::NoticeContent;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::shared::watch_inbox::WatchStream;
 use crate::users::permission::KeyAccess;
 

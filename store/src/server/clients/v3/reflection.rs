@@ -12,7 +12,7 @@ use prost_reflect::FileDescriptor;
 use super::caller::Caller;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, decode};
-use super::status::{GrpcCode, GrpcStatus};
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::wire::v3_request::POOL;
 
 /// Answers questions about services and messages.

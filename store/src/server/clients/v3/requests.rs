@@ -6,8 +6,8 @@ use prost::Message;
 
 use super::caller::Caller;
 use super::messages::PREFIX_BYTES;
-use super::status::{GrpcCode, GrpcStatus};
 use crate::server::clients::body::RequestBody;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::memory::{ClientMemory, Reservation};
 use crate::server::clock::{now, time_until, within};
 use crate::server::limits::{GRPC_OVERHEAD_BYTES, form_time};

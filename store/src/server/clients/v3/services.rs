@@ -5,11 +5,11 @@ use bytes::Bytes;
 use super::caller::Caller;
 use super::messages::EncodedAnswers;
 use super::requests::{CallRequests, decode};
-use super::status::{GrpcCode, GrpcStatus};
 use super::{
     auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
 };
 use crate::access::Rpc;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::wire::v3_request::parsed_bytes;
 
 /// Serves a streaming call.

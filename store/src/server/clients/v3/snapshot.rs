@@ -9,8 +9,8 @@ use tokio::sync::mpsc::{Sender, channel};
 
 use super::caller::Caller;
 use super::messages::{EncodedAnswers, encode};
-use super::status::{GrpcCode, GrpcStatus};
 use crate::backup;
+use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 
 /// Bytes in an answer.
 const PIECE_BYTES: usize = 64 << 10;

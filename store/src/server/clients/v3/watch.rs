@@ -16,9 +16,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::caller::Caller;
 use super::messages::EncodedAnswers;
 use super::requests::{CallRequests, read};
-use super::status::GrpcStatus;
 use crate::access::node;
 use crate::mvcc::watch::{Notice, NoticeContent, WatchEvent};
+use crate::server::clients::grpc_status::GrpcStatus;
 use crate::server::shared::watch_inbox::WatchStream;
 use crate::users::permission::KeyAccess;
 

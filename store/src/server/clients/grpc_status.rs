@@ -20,7 +20,7 @@ const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// A code of gRPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server::clients) enum GrpcCode {
+pub(super) enum GrpcCode {
     Cancelled = 1,
     Unknown = 2,
     InvalidArgument = 3,
@@ -39,7 +39,7 @@ pub(in crate::server::clients) enum GrpcCode {
 
 impl GrpcCode {
     /// Its name in Go, as metrics have it.
-    pub(in crate::server::clients) fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             GrpcCode::Cancelled => "Canceled",
             GrpcCode::Unknown => "Unknown",
@@ -61,16 +61,13 @@ impl GrpcCode {
 
 /// The end of a call that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::server::clients) struct GrpcStatus {
-    pub(in crate::server::clients) code: GrpcCode,
-    pub(in crate::server::clients) message: Cow<'static, str>,
+pub(super) struct GrpcStatus {
+    pub(super) code: GrpcCode,
+    pub(super) message: Cow<'static, str>,
 }
 
 impl GrpcStatus {
-    pub(in crate::server::clients) fn new(
-        code: GrpcCode,
-        message: impl Into<Cow<'static, str>>,
-    ) -> GrpcStatus {
+    pub(super) fn new(code: GrpcCode, message: impl Into<Cow<'static, str>>) -> GrpcStatus {
         GrpcStatus { code, message: message.into() }
     }
 
@@ -123,7 +120,7 @@ impl GrpcStatus {
 }
 
 /// The headers that end a call which succeeded.
-pub(in crate::server::clients) fn ok() -> HeaderMap {
+pub(super) fn ok() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
     trailers

@@ -5,19 +5,19 @@ use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Heard from its creation on.
-pub(in crate::server) struct Signals {
+pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Signals {
-    pub(in crate::server) fn new() -> io::Result<Signals> {
+    pub(super) fn new() -> io::Result<Signals> {
         let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
         Ok(Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
     }
 
     /// Waits for one, and returns its number.
-    pub(in crate::server) async fn next(&mut self) -> i32 {
+    pub(super) async fn next(&mut self) -> i32 {
         let kind = tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.interrupt.recv() => SignalKind::interrupt(),

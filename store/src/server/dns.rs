@@ -23,9 +23,9 @@ const MAX_DATAGRAM: usize = 4096;
 
 /// Where a service is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::server) struct ServiceAddress {
-    pub(in crate::server) host: String,
-    pub(in crate::server) port: u16,
+pub(super) struct ServiceAddress {
+    pub(super) host: String,
+    pub(super) port: u16,
 }
 
 /// What stands in the answer to a question, by priority; `None` if it did not fit into a datagram.
@@ -53,9 +53,7 @@ fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
 ///
 /// # Errors
 /// None of them can be looked up.
-pub(in crate::server) async fn any_services<T: Copy>(
-    names: &[(T, String)],
-) -> anyhow::Result<Vec<(T, ServiceAddress)>> {
+pub(super) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Result<Vec<(T, ServiceAddress)>> {
     let variable = |name| env::var(name).ok();
     let file = fs::read(SETTINGS).unwrap_or_default();
     let settings = settings(file, variable("LOCALDOMAIN").as_deref(), variable("RES_OPTIONS").as_deref());

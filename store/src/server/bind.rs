@@ -75,10 +75,7 @@ async fn open_unix(path: &Path, url: &Url, flag: &str) -> anyhow::Result<Listene
 ///
 /// # Errors
 /// The URL at fault, and why.
-pub(in crate::server) async fn bind(
-    urls: Vec<Url>,
-    flag: &'static str,
-) -> anyhow::Result<Vec<(TcpListener, Url)>> {
+pub(super) async fn bind(urls: Vec<Url>, flag: &'static str) -> anyhow::Result<Vec<(TcpListener, Url)>> {
     let mut listeners = Vec::new();
     for url in urls {
         listeners.push((open(&url, flag).await?, url));
@@ -91,7 +88,7 @@ pub(in crate::server) async fn bind(
 ///
 /// # Errors
 /// Those of [`bind`].
-pub(in crate::server) async fn bind_shared(
+pub(super) async fn bind_shared(
     urls: Vec<Url>,
     flag: &'static str,
 ) -> anyhow::Result<Vec<(Listener, Vec<Url>)>> {

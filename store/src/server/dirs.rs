@@ -10,7 +10,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 /// Makes a directory and its parents, private as etcd's. A new directory is on disk only when the one that
 /// holds it is, so that one is synced.
-pub(in crate::server) fn make_dirs(dir: &Path, flag: &str) -> anyhow::Result<()> {
+pub(super) fn make_dirs(dir: &Path, flag: &str) -> anyhow::Result<()> {
     let missing: Vec<&Path> =
         dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
@@ -19,7 +19,7 @@ pub(in crate::server) fn make_dirs(dir: &Path, flag: &str) -> anyhow::Result<()>
 }
 
 /// Makes the names in a directory durable. `flag` is what names the directory.
-pub(in crate::server) fn sync_dir(dir: &Path, flag: &str) -> anyhow::Result<()> {
+pub(super) fn sync_dir(dir: &Path, flag: &str) -> anyhow::Result<()> {
     // The parent of a relative path of one part.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
     let synced = fs::File::open(dir).and_then(|file| file.sync_all());
@@ -27,7 +27,7 @@ pub(in crate::server) fn sync_dir(dir: &Path, flag: &str) -> anyhow::Result<()> 
 }
 
 /// Keeps every other process from using a directory.
-pub(in crate::server) fn lock_dir(dir: &Path) -> anyhow::Result<Flock<fs::File>> {
+pub(super) fn lock_dir(dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     let path: PathBuf = dir.join("lock");
     let file = fs::File::options().create(true).truncate(false).write(true).open(&path);
     let file = file.with_context(|| format!("--data-dir: cannot write {}", path.display()))?;
@@ -43,13 +43,13 @@ pub(in crate::server) fn lock_dir(dir: &Path) -> anyhow::Result<Flock<fs::File>>
 ///
 /// # Errors
 /// [`Errno::EAGAIN`] if a process has done so.
-pub(in crate::server) fn lock_for_reading(path: &Path) -> Result<Flock<fs::File>, Errno> {
+pub(super) fn lock_for_reading(path: &Path) -> Result<Flock<fs::File>, Errno> {
     let file =
         fs::File::open(path).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or_default()))?;
     Flock::lock(file, FlockArg::LockSharedNonblock).map_err(|(_, error)| error)
 }
 
 /// Whether a process has locked this file for itself.
-pub(in crate::server) fn is_locked(path: &Path) -> bool {
+pub(super) fn is_locked(path: &Path) -> bool {
     lock_for_reading(path).err() == Some(Errno::EAGAIN)
 }
