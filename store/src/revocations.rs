@@ -39,7 +39,7 @@ pub fn in_entry(data: &[u8]) -> Option<Revocation> {
 
 /// All revocations in a tree.
 pub fn in_tree(tree: &Tree) -> Vec<Revocation> {
-    let Ok(found) = tree.look(DIRECTORY, false) else { return Vec::new() };
+    let Ok(found) = tree.get(DIRECTORY, false) else { return Vec::new() };
     found.shown().children().filter_map(|(name, _)| name.parse().ok()).collect()
 }
 

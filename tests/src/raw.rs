@@ -122,7 +122,7 @@ impl Raw {
     /// # Errors
     /// When the socket cannot be looked at.
     pub fn is_quiet(&self) -> Result<bool> {
-        Ok(self.look(&mut [0])?.is_err_and(|e| e.kind() == ErrorKind::WouldBlock))
+        Ok(self.try_peek(&mut [0])?.is_err_and(|e| e.kind() == ErrorKind::WouldBlock))
     }
 
     /// The beginning of what the server has said and nobody has read; it stays unread.
@@ -131,11 +131,11 @@ impl Raw {
     /// When the socket cannot be looked at.
     pub fn peek(&self) -> Result<String> {
         let mut bytes = [0; 1024];
-        let length = self.look(&mut bytes)?.unwrap_or(0);
+        let length = self.try_peek(&mut bytes)?.unwrap_or(0);
         Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
     }
 
-    fn look(&self, bytes: &mut [u8]) -> Result<std::io::Result<usize>> {
+    fn try_peek(&self, bytes: &mut [u8]) -> Result<std::io::Result<usize>> {
         self.stream.set_nonblocking(true)?;
         let peeked = self.stream.peek(bytes);
         self.stream.set_nonblocking(false)?;

@@ -130,7 +130,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         }
     }
     told_once(&mut cluster.members[0], case.accepting)?;
-    // Given what it was refused for, it must not have got anything by another door.
+    // Given what it was refused for, it must not have got anything in another way.
     let third = &mut cluster.members[2];
     if third.process()?.is_running()? {
         // It may answer with an error or let the request hang, as etcd does before it has joined.

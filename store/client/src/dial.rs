@@ -172,15 +172,15 @@ impl Dialer {
         endpoint: &Endpoint,
     ) -> Result<Vec<CertificateDer<'static>>, String> {
         let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
-        let look = async {
+        let inspect = async {
             let stream =
-                secure(self.reach(endpoint).await?, endpoint, tls::only_to_look(&configs.http1)).await;
+                secure(self.reach(endpoint).await?, endpoint, tls::for_inspection(&configs.http1)).await;
             let mut stream = stream?;
             let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let _ = stream.shutdown().await;
             Ok(certificates)
         };
-        timeout(self.timeout, look).await.unwrap_or_else(|_| Err("TLS: handshake timeout".to_owned()))
+        timeout(self.timeout, inspect).await.unwrap_or_else(|_| Err("TLS: handshake timeout".to_owned()))
     }
 }
 

@@ -118,7 +118,7 @@ pub(super) const HTTP2: &[u8] = b"h2";
 
 /// The same configuration for connections that only look at the server's certificate, which may be expired. Nothing may be
 /// sent over them.
-pub(super) fn only_to_look(config: &ClientConfig) -> Arc<ClientConfig> {
+pub(super) fn for_inspection(config: &ClientConfig) -> Arc<ClientConfig> {
     let mut config = config.clone();
     config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate::new()));
     // A resumed session shows the certificate of the first one.

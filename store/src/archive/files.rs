@@ -46,15 +46,15 @@ pub(super) fn remove(dir: &Path) {
 
 /// Where the keyspaces of a member are.
 #[derive(Debug, Clone)]
-pub struct Home {
+pub struct KeyspaceDirs {
     dir: PathBuf,
     mark: PathBuf,
 }
 
-impl Home {
+impl KeyspaceDirs {
     /// In a member's directory.
-    pub fn new(member_dir: &Path) -> Home {
-        Home { dir: member_dir.join("keyspace"), mark: member_dir.join("state").join("keyspace") }
+    pub fn new(member_dir: &Path) -> KeyspaceDirs {
+        KeyspaceDirs { dir: member_dir.join("keyspace"), mark: member_dir.join("state").join("keyspace") }
     }
 
     fn of(&self, index: u64, number: u64) -> PathBuf {
@@ -99,7 +99,7 @@ impl Home {
         unusable.map_or(Ok(None), Err)
     }
 
-    /// An empty keyspace for a member that has none. [`Home::prepare`] makes its directory.
+    /// An empty keyspace for a member that has none. [`KeyspaceDirs::prepare`] makes its directory.
     pub fn first(&self) -> DiskArchive {
         DiskArchive::new(OsDisk, &self.of(0, 0))
     }

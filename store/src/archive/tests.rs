@@ -7,7 +7,7 @@ use std::fs::File;
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 
-use super::files::Home;
+use super::files::KeyspaceDirs;
 use super::*;
 use crate::log::test_disk::{TestDisk, temp_dir};
 use crate::mvcc::Keyspace;
@@ -250,7 +250,7 @@ fn damage_is_said_with_the_file() {
 fn the_keyspace_in_use_is_the_one_that_the_state_has_reached() {
     let member = temp_dir();
     std::fs::create_dir(member.path().join("state")).unwrap();
-    let home = Home::new(member.path());
+    let home = KeyspaceDirs::new(member.path());
     assert!(home.open(100).unwrap().is_none());
     let first = home.first();
     home.prepare(first.dir()).unwrap();

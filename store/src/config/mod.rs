@@ -25,7 +25,7 @@ pub use self::proxy::ProxySettings;
 pub use self::registry::Registry;
 pub(crate) use self::table::{takes_value, without_secrets};
 pub use self::tls::Tls;
-use self::tls::{both_tls, check_peer_ca, check_scheme, open_doors};
+use self::tls::{both_tls, check_peer_ca, check_scheme, security_warnings};
 pub use self::url::{Scheme, Url, UrlError};
 use crate::flags::{self, FlagError, Parsed, Source, duration};
 use crate::mirror::Prefix;
@@ -340,7 +340,7 @@ impl Config {
         check_scheme(&listen_metrics, &client_tls, "metrics", "--cert-file, --key-file", &mut Vec::new())?;
         check_scheme(&listen_peer, &peer_tls, "peer", "--peer-cert-file, --peer-key-file", &mut notes)?;
         check_peer_ca(&listen_peer, &peer_tls)?;
-        notes.extend(open_doors(&listen_peer, &client_tls, &peer_tls));
+        notes.extend(security_warnings(&listen_peer, &client_tls, &peer_tls));
         let log_outputs = log_outputs(parsed)?;
         let snapshot_count = number(parsed, "snapshot-count")?;
         if snapshot_count == 0 {

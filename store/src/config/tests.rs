@@ -353,7 +353,7 @@ fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
 }
 
 #[test]
-fn open_doors_are_pointed_out() {
+fn unprotected_ports_are_pointed_out() {
     let warned = |args: &[&str], flag: &str| {
         let notes = read(args, &[]).unwrap().notes;
         notes.iter().any(|note| matches!(note, Note::Warn(text) if text.starts_with(flag)))

@@ -218,7 +218,7 @@ pub(super) fn check_scheme(
 }
 
 /// What lets others in whom the operator may not expect.
-pub(super) fn open_doors(listen_peer: &[Url], client_tls: &Tls, peer_tls: &Tls) -> Vec<Note> {
+pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls: &Tls) -> Vec<Note> {
     let is_open =
         |url: &&Url| url.listen_addrs().is_some_and(|address| !address.ip().to_canonical().is_loopback());
     let open = |scheme| listen_peer.iter().filter(move |url| url.scheme() == scheme).find(is_open);

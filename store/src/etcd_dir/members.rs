@@ -49,7 +49,7 @@ impl EtcdMember {
 
 /// The members with their ids.
 fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
-    let Ok(members) = tree.look(MEMBERS, true) else { return Vec::new() };
+    let Ok(members) = tree.get(MEMBERS, true) else { return Vec::new() };
     let mut found = Vec::new();
     for (id, member) in members.shown().children() {
         let attributes = member.children().find(|(name, _)| *name == ATTRIBUTES);
@@ -65,7 +65,7 @@ impl ConfChange {
     pub(super) fn carry_out(&self, tree: &mut Tree) {
         let id = format!("{:x}", self.node);
         let removed = format!("/0/removed_members/{id}");
-        if tree.look(&removed, false).is_ok() {
+        if tree.get(&removed, false).is_ok() {
             return;
         }
         let members = members(tree);

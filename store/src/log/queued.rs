@@ -2,7 +2,7 @@
 //! writes it.
 //!
 //! All that comes while the disk is busy is written and synced together as soon as it is free. [`LogStore::saved`] tells how far that
-//! has got. `server::threads::turns` says who writes.
+//! has got. `server::threads::raft_pair` says who writes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

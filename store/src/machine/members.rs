@@ -48,7 +48,7 @@ pub enum MemberRefusal {
 impl Machine {
     /// Whether a member has been removed, or is being removed.
     pub fn is_removed(&self, id: u64) -> bool {
-        self.tree.look(&removed_path(id), false).is_ok()
+        self.tree.get(&removed_path(id), false).is_ok()
     }
 
     /// A member's present and desired role; `None` if it is not in the list.
@@ -227,7 +227,7 @@ fn stays_learner(tree: &Tree, id: u64) -> bool {
         #[serde(default)]
         is_learner: bool,
     }
-    let Ok(node) = tree.look(&attributes_path(id), false) else { return false };
+    let Ok(node) = tree.get(&attributes_path(id), false) else { return false };
     let Some(value) = node.shown().node.value() else { return false };
     serde_json::from_str::<StoredAttributes>(value).is_ok_and(|attributes| attributes.is_learner)
 }

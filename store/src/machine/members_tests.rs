@@ -113,7 +113,7 @@ fn a_removed_member_keeps_its_address_until_raft_has_let_it_go_and_never_comes_b
     assert_eq!(cluster.follow(), [RoleChange::Remove(gone)]);
     assert!(cluster.machine.membership.member(gone).is_none() && cluster.machine.is_removed(gone));
     let path = format!("/0/members/{gone:x}");
-    assert!(cluster.machine.tree.look(&path, false).is_err());
+    assert!(cluster.machine.tree.get(&path, false).is_err());
     assert_eq!(cluster.add(gone, false), Err(MemberRefusal::IdExists));
     assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
     // Its address is free again, and all of it is in a snapshot.

@@ -80,8 +80,8 @@ impl BothKeyspaces {
     }
 
     fn view(&self) -> OverlayKeys {
-        let look = UnreadKeys::take(&self.prefix, &self.tree, &self.keyspace).unwrap();
-        let mut view = look.load().unwrap();
+        let unread = UnreadKeys::take(&self.prefix, &self.tree, &self.keyspace).unwrap();
+        let mut view = unread.load().unwrap();
         view.set_times(self.keyspace.leases(), self.now_ns, self.now_ns);
         view
     }

@@ -96,7 +96,7 @@ impl UnreadKeys {
     /// [`V3Refusal`]; not for the ranges of a prefix.
     pub fn take(prefix: &Prefix, tree: &Tree, keyspace: &Keyspace) -> Result<UnreadKeys, V3Refusal> {
         let both = |path: fn(&Prefix, &str) -> String| {
-            [CONFIG, SUBNETS].map(|name| tree.look(&path(prefix, name), false).ok())
+            [CONFIG, SUBNETS].map(|name| tree.get(&path(prefix, name), false).ok())
         };
         let [config, subnets] = prefix.ranges();
         let ranges =

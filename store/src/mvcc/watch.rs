@@ -83,7 +83,7 @@ struct V3Watch {
     /// The first revision that has not been sent to it.
     next: i64,
     place: WatchState,
-    without: Without,
+    filter: WatchFilter,
     form: EventForm,
     wants_progress: bool,
     /// Whether it has got no notice since the last [`Watches::remind`].
@@ -92,7 +92,7 @@ struct V3Watch {
 
 /// The kinds of events that a watch does not want.
 #[derive(Debug, Clone, Copy)]
-struct Without {
+struct WatchFilter {
     puts: bool,
     deletes: bool,
 }
@@ -106,7 +106,7 @@ enum WatchState {
 
 impl V3Watch {
     fn wants(&self, change: &V3Change) -> bool {
-        let is_filtered = if change.record.is_delete { self.without.deletes } else { self.without.puts };
+        let is_filtered = if change.record.is_delete { self.filter.deletes } else { self.filter.puts };
         change.at.main >= self.next && !is_filtered
     }
 
@@ -118,10 +118,10 @@ impl V3Watch {
 }
 
 /// Pairs of a watch and the index of a change that it matches.
-type ConcernedWatches = Vec<(usize, usize)>;
+type Matches = Vec<(usize, usize)>;
 
-fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> ConcernedWatches {
-    let mut found = ConcernedWatches::new();
+fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
+    let mut found = Matches::new();
     for (at, change) in changes.iter().enumerate() {
         ranges.containing(&change.kv().key, |number| {
             if watches[number].wants(change) {
@@ -206,7 +206,7 @@ impl<S: NoticeSink> Watches<S> {
         let (id, span) = match checked {
             Ok(checked) => checked,
             Err(refused) => {
-                opened.sink.send(Notice { id: NO_ID, revision, news: NoticeContent::Refused(refused) });
+                opened.sink.send(Notice { id: NO_ID, revision, content: NoticeContent::Refused(refused) });
                 return;
             }
         };
@@ -220,7 +220,7 @@ impl<S: NoticeSink> Watches<S> {
             start: request.start_revision,
             next: if request.start_revision == 0 { revision + 1 } else { request.start_revision },
             place: WatchState::Full,
-            without: Without { puts: has(FilterType::Noput), deletes: has(FilterType::Nodelete) },
+            filter: WatchFilter { puts: has(FilterType::Noput), deletes: has(FilterType::Nodelete) },
             form: EventForm { with_before: request.prev_kv, in_parts: request.fragment },
             wants_progress: request.progress_notify,
             is_quiet: true,
@@ -230,7 +230,7 @@ impl<S: NoticeSink> Watches<S> {
         opened.watches.insert(id, number);
         opened.late += 1;
         self.behind += 1;
-        opened.sink.send(Notice { id, revision, news: NoticeContent::Created });
+        opened.sink.send(Notice { id, revision, content: NoticeContent::Created });
         self.place(number, if next > self.revision { WatchState::Current } else { WatchState::Reading });
     }
 
@@ -238,7 +238,7 @@ impl<S: NoticeSink> Watches<S> {
         let revision = self.revision;
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         let Some(number) = opened.watches.remove(&id) else { return };
-        opened.sink.send(Notice { id, revision, news: NoticeContent::Canceled(0) });
+        opened.sink.send(Notice { id, revision, content: NoticeContent::Canceled(0) });
         self.remove(number);
     }
 
@@ -262,7 +262,7 @@ impl<S: NoticeSink> Watches<S> {
         } else {
             self.progress_due.remove(&stream);
             opened.owes_progress = false;
-            opened.sink.send(Notice { id: NO_ID, revision: self.revision, news: NoticeContent::Progress });
+            opened.sink.send(Notice { id: NO_ID, revision: self.revision, content: NoticeContent::Progress });
         }
     }
 
@@ -281,7 +281,8 @@ impl<S: NoticeSink> Watches<S> {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
             let is_reached = watch.place == WatchState::Current && watch.least_progress() <= self.revision;
             if watch.wants_progress && is_quiet && is_reached {
-                let notice = Notice { id: watch.id, revision: self.revision, news: NoticeContent::Progress };
+                let notice =
+                    Notice { id: watch.id, revision: self.revision, content: NoticeContent::Progress };
                 self.streams[&watch.stream].sink.send(notice);
             }
         }
@@ -377,7 +378,7 @@ impl<S: NoticeSink> Watches<S> {
                 opened.sink.send(Notice {
                     id,
                     revision: self.revision,
-                    news: NoticeContent::Canceled(compacted),
+                    content: NoticeContent::Canceled(compacted),
                 });
             }
             self.remove(number);
@@ -387,7 +388,7 @@ impl<S: NoticeSink> Watches<S> {
     /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of the last change.
     fn tell(
         &mut self,
-        found: &ConcernedWatches,
+        found: &Matches,
         changes: Vec<V3Change>,
         until: Option<i64>,
         mut before: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
@@ -426,8 +427,8 @@ impl<S: NoticeSink> Watches<S> {
         let send = |events: Vec<Arc<WatchEvent>>, until: Option<i64>| {
             let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(()) };
             let (first, last) = (first.change.at.main, last.change.at.main);
-            let news = NoticeContent::Events { events, form };
-            let is_sent = sink.send(Notice { id, revision: until.unwrap_or(last), news });
+            let content = NoticeContent::Events { events, form };
+            let is_sent = sink.send(Notice { id, revision: until.unwrap_or(last), content });
             if is_sent { Ok(()) } else { Err(first) }
         };
         let (mut waiting, mut bytes) = (Vec::<Arc<WatchEvent>>::new(), 0);

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::{Asker, Replica, Surroundings};
+use super::{ReadWaiter, Replica, Surroundings};
 use crate::log::LogStore;
 use crate::machine::MemberChange;
 use crate::node::{ChangeRefused, ConfigChange};
@@ -19,7 +19,7 @@ pub(super) struct Removal {
     withdrawn_at: u64,
 }
 
-impl<L: LogStore, R: Asker> Replica<L, R> {
+impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// If this member leads, brings raft's configuration one step closer to the list of members.
     pub(super) fn follow_member_list(&mut self, around: &impl Surroundings) {
         let steps = around.member_steps();

@@ -56,8 +56,8 @@ use duties::Duties;
 use membership::Removal;
 use proposals::Proposals;
 pub use proposals::{Proposal, TooManyWait};
-pub use reads::Asker;
 use reads::QuorumReads;
+pub use reads::ReadWaiter;
 use renewals::Renewals;
 pub use renewals::{Promise, Renewal};
 use time_to_live::LeaderClock;
@@ -225,7 +225,7 @@ pub struct Replica<L: LogStore, R> {
     next_tick: Instant,
 }
 
-impl<L: LogStore, R: Asker> Replica<L, R> {
+impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Creates a member whose state is applied up to `applied`. Reads the whole log to measure its size.
     pub fn new(core: Core<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
         let log_sizes = LogSizes::measure(core.log(), applied).unwrap_or_else(|error| {

@@ -20,7 +20,7 @@ use crate::node::Core;
 const RETRY: Duration = Duration::from_millis(300);
 
 /// Whoever waits for a read.
-pub trait Asker {
+pub trait ReadWaiter {
     /// Whether the client has gone, so that the read is not needed any more.
     fn is_gone(&self) -> bool;
 
@@ -44,7 +44,7 @@ struct ReadIndexRequest<R> {
     askers: Vec<R>,
 }
 
-impl<R: Asker> QuorumReads<R> {
+impl<R: ReadWaiter> QuorumReads<R> {
     /// `start` is a random number that keeps the requests of this start apart from those of an earlier one,
     /// whose answers may still arrive.
     pub(super) fn new(member: u64, start: u32) -> QuorumReads<R> {

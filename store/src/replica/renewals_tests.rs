@@ -19,7 +19,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 
 struct NoReader;
 
-impl Asker for NoReader {
+impl ReadWaiter for NoReader {
     fn is_gone(&self) -> bool {
         true
     }

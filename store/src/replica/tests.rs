@@ -57,7 +57,7 @@ impl LogStore for CountedLog {
 #[derive(Debug, PartialEq, Eq)]
 struct NumberedReader(u32);
 
-impl Asker for NumberedReader {
+impl ReadWaiter for NumberedReader {
     fn is_gone(&self) -> bool {
         self.0 % 2 == 1
     }

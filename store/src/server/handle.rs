@@ -180,7 +180,7 @@ impl MemberHandle {
         let pending = PendingCommand { shared: &self.shared, number, receiver, begun, is_answered: false };
         let id = RequestId { member: self.shared.member_id, number };
         let renewal = Renewal::of(&command);
-        let data = Weighed::pack(CommandWithId { id, command }.encode(), &self.shared.waiting_bytes)
+        let data = CountedCommand::pack(CommandWithId { id, command }.encode(), &self.shared.waiting_bytes)
             .ok_or_else(|| ApiError::raft(TOO_MANY_REQUESTS))?;
         self.input(Input::Propose(Proposal {
             number,
@@ -256,9 +256,9 @@ impl MemberHandle {
     ///
     /// # Errors
     /// The tree's.
-    pub fn look(&self, get: &Get) -> Result<(u64, FrozenNode), TreeError> {
+    pub fn read_node(&self, get: &Get) -> Result<(u64, FrozenNode), TreeError> {
         let machine = self.shared.machine.read();
-        Ok((machine.tree.index(), machine.tree.look(&get.path, get.recursive)?))
+        Ok((machine.tree.index(), machine.tree.get(&get.path, get.recursive)?))
     }
 }
 
@@ -282,7 +282,7 @@ impl Drop for PendingCommand<'_> {
 
 /// An encoded command that counts towards the limit on proposals until it is dropped. A client that disconnects does not take its
 /// command out of the queues, so it must keep counting.
-struct Weighed {
+struct CountedCommand {
     data: Vec<u8>,
     total: Arc<AtomicUsize>,
 }
@@ -290,14 +290,14 @@ struct Weighed {
 /// The memory of a queued command, without its bytes.
 const COMMAND_BYTES: usize = 256;
 
-impl Weighed {
+impl CountedCommand {
     /// Wraps the command as `Bytes`; `None` if it would exceed the limit.
     fn pack(data: Vec<u8>, total: &Arc<AtomicUsize>) -> Option<Bytes> {
-        let weighed = Weighed { data, total: Arc::clone(total) };
-        let before = total.fetch_add(weighed.weight(), Ordering::Relaxed);
-        let fits = before + weighed.weight() <= host_memory::within(MAX_PROPOSAL_BYTES);
+        let counted = CountedCommand { data, total: Arc::clone(total) };
+        let before = total.fetch_add(counted.weight(), Ordering::Relaxed);
+        let fits = before + counted.weight() <= host_memory::within(MAX_PROPOSAL_BYTES);
         // If it does not fit, dropping it subtracts its size again.
-        fits.then(|| Bytes::from_owner(weighed))
+        fits.then(|| Bytes::from_owner(counted))
     }
 
     fn weight(&self) -> usize {
@@ -305,13 +305,13 @@ impl Weighed {
     }
 }
 
-impl AsRef<[u8]> for Weighed {
+impl AsRef<[u8]> for CountedCommand {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Drop for Weighed {
+impl Drop for CountedCommand {
     fn drop(&mut self) {
         self.total.fetch_sub(self.weight(), Ordering::Relaxed);
     }
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_command_weighs_until_the_last_holder_lets_go_of_it() {
         let total = Arc::default();
-        let data = Weighed::pack(vec![7; 1000], &total).unwrap();
+        let data = CountedCommand::pack(vec![7; 1000], &total).unwrap();
         let held = data.slice(..1);
         drop(data);
         assert_eq!(total.load(Ordering::Relaxed), 1000 + COMMAND_BYTES);
@@ -400,7 +400,7 @@ mod tests {
         let early = [handle.join_reads().unwrap(), handle.clone().join_reads().unwrap()];
         let Ok(Input::Read(group)) = queue.try_recv() else { panic!("no read") };
         assert!(queue.try_recv().is_err());
-        crate::replica::Asker::close(&group);
+        crate::replica::ReadWaiter::close(&group);
         let late = handle.join_reads().unwrap();
         group.serve();
         assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
@@ -411,8 +411,8 @@ mod tests {
     #[test]
     fn what_is_too_much_weighs_nothing() {
         let total = Arc::new(AtomicUsize::new(MAX_PROPOSAL_BYTES - 1000));
-        assert!(Weighed::pack(vec![7; 1000], &total).is_none());
-        assert!(Weighed::pack(vec![7; 1000 - COMMAND_BYTES], &total).is_some());
+        assert!(CountedCommand::pack(vec![7; 1000], &total).is_none());
+        assert!(CountedCommand::pack(vec![7; 1000 - COMMAND_BYTES], &total).is_some());
         assert_eq!(total.load(Ordering::Relaxed), MAX_PROPOSAL_BYTES - 1000);
     }
 }

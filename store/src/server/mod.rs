@@ -29,6 +29,7 @@
 //! Imports between these modules form no cycle: `start` uses all others, and none uses it.
 
 mod allocator;
+mod background;
 mod bind;
 pub mod clients;
 pub mod clock;
@@ -39,9 +40,9 @@ pub mod handle;
 mod host;
 mod host_memory;
 mod limits;
+mod log_site;
 pub mod metrics;
 pub mod names;
-mod news;
 pub mod peers;
 pub mod proxy;
 pub mod shared;
@@ -50,4 +51,3 @@ mod socket;
 pub mod start;
 pub mod threads;
 pub mod tls;
-mod upkeep;

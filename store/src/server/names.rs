@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::clock::now;
 use super::host::canonical;
-use super::news::news;
+use super::log_site::should_log;
 use crate::config::{Config, Scheme, Url};
 
 /// How long a name may stay unknown, as in etcd. A pod's name often enters DNS after the pod has started.
@@ -86,7 +86,7 @@ pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
             ),
             Err(error) => {
                 let error = format!("{error:#}");
-                if news(&error).is_some() {
+                if should_log(&error).is_some() {
                     tracing::warn!(
                         error,
                         "cannot compare --initial-advertise-peer-urls with --initial-cluster yet; trying again"

@@ -118,7 +118,7 @@ impl Tree {
     /// # Errors
     /// [`TreeErrorCode::KeyNotFound`](super::TreeErrorCode::KeyNotFound) with the deepest missing path,
     /// [`TreeErrorCode::NotADirectory`](super::TreeErrorCode::NotADirectory) with the file on the way.
-    pub fn look(&self, path: &str, recursive: bool) -> Result<FrozenNode, TreeError> {
+    pub fn get(&self, path: &str, recursive: bool) -> Result<FrozenNode, TreeError> {
         let path = path::clean(path);
         let node = self.find(&path)?.clone();
         Ok(FrozenNode {

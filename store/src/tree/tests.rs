@@ -35,7 +35,7 @@ fn swap(path: &str, prev_value: Option<&str>, prev_index: Option<u64>) -> TreeOp
 }
 
 /// The view of a node and the children that it shows.
-fn look(tree: &Tree, path: &str, recursive: bool) -> NodeView {
+fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
     fn view(at: &str, shown: ShownNode<'_>) -> NodeView {
         let mut node = shown.node.view(at);
         // A loop uses less stack for each level than `collect`, also without optimisation.
@@ -44,7 +44,7 @@ fn look(tree: &Tree, path: &str, recursive: bool) -> NodeView {
         }
         node
     }
-    let node = tree.look(path, recursive).unwrap();
+    let node = tree.get(path, recursive).unwrap();
     view(node.path(), node.shown())
 }
 
@@ -61,7 +61,7 @@ fn parents_are_created_with_the_same_index_and_without_events() {
     let mut tree = Tree::new();
     let event = tree.apply(&set("/1/a/b/c", "1")).unwrap().event;
     assert_eq!((event.index(), tree.index()), (1, 1));
-    let parent = look(&tree, "/1/a/b", false);
+    let parent = view_of(&tree, "/1/a/b", false);
     assert!(parent.dir && parent.created == 1 && parent.modified == 1);
     assert_eq!(tree.history().iter().count(), 1);
 }
@@ -132,8 +132,8 @@ fn errors_have_etcds_code_and_cause() {
         let (code, cause) = failure(&mut tree, &op);
         assert_eq!((code, cause.as_str()), want, "{op:?}");
     }
-    assert_eq!(tree.look("/1/d/y/z", false).unwrap_err().cause, "/1/d/y");
-    assert_eq!(tree.look("/1/f/y", false).unwrap_err().code, TreeErrorCode::NotADirectory);
+    assert_eq!(tree.get("/1/d/y/z", false).unwrap_err().cause, "/1/d/y");
+    assert_eq!(tree.get("/1/f/y", false).unwrap_err().code, TreeErrorCode::NotADirectory);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn updating_a_directory_shows_an_index_that_it_does_not_keep() {
     let update =
         TreeOp::Update { path: "/1/d".into(), value: String::new(), expires_ns: Some(9), refresh: false };
     assert_eq!(tree.apply(&update).unwrap().event.node.modified, 2);
-    assert_eq!(look(&tree, "/1/d", false).modified, 1);
+    assert_eq!(view_of(&tree, "/1/d", false).modified, 1);
     assert!(tree.has_expiries());
 }
 
@@ -215,17 +215,17 @@ fn hidden_nodes_are_left_out_of_listings_but_can_be_read() {
     let mut tree = Tree::new();
     tree.apply(&set("/1/_h/x", "1")).unwrap();
     tree.apply(&set("/1/d/_y", "1")).unwrap();
-    assert_eq!(look(&tree, "/1", true).nodes.len(), 1);
-    assert!(look(&tree, "/1", true).nodes[0].nodes.is_empty());
-    assert_eq!(look(&tree, "/1/_h", false).nodes.len(), 1);
-    assert_eq!(tree.look("/1", true).unwrap().shown().entries(), 2, "the hidden one too");
+    assert_eq!(view_of(&tree, "/1", true).nodes.len(), 1);
+    assert!(view_of(&tree, "/1", true).nodes[0].nodes.is_empty());
+    assert_eq!(view_of(&tree, "/1/_h", false).nodes.len(), 1);
+    assert_eq!(tree.get("/1", true).unwrap().shown().entries(), 2, "the hidden one too");
 }
 
 #[test]
 fn a_frozen_node_does_not_change_with_the_tree() {
     let mut tree = Tree::new();
     tree.apply(&set("/1/d/a", "1")).unwrap();
-    let before = tree.look("/1/d", true).unwrap();
+    let before = tree.get("/1/d", true).unwrap();
     tree.apply(&set("/1/d/a", "2")).unwrap();
     tree.apply(&set("/1/d/b", "3")).unwrap();
     let values = |node: &FrozenNode| -> Vec<String> {
@@ -235,7 +235,7 @@ fn a_frozen_node_does_not_change_with_the_tree() {
             .collect()
     };
     assert_eq!(values(&before), ["a=1"]);
-    assert_eq!(values(&tree.look("/1/d", true).unwrap()), ["a=2", "b=3"]);
+    assert_eq!(values(&tree.get("/1/d", true).unwrap()), ["a=2", "b=3"]);
     tree.apply(&delete("/1/d", true, true)).unwrap();
     assert_eq!(values(&before), ["a=1"]);
 }
@@ -465,7 +465,7 @@ fn the_depth_of_keys_is_limited_and_the_deepest_key_is_safe() {
     let walk = move || {
         tree.apply(&set(&deep(path::MAX_NAMES), "v")).unwrap();
         assert_eq!(tree.stored_nodes().len(), path::MAX_NAMES + 1);
-        let mut view = look(&tree, "/1", true);
+        let mut view = view_of(&tree, "/1", true);
         while let Some(child) = view.nodes.pop() {
             view = child;
         }

@@ -140,7 +140,7 @@ impl V2Users<'_> {
 
     /// The value of a file, and the index at which it was changed.
     fn file(self, path: &str) -> Option<(String, u64)> {
-        let found = self.0.look(path, false).ok()?;
+        let found = self.0.get(path, false).ok()?;
         let node = found.shown().node;
         Some((node.value()?.to_owned(), node.modified))
     }
@@ -202,7 +202,7 @@ impl V2Users<'_> {
     }
 
     fn names(self, directory: &str) -> Vec<String> {
-        let Ok(found) = self.0.look(directory, false) else { return Vec::new() };
+        let Ok(found) = self.0.get(directory, false) else { return Vec::new() };
         found.shown().children().map(|(name, _)| name.to_owned()).collect()
     }
 

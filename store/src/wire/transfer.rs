@@ -345,9 +345,9 @@ impl Window {
         if have < self.have || have > self.sent {
             return Err(TransferError::Have { have, before: self.have, total: self.total });
         }
-        let news = have > self.have;
+        let has_advanced = have > self.have;
         self.have = have;
-        Ok(news)
+        Ok(has_advanced)
     }
 }
 

@@ -258,13 +258,13 @@ mod tests {
         }
     }
 
-    fn look(ops: &[(&str, &str)], recursive: bool) -> FrozenNode {
+    fn root_with(ops: &[(&str, &str)], recursive: bool) -> FrozenNode {
         let mut tree = Tree::new();
         for (path, value) in ops {
             let (path, value) = ((*path).to_owned(), (*value).to_owned());
             tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }).unwrap();
         }
-        tree.look("/1", recursive).unwrap()
+        tree.get("/1", recursive).unwrap()
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
         let paths: Vec<String> = (0..100).map(|n| format!("/1/d{n}/file")).collect();
         let keys: Vec<_> = paths.iter().map(|path| (path.as_str(), "plain text")).collect();
         for (recursive, nodes) in [(true, 201), (false, 101)] {
-            let node = look(&keys, recursive);
+            let node = root_with(&keys, recursive);
             let known = get_size(&node);
             let made = get_body(&node, known, 0).len();
             assert!((made..made + nodes * NODE_BYTES).contains(&known), "{known} for {made}");
@@ -290,7 +290,7 @@ mod tests {
     fn hidden_children_count_towards_the_limit() {
         let paths: Vec<String> = (0..1000).map(|n| format!("/1/_{n}")).collect();
         let keys: Vec<_> = paths.iter().map(|path| (path.as_str(), "")).collect();
-        let node = look(&keys, true);
+        let node = root_with(&keys, true);
         assert!(get_size(&node) < 1000);
         assert_eq!(get_size_within(&node, 1000), None);
         assert_eq!(get_size_within(&node, 1000 * HIDDEN_BYTES), Some(get_size(&node)));
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn a_get_shows_visible_nodes_to_the_requested_depth() {
         let keys = [("/1/_h/x", "1"), ("/1/a/_h", "2"), ("/1/a/b/c", "3"), ("/1/z", "<4>")];
-        let body = |recursive| get_body(&look(&keys, recursive), 0, 0);
+        let body = |recursive| get_body(&root_with(&keys, recursive), 0, 0);
         let z = "{\"key\":\"/z\",\"value\":\"\\u003c4\\u003e\",\"modifiedIndex\":4,\"createdIndex\":4}";
         let below = "\"nodes\":[{\"key\":\"/a/b\",\"dir\":true,\"nodes\":[{\"key\":\"/a/b/c\",\"value\":\"3\",\
                      \"modifiedIndex\":3,\"createdIndex\":3}],\"modifiedIndex\":3,\"createdIndex\":3}],";
@@ -319,7 +319,7 @@ mod tests {
             event_body(&event, 0),
             "{\"action\":\"set\",\"node\":{\"key\":\"/a\",\"value\":\"1\",\"modifiedIndex\":4,\"createdIndex\":4}}\n"
         );
-        assert_eq!(get_body(&look(&[], true), 0, 0), "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
+        assert_eq!(get_body(&root_with(&[], true), 0, 0), "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
         let due = NodeView { expires_ns: Some(1_795_404_883_166_305_600), ..view("/1/a", Some("")) };
         let event = Event { node: due, ..event };
         assert_eq!(

@@ -33,7 +33,7 @@ pub static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 /// Why a request is not parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidRequest {
     /// It has more parts than this.
     #[error("etcdserver: request is too large: it has more than {0} parts")]
     TooManyParts(usize),
@@ -56,13 +56,13 @@ fn most_parts(max_txn_ops: usize) -> usize {
 /// About how many bytes the request of a call takes once it is parsed, beside its own; 0 for a small one.
 ///
 /// # Errors
-/// [`Unfit::TooManyParts`].
-pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<usize, Unfit> {
+/// [`InvalidRequest::TooManyParts`].
+pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<usize, InvalidRequest> {
     let most = most_parts(max_txn_ops);
     let Some(method) = Some(path).filter(|_| request.len() > SMALL_BYTES).and_then(method) else {
         return Ok(0);
     };
-    let left = count(&method.input(), request, most, MAX_DEPTH).ok_or(Unfit::TooManyParts(most))?;
+    let left = count(&method.input(), request, most, MAX_DEPTH).ok_or(InvalidRequest::TooManyParts(most))?;
     Ok((most - left) * PART_BYTES)
 }
 
@@ -108,22 +108,22 @@ impl JsonRequests {
         JsonRequests { kind, rest: body, is_first: true, most_parts: most_parts(max_txn_ops) }
     }
 
-    fn parse(&self, object: &[u8]) -> Result<Bytes, Unfit> {
+    fn parse(&self, object: &[u8]) -> Result<Bytes, InvalidRequest> {
         if count_values(object) > self.most_parts {
-            return Err(Unfit::TooManyParts(self.most_parts));
+            return Err(InvalidRequest::TooManyParts(self.most_parts));
         }
         // Straight into the message: as a value of its own it would take many times its size.
         let mut object = serde_json::Deserializer::from_slice(object);
         let options = DeserializeOptions::new();
         let message = DynamicMessage::deserialize_with_options(self.kind.clone(), &mut object, &options);
-        Ok(message.map_err(|error| Unfit::Json(error.to_string()))?.encode_to_vec().into())
+        Ok(message.map_err(|error| InvalidRequest::Json(error.to_string()))?.encode_to_vec().into())
     }
 }
 
 impl Iterator for JsonRequests {
-    type Item = Result<Bytes, Unfit>;
+    type Item = Result<Bytes, InvalidRequest>;
 
-    fn next(&mut self) -> Option<Result<Bytes, Unfit>> {
+    fn next(&mut self) -> Option<Result<Bytes, InvalidRequest>> {
         let is_first = std::mem::take(&mut self.is_first);
         let (found, end) = {
             let mut objects = serde_json::Deserializer::from_slice(&self.rest).into_iter::<IgnoredAny>();
@@ -135,7 +135,7 @@ impl Iterator for JsonRequests {
                 let object = self.rest.split_to(end);
                 self.parse(&object)
             }
-            Some(Err(error)) => Err(Unfit::Json(error.to_string())),
+            Some(Err(error)) => Err(InvalidRequest::Json(error.to_string())),
         };
         if parsed.is_err() {
             self.rest.clear();
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(parse(""), [Ok(Bytes::new())]);
         assert!(matches!(&parse(r#"{"key":"Zm9v"} {} "#)[..], [Ok(_), Ok(_)]));
         for wrong in ["{\"nokey\":1} {}", "{} x {}"] {
-            assert!(matches!(parse(wrong).last(), Some(Err(Unfit::Json(_)))), "{wrong}");
+            assert!(matches!(parse(wrong).last(), Some(Err(InvalidRequest::Json(_)))), "{wrong}");
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
         let path = "/etcdserverpb.KV/Txn";
         let ops = |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let many = ops(1 << 20).encode_to_vec();
-        assert_eq!(parsed_bytes(path, &many, 128), Err(Unfit::TooManyParts(32_768)));
+        assert_eq!(parsed_bytes(path, &many, 128), Err(InvalidRequest::TooManyParts(32_768)));
         assert_eq!(parsed_bytes(path, &many, 1 << 20), Ok(PART_BYTES << 20), "the operator wants it so");
         assert_eq!(parsed_bytes(path, &ops(32_768).encode_to_vec(), 128), Ok(PART_BYTES * 32_768));
         let large = PutRequest { value: vec![8; 1 << 20].into(), ..PutRequest::default() };
@@ -190,7 +190,7 @@ mod tests {
         let kind = method(path).unwrap().input();
         let json = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(40_000));
         let parsed: Vec<_> = JsonRequests::new(kind, json.into(), 128).collect();
-        assert_eq!(parsed, [Err(Unfit::TooManyParts(32_768))]);
+        assert_eq!(parsed, [Err(InvalidRequest::TooManyParts(32_768))]);
     }
 
     /// They are not counted: each of their requests comes alone.

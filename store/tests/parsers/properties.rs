@@ -87,7 +87,7 @@ fn v2_request(mut data: &[u8]) {
         Ok(V2Request::Get(get) | V2Request::QuorumGet(get)) => {
             assert!(matches!(method, Method::Get | Method::Head));
             is_users(&get.path);
-            if let Ok(node) = machine().tree.look(&get.path, get.recursive) {
+            if let Ok(node) = machine().tree.get(&get.path, get.recursive) {
                 let children = node.shown().children().count();
                 let size = v2::get_size(&node);
                 shows(&v2::get_body(&node, size, NOW_NS), &node.shown().node.view(node.path()), children);

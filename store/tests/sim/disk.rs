@@ -171,10 +171,10 @@ impl SimLog {
     }
 
     /// Looks at what nothing can undo at `now`, and at the log as its member sees it.
-    pub(crate) fn on_disk<T>(&self, now: Nanos, look: impl FnOnce(&MemLog, &MemLog) -> T) -> T {
+    pub(crate) fn on_disk<T>(&self, now: Nanos, read: impl FnOnce(&MemLog, &MemLog) -> T) -> T {
         let mut inner = self.0.borrow_mut();
         inner.settle_at(now);
-        look(&inner.base, &inner.live)
+        read(&inner.base, &inner.live)
     }
 
     /// Up to which entry the log was dropped since this was last asked, and when that began.

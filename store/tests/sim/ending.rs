@@ -28,7 +28,7 @@ impl World {
         let told = |world: &World| probes.iter().all(|op| world.clients.ops[*op].told.is_some());
         self.until("a write is not carried out", told)?;
         self.until("the members do not agree at the end", Self::is_settled)?;
-        self.look_at_everything()
+        self.check_everything()
     }
 
     fn until(&mut self, else_broken: &str, wanted: impl Fn(&World) -> bool) -> Result<(), Broken> {
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    fn look_at_everything(&mut self) -> Result<(), Broken> {
+    fn check_everything(&mut self) -> Result<(), Broken> {
         for (id, host) in &self.hosts {
             if let Some(running) = &host.running {
                 self.checks.state(*id, &running.body.machine);

@@ -18,8 +18,8 @@ use store::node::{Core, CoreConfig, Leadership};
 use store::replica::apply::{Applying, Due};
 use store::replica::backlog::Unapplied;
 use store::replica::{
-    ApplyTask, Asker, MissingSecret, Now, Promise, Proposal, Renewal, Replica, ReplicaSettings, StateBusy,
-    Surroundings,
+    ApplyTask, MissingSecret, Now, Promise, Proposal, ReadWaiter, Renewal, Replica, ReplicaSettings,
+    StateBusy, Surroundings,
 };
 use store::state::Delta;
 use store::tree::Hub;
@@ -53,7 +53,7 @@ const EPOCH_NS: i64 = 1_577_836_800_000_000_000;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SimReader(pub(crate) usize);
 
-impl Asker for SimReader {
+impl ReadWaiter for SimReader {
     fn is_gone(&self) -> bool {
         false
     }

@@ -129,7 +129,7 @@ impl World {
                 self.wake(id, now + 5 * MICRO);
             }
             None if self.plan.mutant == Some(Mutant::StaleRead) && running.replica.leadership().leads => {
-                self.after(10 * MICRO, SimEvent::Look { id, life, op });
+                self.after(10 * MICRO, SimEvent::ServeRead { id, life, op });
             }
             None => self.input(id, SimInput::Read(SimReader(op))),
         }
@@ -180,13 +180,13 @@ impl World {
         self.after(pause, SimEvent::Bulk);
     }
 
-    pub(crate) fn look(&mut self, id: u64, life: u64, op: usize) -> Result<(), Broken> {
+    pub(crate) fn serve_read(&mut self, id: u64, life: u64, op: usize) -> Result<(), Broken> {
         let now = self.now;
         let AskedOperation { key, committed, .. } = self.clients.ops[op];
         let Some(host) = self.hosts.get_mut(&id).filter(|host| host.life == life) else { return Ok(()) };
         if host.paused > now {
             let paused = host.paused;
-            self.at(paused, SimEvent::Look { id, life, op });
+            self.at(paused, SimEvent::ServeRead { id, life, op });
             return Ok(());
         }
         let Some(running) = &host.running else { return Ok(()) };
@@ -197,8 +197,8 @@ impl World {
             ));
         }
         let machine = &running.body.machine;
-        let value = match machine.tree.look(key, false) {
-            _ if v3::is_key(key) => v3::look(machine, key)?,
+        let value = match machine.tree.get(key, false) {
+            _ if v3::is_key(key) => v3::value_of(machine, key)?,
             Ok(node) => node.shown().node.value().map(clients::number).transpose()?,
             Err(error) if error.code == TreeErrorCode::KeyNotFound => None,
             Err(error) => return Err(format!("a read was answered {error}")),

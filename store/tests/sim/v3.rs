@@ -49,10 +49,10 @@ pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
     };
     let is = |value: u64| compare(CompareTarget::Value, TargetUnion::Value(value.to_string().into()));
     let when = |compare, then| {
-        let look =
+        let read =
             TxnOp::RequestRange(RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() });
         let one = |op| vec![RequestOp { request: Some(op) }];
-        V3Op::Txn(TxnRequest { compare: vec![compare], success: one(then), failure: one(look) })
+        V3Op::Txn(TxnRequest { compare: vec![compare], success: one(then), failure: one(read) })
     };
     Some(match call {
         KeyCall::Get | KeyCall::Expire(_) => return None,
@@ -98,7 +98,7 @@ pub(crate) fn ret(call: KeyCall, answer: &Result<V3Answer, V3Refusal>) -> Result
 }
 
 /// The value of a key as a member has it.
-pub(crate) fn look(machine: &Machine, key: &str) -> Result<Option<u64>, Broken> {
+pub(crate) fn value_of(machine: &Machine, key: &str) -> Result<Option<u64>, Broken> {
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let found = machine.keyspace.range(&request).map_err(|error| format!("a read was answered {error}"))?;
     found.kvs.first().map(value).transpose()
@@ -205,7 +205,7 @@ pub(crate) struct NoticeLine(Rc<RefCell<VecDeque<Notice>>>);
 impl NoticeSink for NoticeLine {
     fn send(&self, notice: Notice) -> bool {
         let mut line = self.0.borrow_mut();
-        let has_room = line.len() < WAITING || !matches!(notice.news, NoticeContent::Events { .. });
+        let has_room = line.len() < WAITING || !matches!(notice.content, NoticeContent::Events { .. });
         if has_room {
             line.push_back(notice);
         }
@@ -258,7 +258,7 @@ impl Listener {
         let notices = std::mem::take(&mut *line.0.borrow_mut());
         let is_anything = !notices.is_empty();
         for notice in notices {
-            match notice.news {
+            match notice.content {
                 NoticeContent::Events { events, .. } => {
                     self.heard.extend(events.iter().map(|event| event.change.clone()));
                     self.next = notice.revision + 1;

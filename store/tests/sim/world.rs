@@ -36,7 +36,7 @@ pub(crate) enum SimEvent {
     SnapshotSent { from: u64, to: u64, sent: bool },
     Ask { client: usize },
     Bulk,
-    Look { id: u64, life: u64, op: usize },
+    ServeRead { id: u64, life: u64, op: usize },
     GiveUp { op: usize },
     Watch { watcher: usize },
     Members,
@@ -244,7 +244,7 @@ impl World {
             }
             SimEvent::Ask { client } => self.ask(client),
             SimEvent::Bulk => self.bulk(),
-            SimEvent::Look { id, life, op } => self.look(id, life, op)?,
+            SimEvent::ServeRead { id, life, op } => self.serve_read(id, life, op)?,
             SimEvent::GiveUp { op } => {
                 let client = self.clients.give_up(op);
                 self.think(client);
@@ -418,7 +418,7 @@ impl World {
             let elected = self.hosts[&id].seen_since > self.clients.ops[op].begun;
             self.report.add("reads confirmed across an election", u64::from(elected));
             let after = self.dice.below(500 * MICRO);
-            self.after(after, SimEvent::Look { id, life, op });
+            self.after(after, SimEvent::ServeRead { id, life, op });
         }
         for op in results.refused {
             self.clients.ops[op].refused = true;

@@ -41,7 +41,7 @@ pub struct Notice {
     pub id: i64,
     /// Everything up to this revision has been told.
     pub revision: i64,
-    pub news: NoticeContent,
+    pub content: NoticeContent,
 }
 
 /// What a [`Notice`] is about.

@@ -25,7 +25,7 @@ type TestClient = Rc<RefCell<ClientQueue>>;
 impl NoticeSink for TestClient {
     fn send(&self, notice: Notice) -> bool {
         let mut queue = self.borrow_mut();
-        let is_event = matches!(notice.news, NoticeContent::Events { .. });
+        let is_event = matches!(notice.content, NoticeContent::Events { .. });
         if is_event && !queue.waiting.is_empty() && queue.waiting.len() >= queue.room {
             queue.is_full = true;
             return false;
@@ -96,7 +96,7 @@ impl WatchedKeyspace {
     /// The id and the revision of each progress that was told.
     fn progress(&mut self) -> Vec<(i64, i64)> {
         self.finish();
-        let progress = self.heard.iter().filter(|notice| matches!(notice.news, NoticeContent::Progress));
+        let progress = self.heard.iter().filter(|notice| matches!(notice.content, NoticeContent::Progress));
         progress.map(|notice| (notice.id, notice.revision)).collect()
     }
 
@@ -104,7 +104,7 @@ impl WatchedKeyspace {
     fn told(&self, id: i64) -> Vec<(i64, Bytes)> {
         let mut told = Vec::new();
         for notice in self.heard.iter().filter(|notice| notice.id == id) {
-            let NoticeContent::Events { events, .. } = &notice.news else { continue };
+            let NoticeContent::Events { events, .. } = &notice.content else { continue };
             let last = told.last().map_or(0, |(revision, _)| *revision);
             assert!(events[0].change.at.main > last, "a revision in two notices");
             told.extend(events.iter().map(|event| (event.change.at.main, event.change.kv().key.clone())));
@@ -192,14 +192,14 @@ fn progress_waits_until_all_have_been_told_everything() {
     }
     world.watches.progress(7);
     let has_progress = |world: &WatchedKeyspace| {
-        world.heard.iter().any(|notice| matches!(notice.news, NoticeContent::Progress))
+        world.heard.iter().any(|notice| matches!(notice.content, NoticeContent::Progress))
     };
     world.drain();
     assert!(!has_progress(&world), "four puts have found no room");
     world.finish();
     let last = world.heard.last().unwrap();
     assert!(
-        matches!(last.news, NoticeContent::Progress) && (last.id, last.revision) == (NO_ID, 6),
+        matches!(last.content, NoticeContent::Progress) && (last.id, last.revision) == (NO_ID, 6),
         "{last:?}"
     );
     assert_eq!(world.told(0).len(), 5);
@@ -277,7 +277,7 @@ fn what_a_compaction_has_removed_ends_the_watch() {
     let canceled: Vec<(i64, i64)> = world
         .heard
         .iter()
-        .filter_map(|notice| match notice.news {
+        .filter_map(|notice| match notice.content {
             NoticeContent::Canceled(compacted) => Some((notice.id, compacted)),
             _ => None,
         })
@@ -297,7 +297,7 @@ fn what_cannot_be_watched_is_refused_with_etcds_words() {
     let refused: Vec<String> = world
         .heard
         .iter()
-        .filter_map(|notice| match notice.news {
+        .filter_map(|notice| match notice.content {
             NoticeContent::Refused(refused) if notice.id == NO_ID => Some(refused.to_string()),
             _ => None,
         })
@@ -318,7 +318,7 @@ fn filters_leave_out_and_the_value_before_is_given_on_request() {
     world.apply(V3Op::Put(put), true);
     world.apply(V3Op::DeleteRange(DeleteRangeRequest { key: "a".into(), ..Default::default() }), true);
     world.drain();
-    let Some(Notice { news: NoticeContent::Events { events, .. }, .. }) = world.heard.last() else {
+    let Some(Notice { content: NoticeContent::Events { events, .. }, .. }) = world.heard.last() else {
         panic!("no event")
     };
     let [event] = &events[..] else { panic!("{events:?}") };

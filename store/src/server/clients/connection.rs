@@ -121,7 +121,7 @@ impl ClientConnection {
     async fn secure(&mut self, socket: Socket, side: ServerTls) -> Result<(), ConnectionEnd> {
         let config = Arc::clone(&side.config);
         // Boxed, so that the handshake's memory is freed afterwards.
-        let Some(stream) = Box::pin(self.shake_hands(socket, config)).await? else { return Ok(()) };
+        let Some(stream) = Box::pin(self.tls_handshake(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let shown = stream.session().peer_certificates().and_then(<[_]>::first);
         let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
@@ -140,7 +140,7 @@ impl ClientConnection {
 
     /// Does the TLS handshake; `None` if the client fails it. The stream is boxed, because each async function that it passes through
     /// would reserve space for it.
-    async fn shake_hands(
+    async fn tls_handshake(
         &mut self,
         mut socket: Socket,
         config: Arc<rustls::ServerConfig>,

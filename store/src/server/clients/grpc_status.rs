@@ -11,7 +11,7 @@ use crate::mvcc::{V3Error, V3Refusal};
 use crate::server::handle::CORRUPT;
 use crate::users;
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
-use crate::wire::v3_request::Unfit;
+use crate::wire::v3_request::InvalidRequest;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -147,8 +147,8 @@ impl From<V3Refusal> for GrpcStatus {
     }
 }
 
-impl From<Unfit> for GrpcStatus {
-    fn from(unfit: Unfit) -> GrpcStatus {
+impl From<InvalidRequest> for GrpcStatus {
+    fn from(unfit: InvalidRequest) -> GrpcStatus {
         GrpcStatus::new(GrpcCode::InvalidArgument, unfit.to_string())
     }
 }

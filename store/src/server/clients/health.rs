@@ -81,7 +81,8 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
             alarms.leave_out(kind);
         }
     }
-    let own = Own { member: shared.member_id, room: room.as_deref(), fault: fault.as_deref(), serves };
+    let own =
+        MemberHealth { member: shared.member_id, room: room.as_deref(), fault: fault.as_deref(), serves };
     let (status, body) = body(&own, &alarms);
     shared.metrics.count_health_answer(status == StatusCode::OK);
     (status, body)
@@ -89,7 +90,7 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
 
 /// The state of this member.
 #[derive(Debug, Clone, Copy)]
-struct Own<'a> {
+struct MemberHealth<'a> {
     member: u64,
     /// Why it takes no writes, if the disk is low.
     room: Option<&'a str>,
@@ -129,7 +130,7 @@ fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Er
 /// A member is unhealthy if it cannot serve or has an alarm or a fault of its own. The alarms of others do not make it so,
 /// for clients do better with it than with the others; but it tells them: together in the field `reason` as etcd 3.5 has
 /// it, and one by one in `alarms`, for what reads them must not have to guess where a text ends.
-fn body(own: &Own<'_>, alarms: &Alarms) -> (StatusCode, String) {
+fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     let alarms = reasons(own, alarms);
     let is_healthy = own.serves && alarms.iter().all(|reason| reason.member != own.member);
     let words: Vec<String> = alarms
@@ -144,7 +145,7 @@ fn body(own: &Own<'_>, alarms: &Alarms) -> (StatusCode, String) {
 }
 
 /// What is wrong, each fault once. The disk alarm of this member is the current one, not the one it has replicated.
-fn reasons<'a>(own: &Own<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
+fn reasons<'a>(own: &MemberHealth<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
     let member = own.member;
     let room = own.room.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });
     let fault = own.fault.map(|text| Reason { member, kind: IMAGE.to_owned(), text });
@@ -177,11 +178,11 @@ mod tests {
         (machine.alarms, ids[0], ids[1])
     }
 
-    fn fine(member: u64) -> Own<'static> {
-        Own { member, room: None, fault: None, serves: true }
+    fn fine(member: u64) -> MemberHealth<'static> {
+        MemberHealth { member, room: None, fault: None, serves: true }
     }
 
-    fn json(own: &Own<'_>, alarms: &Alarms) -> (u16, serde_json::Value) {
+    fn json(own: &MemberHealth<'_>, alarms: &Alarms) -> (u16, serde_json::Value) {
         let (status, text) = body(own, alarms);
         (status.as_u16(), serde_json::from_str(&text).unwrap())
     }
@@ -190,7 +191,7 @@ mod tests {
     fn without_alarms_the_body_is_etcds() {
         let (none, me, _) = alarms_of_the_first(&[]);
         assert_eq!(body(&fine(me), &none), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
-        let (status, text) = body(&Own { serves: false, ..fine(me) }, &none);
+        let (status, text) = body(&MemberHealth { serves: false, ..fine(me) }, &none);
         assert_eq!((status.as_u16(), text.as_str()), (503, "{\"health\":\"false\"}\n"));
     }
 
@@ -210,7 +211,8 @@ mod tests {
     #[test]
     fn a_member_without_room_says_so_once_and_keeps_nothing_else_back() {
         let (alarms, me, other) = alarms_of_the_first(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
-        let (status, said) = json(&Own { room: Some("no space: 3 MiB"), serves: false, ..fine(me) }, &alarms);
+        let (status, said) =
+            json(&MemberHealth { room: Some("no space: 3 MiB"), serves: false, ..fine(me) }, &alarms);
         let kinds = |said: &serde_json::Value| -> Vec<String> {
             let all = said["alarms"].as_array().unwrap();
             all.iter().map(|one| format!("{} {}", one["member"], one["alarm"]).replace('"', "")).collect()
@@ -218,14 +220,15 @@ mod tests {
         assert_eq!((status, kinds(&said)), (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")]));
         assert_eq!(said["alarms"][0]["text"], "no space: 3 MiB", "as it is now");
         // The disk alarm of one member is not that of another.
-        let (_, said) = json(&Own { room: Some("no space: 9 MiB"), serves: false, ..fine(other) }, &alarms);
+        let (_, said) =
+            json(&MemberHealth { room: Some("no space: 9 MiB"), serves: false, ..fine(other) }, &alarms);
         assert_eq!(kinds(&said).len(), 3, "{said}");
     }
 
     #[test]
     fn a_fault_of_its_own_disk_is_a_reason() {
         let (none, me, _) = alarms_of_the_first(&[]);
-        let (status, said) = json(&Own { fault: Some("no space"), ..fine(me) }, &none);
+        let (status, said) = json(&MemberHealth { fault: Some("no space"), ..fine(me) }, &none);
         assert_eq!((status, &said["alarms"][0]["alarm"]), (503, &"IMAGE".into()));
         assert_eq!(said["reason"], format!("ALARM IMAGE of member {me:x}: no space"));
     }

@@ -263,5 +263,5 @@ async fn reach_of_key(api: &ApiContext, shown: &Credentials, key: &str, parts: &
 
 /// Whether there is a file at a path of the tree.
 pub(super) fn is_file(tree: &Tree, path: &str) -> bool {
-    tree.look(path, false).is_ok_and(|found| found.shown().node.value().is_some())
+    tree.get(path, false).is_ok_and(|found| found.shown().node.value().is_some())
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use raft::eraftpb::EntryType;
 
 use super::replay;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::{ArchiveTail, DiskArchive, OpenedArchive};
 use crate::damage::ADVICE;
 use crate::log::LogStore;
@@ -20,7 +20,7 @@ use crate::node::Fit;
 /// Gives `machine` its v3 keyspace, up to where it stands itself. `fit` says how the log goes with it. Changes nothing on
 /// disk.
 pub(in crate::server) fn open(
-    home: &Home,
+    home: &KeyspaceDirs,
     log: &impl LogStore,
     fit: Fit,
     machine: &mut Machine,
@@ -51,7 +51,7 @@ pub(in crate::server) fn open(
 
 /// The same without a log: `machine` gets what is on disk of its v3 keyspace, which may end before or behind the rest. It is good
 /// for reading only.
-pub(in crate::server) fn open_alone(home: &Home, machine: &mut Machine) -> anyhow::Result<()> {
+pub(in crate::server) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::Result<()> {
     if let Some(OpenedArchive { archive, keyspace, summary, .. }) = home.open(machine.applied.index)? {
         machine.set_keyspace(keyspace, summary.index);
         machine.keyspace.records_mut().set_archive(Arc::new(archive) as _);

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use self::mark::Marker;
 use crate::archive::DiskArchive;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::config::{Config, Url};
 use crate::log::engine::EngineLog;
 use crate::machine::{Alarms, Machine, Position};
@@ -45,7 +45,7 @@ pub(in crate::server) struct OpenedDataDir {
     /// Where the v3 keyspace is kept.
     pub(in crate::server) archive: Arc<DiskArchive>,
     /// The parent directory of all v3 keyspaces.
-    pub(in crate::server) home: Home,
+    pub(in crate::server) home: KeyspaceDirs,
     /// Whether the raft log is empty: this member is new, or has lost its log and its vote. The log stays empty until the other members
     /// have said which.
     pub(in crate::server) fresh: bool,
@@ -97,7 +97,7 @@ pub(in crate::server) fn open(
     log.when_full(space::when_full(&space));
     let is_new = !SledState::is_in(&state_dir);
     let mut state = SledState::open(&state_dir)?;
-    let home = Home::new(&member_dir);
+    let home = KeyspaceDirs::new(&member_dir);
     let (identity, machine, archive) = if let Some((identity, mut machine)) = state.load()? {
         if !log.is_empty() && Marker::restored(&member_dir).is_set() {
             bail!(

@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 
 use super::mark::Marker;
 use super::{keyspace, replay};
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::etcd_dir::{self, member_dir};
 use crate::log::engine::EngineLog;
 use crate::machine::{Machine, Position};
@@ -102,7 +102,7 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         fs::create_dir(&log)?;
     }
     let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it has no data of a store") };
-    let (home, log) = (Home::new(member_dir), EngineLog::open(&log)?);
+    let (home, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
     // A member that never ran has none, such as one that was made from a backup.
     if log.is_empty() && ![data_dir::first_position(&machine), Position::default()].contains(&machine.applied)
     {

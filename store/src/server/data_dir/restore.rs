@@ -15,7 +15,7 @@ use nix::unistd::{self, Gid, Uid};
 
 use super::mark::Marker;
 use super::source::{self, EtcdSource};
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::fill::ArchiveFiller;
 use crate::backup::{self, Fingerprint, Restored};
 use crate::config::Config;
@@ -93,7 +93,7 @@ pub struct BackupSummary {
 /// # Errors
 /// What is wrong with it.
 pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<BackupSummary> {
-    let look = || -> anyhow::Result<BackupSummary> {
+    let inspect = || -> anyhow::Result<BackupSummary> {
         let source = EtcdSource::open(file, is_checked)?;
         let bytes = source.bytes();
         let mut value = None;
@@ -119,7 +119,7 @@ pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<Backup
             revoked,
         })
     };
-    look().with_context(|| file.display().to_string())
+    inspect().with_context(|| file.display().to_string())
 }
 
 /// Says of a snapshot what etcdctl does. Its checksum is compared if it has one, which a copy of a member's database has not.
@@ -127,11 +127,11 @@ pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<Backup
 /// # Errors
 /// What is wrong with it.
 pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
-    let look = || -> anyhow::Result<Fingerprint> {
+    let inspect = || -> anyhow::Result<Fingerprint> {
         let has_checksum = fs::metadata(file)?.len() % source::SECTOR != 0;
         Ok(backup::fingerprint(&source::open(file, has_checksum)?)?)
     };
-    look().with_context(|| file.display().to_string())
+    inspect().with_context(|| file.display().to_string())
 }
 
 fn fill(
@@ -141,7 +141,7 @@ fn fill(
     member_dir: &Path,
 ) -> anyhow::Result<()> {
     let (identity, mut machine) = data_dir::bootstrap(config)?;
-    let home = Home::new(member_dir);
+    let home = KeyspaceDirs::new(member_dir);
     let first = home.first();
     home.prepare(first.dir())?;
     let mut filler = ArchiveFiller::new(first);

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::Flock;
 
 use super::offline;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::fill::ArchiveFiller;
 use crate::backup::{self, BackupError, Restored, SUM_BYTES};
 use crate::bolt::Bolt;
@@ -110,7 +110,7 @@ fn store(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
 /// not when a lease is granted. Such a change is made again here, which changes nothing.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(NO_TEMPORARY)?;
-    let home = Home::new(dir.path());
+    let home = KeyspaceDirs::new(dir.path());
     let first = home.first();
     home.prepare(first.dir())?;
     let mut filler = ArchiveFiller::new(first);

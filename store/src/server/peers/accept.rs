@@ -19,11 +19,11 @@ use super::super::clock::{now, steady_ns};
 use super::super::shared::SharedState;
 use super::super::tls::{self, Guarded, ServerTls};
 use super::dial::{LinkError, PeerStream, tune};
-use super::door::DoorPlace;
 use super::frames::{read_frame, send_frame};
+use super::handshakes::HandshakeSlot;
 use super::inbox::{Inbox, MAX_BYTES};
 use super::join::Introduction;
-use super::receive::Reception;
+use super::receive::SnapshotReceiver;
 use super::spool::Spool;
 use super::table::{PeerConnections, PeerTable};
 use super::{DIAL_TIMEOUT, REDIAL, WRITE_BUFFER};
@@ -42,7 +42,7 @@ pub struct Acceptor {
     shared: Arc<SharedState>,
     members: Arc<PeerTable>,
     pub(super) inbox: Inbox,
-    reception: Reception,
+    snapshots: SnapshotReceiver,
     /// Members that have been here with a raft log: an empty one is not what they had.
     seen: Mutex<BTreeSet<u64>>,
     complaints: Mutex<LogThrottle<IpAddr>>,
@@ -59,7 +59,7 @@ impl Acceptor {
         Acceptor {
             seen: Mutex::default(),
             complaints: Mutex::new(LogThrottle::new()),
-            reception: Reception::new(spool),
+            snapshots: SnapshotReceiver::new(spool),
             shared,
             members,
             inbox: Inbox::new(inputs, MAX_BYTES),
@@ -121,7 +121,7 @@ impl Acceptor {
         let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), &why) else {
             return;
         };
-        let known = self.members.door.lock().members_at(from.ip()).to_vec();
+        let known = self.members.handshakes.lock().members_at(from.ip()).to_vec();
         let peer = match (id, known.as_slice()) {
             (Some(id), _) => format!("{id:x}"),
             (None, []) => "unknown".to_owned(),
@@ -155,7 +155,7 @@ pub async fn accept(listener: TcpListener, tls: Option<ServerTls>, acceptor: Arc
             }
         };
         let from = canonical(from);
-        let (waiting, leaving) = DoorPlace::enter(&acceptor.members.door, from.ip());
+        let (waiting, leaving) = HandshakeSlot::enter(&acceptor.members.handshakes, from.ip());
         if let Some(leaving) = leaving {
             leaving.until_left().await;
         }
@@ -176,7 +176,7 @@ async fn serve(
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
-    waiting: DoorPlace,
+    waiting: HandshakeSlot,
     id: &mut Option<u64>,
 ) -> Result<(), LinkError> {
     let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
@@ -198,8 +198,8 @@ async fn serve(
         return Ok(());
     };
     if hello.purpose == LinkPurpose::Snapshot {
-        let Acceptor { reception, shared, inbox, .. } = acceptor;
-        return reception.receive(stream, hello.from, shared, inbox.inputs()).await;
+        let Acceptor { snapshots, shared, inbox, .. } = acceptor;
+        return snapshots.receive(stream, hello.from, shared, inbox.inputs()).await;
     }
     let mut stream = BufReader::with_capacity(WRITE_BUFFER, stream);
     loop {

@@ -24,7 +24,7 @@ const TELL: Duration = Duration::from_secs(30);
 
 /// Why this member must not start. Another one says so.
 #[derive(Debug, thiserror::Error)]
-pub enum Unwelcome {
+pub enum StartRefused {
     /// It has been in its cluster before, with data that it no longer has.
     #[error(
         "member {member:x} has already been bootstrapped (says member {by:x} at {url}), but its data directory is empty: \
@@ -67,12 +67,14 @@ pub enum Unwelcome {
     },
 }
 
-impl Unwelcome {
+impl StartRefused {
     /// The same for a member that was made from a backup: it has lost nothing.
     #[must_use]
-    pub fn restored(self) -> Unwelcome {
+    pub fn restored(self) -> StartRefused {
         match self {
-            Unwelcome::AlreadyBootstrapped { member, by, url } => Unwelcome::OldCluster { member, by, url },
+            StartRefused::AlreadyBootstrapped { member, by, url } => {
+                StartRefused::OldCluster { member, by, url }
+            }
             other => other,
         }
     }
@@ -85,7 +87,7 @@ pub const REMOVED_ADVICE: &str = "a removed member never comes back. To use this
 enum StartReply {
     Welcome(u64),
     Failed(u64),
-    Refused(Unwelcome),
+    Refused(StartRefused),
 }
 
 /// The answers so far. Pure.
@@ -120,8 +122,8 @@ impl Tally {
 /// Asks the `others` until this member may start; at once if there are none.
 ///
 /// # Errors
-/// [`Unwelcome`]: it must end.
-pub async fn until_welcome(others: &[PeerLink], dialler: &Dialler) -> Result<(), Unwelcome> {
+/// [`StartRefused`]: it must end.
+pub async fn until_welcome(others: &[PeerLink], dialler: &Dialler) -> Result<(), StartRefused> {
     let mut tally = Tally::new(others.iter().map(|other| other.id));
     if tally.is_decided() {
         return Ok(());
@@ -167,10 +169,10 @@ async fn ask(other: PeerLink, dialler: Dialler, answers: mpsc::Sender<StartReply
         let answer = match dial(id, &urls, &dialler, LinkPurpose::MayStart).await {
             Ok(_) => StartReply::Welcome(id),
             Err((url, LinkError::AlreadyBootstrapped)) => {
-                StartReply::Refused(Unwelcome::AlreadyBootstrapped { member: dialler.me, by: id, url })
+                StartReply::Refused(StartRefused::AlreadyBootstrapped { member: dialler.me, by: id, url })
             }
             Err((url, LinkError::Removed)) => {
-                StartReply::Refused(Unwelcome::Removed { member: dialler.me, by: id, url })
+                StartReply::Refused(StartRefused::Removed { member: dialler.me, by: id, url })
             }
             Err((url, error)) => {
                 if let Some(Admitted { held_back }) = complaints.admit(now(), &id, &error.to_string()) {
@@ -204,7 +206,7 @@ mod tests {
     #[test]
     fn a_member_made_from_a_backup_has_lost_nothing() {
         let url = Url::parse("http://h:2380").unwrap();
-        let why = Unwelcome::AlreadyBootstrapped { member: 0xa, by: 0xb, url }.restored().to_string();
+        let why = StartRefused::AlreadyBootstrapped { member: 0xa, by: 0xb, url }.restored().to_string();
         assert!(why.contains("another --initial-cluster-token") && !why.contains("is empty"), "{why}");
     }
 

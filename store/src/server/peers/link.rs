@@ -1,4 +1,4 @@
-//! Keeps a connection to each other member, with its [queue](super::lane), and opens another for each snapshot.
+//! Keeps a connection to each other member, with its [queue](super::send_queue), and opens another for each snapshot.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use super::super::clock::{now, steady_ns};
 use super::REDIAL;
 use super::dial::{Dialler, LinkError, PeerLink, dial};
-use super::lane::Lane;
-use super::send::{Parcel, deliver};
+use super::send::{OutgoingSnapshot, deliver};
+use super::send_queue::SendQueue;
 use crate::config::Url;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::server::shared::inputs::Input;
@@ -37,13 +37,13 @@ pub struct Peers {
     inputs: SyncSender<Input>,
     runtime: tokio::runtime::Handle,
     /// The snapshot that raft's messages refer to.
-    parcel: Mutex<Option<Arc<Parcel>>>,
+    parcel: Mutex<Option<Arc<OutgoingSnapshot>>>,
 }
 
 struct PeerSender {
-    lane: Arc<Lane>,
+    queue: Arc<SendQueue>,
     /// The task that dials and serves the queue.
-    keeper: AbortHandle,
+    link_task: AbortHandle,
     peer: PeerLink,
     /// The snapshot on its way.
     sending: Mutex<Option<AbortHandle>>,
@@ -51,7 +51,7 @@ struct PeerSender {
 
 impl Drop for PeerSender {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.link_task.abort();
     }
 }
 
@@ -81,10 +81,11 @@ impl Peers {
     }
 
     fn link_to(&self, peer: PeerLink) -> PeerSender {
-        let lane = Arc::new(Lane::new(peer.stats.sent_counter()));
-        let keeper = keep_linked(peer.clone(), self.dialler.clone(), Arc::clone(&lane), self.inputs.clone());
-        let keeper = self.runtime.spawn(keeper).abort_handle();
-        PeerSender { lane, keeper, peer, sending: Mutex::default() }
+        let queue = Arc::new(SendQueue::new(peer.stats.sent_counter()));
+        let link_task =
+            keep_linked(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
+        let link_task = self.runtime.spawn(link_task).abort_handle();
+        PeerSender { queue, link_task, peer, sending: Mutex::default() }
     }
 
     /// Sends messages without blocking; drops those for which a peer is too slow.
@@ -93,13 +94,13 @@ impl Peers {
             self.enqueue(message);
         }
         for link in self.links.values() {
-            link.lane.push();
+            link.queue.push();
         }
     }
 
     /// Whether there is a connection to this member.
     pub fn reaches(&self, member: u64) -> bool {
-        self.links.get(&member).is_some_and(|link| link.lane.is_open())
+        self.links.get(&member).is_some_and(|link| link.queue.is_open())
     }
 
     fn enqueue(&self, mut message: Message) {
@@ -114,7 +115,7 @@ impl Peers {
             _ => {}
         }
         let to = message.to;
-        if !link.lane.enqueue(message) {
+        if !link.queue.enqueue(message) {
             link.peer.stats.count_dropped();
             let _ = self.inputs.try_send(Input::Unreachable(to));
         }
@@ -122,12 +123,12 @@ impl Peers {
 
     /// Keeps this snapshot for messages that refer to it.
     pub fn keep_snapshot(&self, snapshot: Snapshot) {
-        let old = self.parcel.lock().replace(Arc::new(Parcel::new(snapshot)));
+        let old = self.parcel.lock().replace(Arc::new(OutgoingSnapshot::new(snapshot)));
         self.free(old);
     }
 
     /// Frees a snapshot, which takes a while for a large state, beside the thread that calls.
-    fn free(&self, parcel: Option<Arc<Parcel>>) {
+    fn free(&self, parcel: Option<Arc<OutgoingSnapshot>>) {
         if let Some(parcel) = parcel {
             self.runtime.spawn_blocking(|| drop(parcel));
         }
@@ -167,13 +168,13 @@ impl Peers {
                     false
                 }
             };
-            insist(&inputs, Input::SnapshotSent { to, sent }).await;
+            send_reliably(&inputs, Input::SnapshotSent { to, sent }).await;
         });
     }
 }
 
 /// Sends the raft thread an input that must not be lost: retries while its queue is full, and gives up when the thread has ended.
-pub async fn insist(inputs: &SyncSender<Input>, mut input: Input) {
+pub async fn send_reliably(inputs: &SyncSender<Input>, mut input: Input) {
     while let Err(TrySendError::Full(back)) = inputs.try_send(input) {
         input = back;
         tokio::time::sleep(RETRY).await;
@@ -181,31 +182,31 @@ pub async fn insist(inputs: &SyncSender<Input>, mut input: Input) {
 }
 
 /// Keeps a connection to a peer, and serves its queue. Ends when the peer says that this member has been removed.
-async fn keep_linked(peer: PeerLink, dialler: Dialler, lane: Arc<Lane>, inputs: SyncSender<Input>) {
+async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, inputs: SyncSender<Input>) {
     let PeerLink { id, urls, stats } = peer;
-    let mut words = Words { peer: format!("{id:x}"), complaints: LogThrottle::new() };
+    let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
     loop {
         let certificate_version = dialler.certificate_version();
         match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
-                let told = words.log_link(now(), &url);
+                let told = log.log_link(now(), &url);
                 let _linked = stats.linked();
                 let mut link = std::pin::pin!(async {
                     tokio::select! {
-                        error = lane.serve(stream) => error,
-                        never = keep_renewed(id, &urls, &dialler, &lane, certificate_version) => match never {},
+                        error = queue.serve(stream) => error,
+                        never = keep_renewed(id, &urls, &dialler, &queue, certificate_version) => match never {},
                     }
                 });
                 let error = if let Ok(error) = timeout(SETTLED, &mut link).await {
                     error
                 } else {
-                    words.log_lasting_link(&url, told);
+                    log.log_lasting_link(&url, told);
                     link.await
                 };
-                words.log_fault(now(), "lost the link to peer", &url, &error);
+                log.log_fault(now(), "lost the link to peer", &url, &error);
             }
-            Err((_, LinkError::Removed)) => return insist(&inputs, Input::Removed { by: id }).await,
-            Err((url, error)) => words.log_fault(now(), "cannot link to peer", &url, &error),
+            Err((_, LinkError::Removed)) => return send_reliably(&inputs, Input::Removed { by: id }).await,
+            Err((url, error)) => log.log_fault(now(), "cannot link to peer", &url, &error),
         }
         let _ = inputs.try_send(Input::Unreachable(id));
         tokio::time::sleep(REDIAL).await;
@@ -221,48 +222,48 @@ async fn keep_renewed(
     id: u64,
     urls: &[Url],
     dialler: &Dialler,
-    lane: &Lane,
+    queue: &SendQueue,
     mut shown_version: usize,
 ) -> Infallible {
-    let mut words = Words { peer: format!("{id:x}"), complaints: LogThrottle::new() };
+    let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
     loop {
         tokio::time::sleep(RENEWAL_INTERVAL).await;
         let version = dialler.certificate_version();
-        if version == shown_version && !lane.is_redial_requested() {
+        if version == shown_version && !queue.is_redial_requested() {
             continue;
         }
         match dial(id, urls, dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
                 shown_version = version;
-                lane.switch_to(stream).await;
-                tracing::info!(peer = %words.peer, %url, "the link to peer uses the new certificates");
+                queue.switch_to(stream).await;
+                tracing::info!(peer = %log.peer, %url, "the link to peer uses the new certificates");
             }
             Err((url, error)) => {
-                words.log_fault(now(), "the link to peer cannot use the new certificates", &url, &error);
+                log.log_fault(now(), "the link to peer cannot use the new certificates", &url, &error);
             }
         }
     }
 }
 
 /// The log messages about a link, limited: a peer that accepts the hello and then closes would otherwise fill the log.
-struct Words {
+struct LinkLog {
     peer: String,
-    complaints: LogThrottle<&'static str>,
+    throttle: LogThrottle<&'static str>,
 }
 
-impl Words {
+impl LinkLog {
     /// Logs a new link. Returns `false` if the message was throttled.
     fn log_link(&mut self, now: Instant, url: &Url) -> bool {
-        let said = self.complaints.admit(now, &"linked", "");
+        let said = self.throttle.admit(now, &"linked", "");
         if let Some(Admitted { held_back }) = said {
             tracing::info!(peer = %self.peer, %url, held_back, "linked to peer");
         }
         said.is_some()
     }
 
-    /// Resets the throttle for a stable link, and logs the link unless [`Words::log_link`] has (`told`).
+    /// Resets the throttle for a stable link, and logs the link unless [`LinkLog::log_link`] has (`told`).
     fn log_lasting_link(&mut self, url: &Url, told: bool) {
-        self.complaints.clear();
+        self.throttle.clear();
         if !told {
             tracing::info!(peer = %self.peer, %url, "linked to peer");
         }
@@ -270,7 +271,7 @@ impl Words {
 
     /// Logs that the link is lost, or cannot be made.
     fn log_fault(&mut self, now: Instant, what: &'static str, url: &Url, error: &LinkError) {
-        if let Some(Admitted { held_back }) = self.complaints.admit(now, &what, &error.to_string()) {
+        if let Some(Admitted { held_back }) = self.throttle.admit(now, &what, &error.to_string()) {
             tracing::warn!(peer = %self.peer, %url, %error, held_back, "{what}");
         }
     }
@@ -283,22 +284,22 @@ mod tests {
     use crate::log_capture::LogCapture;
 
     #[test]
-    fn a_link_that_lasts_is_told_and_makes_everything_news() {
+    fn a_link_that_lasts_is_logged_and_resets_the_throttle() {
         let (told, start) = (LogCapture::start(), now());
         let url = Url::parse("http://192.0.2.1:2380").unwrap();
-        let mut words = Words { peer: "7".to_owned(), complaints: LogThrottle::new() };
+        let mut log = LinkLog { peer: "7".to_owned(), throttle: LogThrottle::new() };
         for second in 0..5 {
             let at = start + Duration::from_secs(second);
-            assert_eq!(words.log_link(at, &url), second == 0);
-            words.log_fault(at, "lost the link to peer", &url, &LinkError::End);
+            assert_eq!(log.log_link(at, &url), second == 0);
+            log.log_fault(at, "lost the link to peer", &url, &LinkError::End);
         }
         assert_eq!((told.times("linked to peer"), told.times("lost the link")), (1, 1));
         // The last that the log says must be how it is.
-        let last = words.log_link(start + Duration::from_secs(5), &url);
-        words.log_lasting_link(&url, last);
+        let last = log.log_link(start + Duration::from_secs(5), &url);
+        log.log_lasting_link(&url, last);
         assert_eq!(told.times("linked to peer"), 2);
-        words.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::End);
-        assert!(words.log_link(start + Duration::from_secs(21), &url));
+        log.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::End);
+        assert!(log.log_link(start + Duration::from_secs(21), &url));
         assert_eq!((told.times("linked to peer"), told.times("lost the link")), (3, 2));
     }
 }

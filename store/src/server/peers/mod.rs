@@ -7,10 +7,10 @@
 //! |---|---|
 //! | `dial` | connects: TCP, TLS, hello, verdict |
 //! | `link` | keeps a connection to each member, and logs when that fails |
-//! | `lane` | queues messages for one peer; the raft thread writes them, a task what does not go at once |
+//! | `send_queue` | queues messages for one peer; the raft thread writes them, a task what does not go at once |
 //! | `split` | cuts large appends into several messages (pure) |
 //! | `accept` | accepts connections and reads their messages |
-//! | `door` | limits connections that have not said hello (pure) |
+//! | `handshakes` | limits connections that have not said hello (pure) |
 //! | `inbox` | passes messages to the raft thread, within a memory limit |
 //! | `frames` | reads and writes frames |
 //! | `table` | the other members, as the list of members has them |
@@ -21,17 +21,17 @@
 
 mod accept;
 mod dial;
-mod door;
 mod frames;
 mod fresh;
+mod handshakes;
 mod inbox;
 mod join;
-mod lane;
-#[cfg(test)]
-mod lane_tests;
 mod link;
 mod receive;
 mod send;
+mod send_queue;
+#[cfg(test)]
+mod send_queue_tests;
 #[cfg(test)]
 mod snapshot_tests;
 mod split;
@@ -45,10 +45,10 @@ use std::time::Duration;
 pub use accept::{Acceptor, accept};
 pub(super) use dial::PeerStream;
 pub use dial::{Dialler, PeerLink};
-pub use fresh::{REMOVED_ADVICE, Unwelcome, until_welcome};
+pub use fresh::{REMOVED_ADVICE, StartRefused, until_welcome};
 pub(super) use join::members;
 pub use join::{JoinedCluster, join};
-pub use link::{Peers, insist};
+pub use link::{Peers, send_reliably};
 pub use spool::Spool;
 pub use table::PeerTable;
 

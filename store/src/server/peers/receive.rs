@@ -16,7 +16,7 @@ use super::super::shared::SharedState;
 use super::KEEP_ALIVE;
 use super::dial::{LinkError, PeerStream};
 use super::frames::{read_frame, send_frame};
-use super::link::insist;
+use super::link::send_reliably;
 use super::spool::{ArrivingSnapshot, Spool, SpoolError};
 use crate::server::shared::inputs::{Arrived, Input, ReceivedState};
 use crate::wire::peer::PeerFrameKind;
@@ -24,7 +24,7 @@ use crate::wire::raft_message;
 use crate::wire::transfer::{Offer, SnapshotId, SnapshotRefusal, TransferError, encode_have};
 
 /// Receives snapshots, one at a time.
-pub(super) struct Reception {
+pub(super) struct SnapshotReceiver {
     spool: Arc<tokio::sync::Mutex<Spool>>,
     current: Mutex<Option<LastTransfer>>,
 }
@@ -60,10 +60,10 @@ impl From<SpoolError> for FailedTransfer {
     }
 }
 
-impl Reception {
+impl SnapshotReceiver {
     /// Snapshots go through `spool`.
-    pub(super) fn new(spool: Spool) -> Reception {
-        Reception { spool: Arc::new(tokio::sync::Mutex::new(spool)), current: Mutex::default() }
+    pub(super) fn new(spool: Spool) -> SnapshotReceiver {
+        SnapshotReceiver { spool: Arc::new(tokio::sync::Mutex::new(spool)), current: Mutex::default() }
     }
 
     /// Takes the place of the transfer before.
@@ -100,7 +100,7 @@ impl Reception {
         counts.end_of(sender, begun, taken.is_ok());
         match taken {
             Ok(arrived) => {
-                insist(inputs, Input::Snapshot(Box::new(arrived))).await;
+                send_reliably(inputs, Input::Snapshot(Box::new(arrived))).await;
                 send_frame(&mut into, PeerFrameKind::Done, &[]).await?;
                 Ok(into.shutdown().await?)
             }

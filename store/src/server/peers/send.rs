@@ -37,14 +37,14 @@ const _: () = assert!((CHUNKS_AHEAD * CHUNK_BYTES) as u64 <= WINDOW_BYTES);
 
 /// A snapshot for any number of followers.
 #[derive(Debug)]
-pub(super) struct Parcel {
+pub(super) struct OutgoingSnapshot {
     snapshot: Snapshot,
     id: OnceCell<SnapshotId>,
 }
 
-impl Parcel {
-    pub(super) fn new(snapshot: Snapshot) -> Parcel {
-        Parcel { snapshot, id: OnceCell::new() }
+impl OutgoingSnapshot {
+    pub(super) fn new(snapshot: Snapshot) -> OutgoingSnapshot {
+        OutgoingSnapshot { snapshot, id: OnceCell::new() }
     }
 
     /// Raft index of the state.
@@ -74,7 +74,8 @@ impl Parcel {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let parcel = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
-            let mut cut = Cut { skip: offset, offset, chunk: Vec::with_capacity(CHUNK_BYTES), to: sender };
+            let mut cut =
+                Chunker { skip: offset, offset, chunk: Vec::with_capacity(CHUNK_BYTES), to: sender };
             match parcel.snapshot.write_to(&mut cut).and_then(|()| cut.flush()) {
                 // Nobody takes the chunks any more.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -106,7 +107,7 @@ impl Write for SizeAndSum {
 }
 
 /// Cuts what is written into chunks.
-struct Cut {
+struct Chunker {
     /// Bytes still to be left out.
     skip: u64,
     /// Where the next chunk begins.
@@ -115,7 +116,7 @@ struct Cut {
     to: mpsc::Sender<(u64, Vec<u8>)>,
 }
 
-impl Write for Cut {
+impl Write for Chunker {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(bytes.len());
         self.skip -= skipped as u64;
@@ -150,7 +151,7 @@ struct ReceiverProgress {
 /// # Errors
 /// Why that was given up.
 pub(super) async fn deliver(
-    parcel: &Arc<Parcel>,
+    parcel: &Arc<OutgoingSnapshot>,
     message: &Message,
     link: &PeerLink,
     dialler: &Dialler,
@@ -175,7 +176,7 @@ pub(super) async fn deliver(
 
 /// One connection, from where the receiver stands.
 async fn attempt(
-    parcel: &Arc<Parcel>,
+    parcel: &Arc<OutgoingSnapshot>,
     offer: &Offer,
     link: &PeerLink,
     dialler: &Dialler,
@@ -262,13 +263,13 @@ async fn hear(
     total: u64,
     progress: &mut ReceiverProgress,
 ) -> Result<(), LinkError> {
-    let mut news = now();
+    let mut last_progress = now();
     let mut all = false;
     loop {
         match reply(from).await? {
             SnapshotReply::Have(have) => {
                 if flow.window.lock().note_acknowledged(have)? {
-                    news = now();
+                    last_progress = now();
                     flow.opened.notify_one();
                 }
                 if have > progress.have {
@@ -284,7 +285,7 @@ async fn hear(
             SnapshotReply::Wait => {}
         }
         // With everything it may take its time: it reads the state, and says every second that it is alive.
-        if !all && now() - news >= STALL {
+        if !all && now() - last_progress >= STALL {
             return Err(LinkError::Stalled(STALL));
         }
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::archive;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::fill::ArchiveFiller;
 use crate::machine::Machine;
 use crate::mvcc::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
@@ -36,7 +36,7 @@ pub struct Spool {
     /// the next is refused before it has been sent.
     needed_percent: u64,
     /// Where the records of v3 keyspaces go; `None` leaves them in memory.
-    keyspaces: Option<Home>,
+    keyspaces: Option<KeyspaceDirs>,
 }
 
 /// A v3 keyspace is written to its own files before the file of the snapshot goes. The image of the v2 keys takes 107 to 255 percent of
@@ -90,7 +90,7 @@ impl Spool {
 
     /// Keeps the records of v3 keyspaces there.
     #[must_use]
-    pub fn with_keyspaces(self, keyspaces: Home) -> Spool {
+    pub fn with_keyspaces(self, keyspaces: KeyspaceDirs) -> Spool {
         Spool { keyspaces: Some(keyspaces), ..self }
     }
 
@@ -278,7 +278,7 @@ impl ArrivingSnapshot {
 /// Where the records of a v3 keyspace go.
 enum RecordsTarget<'a> {
     Memory(RecentRecords),
-    Disk(&'a Home, Option<ArchiveFiller>),
+    Disk(&'a KeyspaceDirs, Option<ArchiveFiller>),
 }
 
 impl RecordsTarget<'_> {
@@ -310,7 +310,7 @@ impl RecordsTarget<'_> {
 }
 
 fn begun<'a>(
-    home: &Home,
+    home: &KeyspaceDirs,
     filler: &'a mut Option<ArchiveFiller>,
     index: u64,
 ) -> Result<&'a mut ArchiveFiller, archive::Error> {

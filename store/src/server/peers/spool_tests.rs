@@ -206,8 +206,9 @@ fn a_v3_keyspace_arrives_on_disk() {
     let bytes = machine.snapshot();
     let id = id(&machine, &bytes);
     let member = tempfile::tempdir().unwrap();
-    let spool =
-        Spool::open(&member.path().join("snap-in"), 0).unwrap().with_keyspaces(Home::new(member.path()));
+    let spool = Spool::open(&member.path().join("snap-in"), 0)
+        .unwrap()
+        .with_keyspaces(KeyspaceDirs::new(member.path()));
     let mut arriving =
         ArrivingSnapshot::begin(Arc::new(Mutex::new(spool)).try_lock_owned().unwrap(), id).unwrap();
     take_until(&mut arriving, &bytes, id.total);

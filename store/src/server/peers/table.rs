@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
 use super::dial::PeerLink;
-use super::door::Door;
+use super::handshakes::Handshakes;
 use crate::config::Url;
 use crate::membership::Member;
 use crate::server::shared::stats::PeerStats;
@@ -20,7 +20,7 @@ const MAX_PER_MEMBER: usize = 8;
 pub struct PeerTable {
     me: u64,
     peers: RwLock<BTreeMap<u64, Arc<PeerConnections>>>,
-    pub(super) door: Arc<Mutex<Door>>,
+    pub(super) handshakes: Arc<Mutex<Handshakes>>,
 }
 
 /// What is shared by all connections from and to one of them.
@@ -40,14 +40,14 @@ impl PeerConnections {
 impl PeerTable {
     /// For the member `me`, which knows of no others yet.
     pub fn new(me: u64) -> PeerTable {
-        let door = Arc::new(Mutex::new(Door::new(BTreeMap::new())));
-        PeerTable { me, peers: RwLock::default(), door }
+        let handshakes = Arc::new(Mutex::new(Handshakes::new(BTreeMap::new())));
+        PeerTable { me, peers: RwLock::default(), handshakes }
     }
 
     /// Takes over the list of members. Returns the links that it asks for.
     pub fn follow(&self, members: &[Member]) -> Vec<PeerLink> {
         let others: Vec<&Member> = members.iter().filter(|member| member.id != self.me).collect();
-        self.door.lock().set_members(addresses(&others));
+        self.handshakes.lock().set_members(addresses(&others));
         let mut peers = self.peers.write();
         peers.retain(|id, peer| {
             let stays = others.iter().any(|member| member.id == *id);
@@ -127,8 +127,8 @@ mod tests {
         assert_eq!(linked, ids);
         assert!(gone.has_left() && table.get(goes.id).is_none());
         assert_eq!(table.get(stays.id).unwrap().stats.appends(), (1, 0));
-        let door = table.door.lock();
-        assert_eq!(door.members_at("192.0.2.4".parse().unwrap()), [comes.id]);
-        assert!(door.members_at("192.0.2.3".parse().unwrap()).is_empty());
+        let handshakes = table.handshakes.lock();
+        assert_eq!(handshakes.members_at("192.0.2.4".parse().unwrap()), [comes.id]);
+        assert!(handshakes.members_at("192.0.2.3".parse().unwrap()).is_empty());
     }
 }

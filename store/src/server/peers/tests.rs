@@ -381,7 +381,7 @@ async fn what_must_be_told_waits_for_a_place_in_the_queue() {
     let (sender, inputs) = sync_channel(1);
     sender.try_send(Input::Wake).unwrap();
     let telling =
-        tokio::spawn(async move { insist(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
+        tokio::spawn(async move { send_reliably(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
     tokio::time::sleep(Duration::from_millis(60)).await;
     assert!(!telling.is_finished(), "the queue is full");
     assert!(matches!(inputs.try_recv(), Ok(Input::Wake)));
@@ -390,5 +390,5 @@ async fn what_must_be_told_waits_for_a_place_in_the_queue() {
 
     let (sender, inputs) = sync_channel(1);
     drop(inputs);
-    timeout(SOON, insist(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
+    timeout(SOON, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
 }

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 
-use super::passing::{May, ProxyTarget, Targets};
+use super::passing::{ProxyAccess, ProxyTarget, Targets};
 use crate::flags::url::{self, HostPort, HostPortError};
 use crate::server::clients::admission::connections_of_this_process;
 use crate::server::dns;
@@ -61,9 +61,9 @@ impl Gateway {
             tracing::info!(listen = self.listen, members = ?self.endpoints, "passing clients on");
             let passes = Targets::new(None, DIAL_TIMEOUT, self.retry);
             passes.set(targets);
-            let turns = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+            let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
             tokio::select! {
-                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(passes), May::All, turns) => {}
+                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(passes), ProxyAccess::All, slots) => {}
                 _ = signals.next() => {}
             }
             Ok(())

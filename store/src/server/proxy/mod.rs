@@ -19,11 +19,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use self::passing::{May, ProxyTarget, Targets};
+use self::passing::{ProxyAccess, ProxyTarget, Targets};
 use super::clients::admission::connections_of_this_process;
 use super::clients::stream::{send_and_close, tune_client};
 use super::limits::HANDSHAKE_TIMEOUT;
-use super::news::news;
+use super::log_site::should_log;
 use super::peers::{self, Dialler};
 use super::socket::{Listener, Socket};
 use super::tls::{self, Guard, Guarded, RevocationList, ServerTls};
@@ -49,7 +49,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// The peer URLs of the members, as etcd keeps them.
 #[derive(Serialize, Deserialize)]
-struct Known {
+struct SavedMembers {
     #[serde(rename = "PeerURLs")]
     peer_urls: Vec<String>,
 }
@@ -60,7 +60,7 @@ fn place(config: &Config) -> PathBuf {
 
 /// The saved peer URLs; `None` at the first start.
 fn kept(config: &Config) -> Option<Vec<Url>> {
-    let known: Known = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
+    let known: SavedMembers = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
     Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
@@ -76,7 +76,7 @@ fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
 fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
     let dir = path.parent().context("a directory")?;
     dirs::make_dirs(dir, "data-dir")?;
-    let known = Known { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
+    let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(&known)?).and_then(|()| fs::rename(&new, path))?;
     Ok(())
@@ -88,7 +88,7 @@ fn warn_of_sockets(member: &Member) {
     if urls.is_empty() || !urls.iter().all(|url| socket_path(url).is_some()) {
         return;
     }
-    if let Some(Admitted { held_back }) = news(&member.name) {
+    if let Some(Admitted { held_back }) = should_log(&member.name) {
         tracing::warn!(
             member = member.name,
             urls = urls.join(","),
@@ -122,14 +122,14 @@ pub(in crate::server) async fn run(config: &Config) -> anyhow::Result<()> {
         );
     }
     let targets = Arc::new(Targets::new(onward, proxy.dial_timeout, proxy.failure_wait));
-    let turns = Arc::new(Semaphore::new(connections_of_this_process() / 2));
-    let may = if proxy.is_readonly { May::Read } else { May::All };
+    let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+    let access = if proxy.is_readonly { ProxyAccess::Read } else { ProxyAccess::All };
     for (listener, urls) in listeners {
         // The configuration lets no URLs of a proxy share a listener.
         let url = &urls[0];
         tracing::info!(%url, readonly = proxy.is_readonly, "passing clients on to the members");
         let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
-        tokio::spawn(accept(listener, tls, Arc::clone(&targets), may, Arc::clone(&turns)));
+        tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots)));
     }
     let dialler = Dialler::new(client_tls);
     let named = || config.initial_cluster.values().flatten().cloned().collect();
@@ -177,16 +177,16 @@ pub(in crate::server) async fn accept(
     listener: Listener,
     tls: Option<ServerTls>,
     targets: Arc<Targets>,
-    may: May,
-    turns: Arc<Semaphore>,
+    access: ProxyAccess,
+    slots: Arc<Semaphore>,
 ) {
     loop {
         // At the limit, further clients wait in the listener's backlog.
-        let Ok(turn) = Arc::clone(&turns).acquire_owned().await else { return };
+        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         let socket = match listener.accept().await {
             Ok((socket, _)) => socket,
             Err(error) => {
-                if let Some(Admitted { held_back }) = news(&error.to_string()) {
+                if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
                     tracing::warn!(%error, held_back, "cannot accept clients");
                 }
                 sleep(RETRY).await;
@@ -195,16 +195,16 @@ pub(in crate::server) async fn accept(
         };
         let (tls, targets) = (tls.clone(), Arc::clone(&targets));
         tokio::spawn(async move {
-            serve(socket, tls, &targets, may).await;
-            drop(turn);
+            serve(socket, tls, &targets, access).await;
+            drop(slot);
         });
     }
 }
 
-async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, may: May) {
+async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, access: ProxyAccess) {
     tune_client(&socket);
     let Some(side) = tls else {
-        if !targets.pass(&mut socket, may).await {
+        if !targets.pass(&mut socket, access).await {
             send_and_close(&mut socket, NOBODY).await;
         }
         return;
@@ -217,13 +217,13 @@ async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, ma
             let mut stream = Guarded::new(stream, guard);
             if is_node {
                 send_and_close(&mut stream, NO_NODES).await;
-            } else if !targets.pass(&mut stream, may).await {
+            } else if !targets.pass(&mut stream, access).await {
                 send_and_close(&mut stream, NOBODY).await;
             }
         }
         Ok(Err(error)) => {
             let why = tls::describe_client(&error);
-            if let Some(Admitted { held_back }) = news(&why) {
+            if let Some(Admitted { held_back }) = should_log(&why) {
                 tracing::info!(why, held_back, "TLS handshake with a client failed");
             }
         }

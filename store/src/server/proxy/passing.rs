@@ -136,7 +136,7 @@ impl Targets {
     pub(in crate::server) async fn pass<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         client: &mut S,
-        may: May,
+        access: ProxyAccess,
     ) -> bool {
         let mut first = Vec::with_capacity(FIRST_BYTES);
         if !matches!(timeout(IDLE_TIMEOUT, client.read_buf(&mut first)).await, Ok(Ok(1..))) {
@@ -144,12 +144,12 @@ impl Targets {
         }
         let Some(mut server) = self.connect(first.starts_with(PREFACE)).await else { return false };
         // How it ends is between the two.
-        let _ = match may {
-            May::All => match server.write_all(&first).await {
+        let _ = match access {
+            ProxyAccess::All => match server.write_all(&first).await {
                 Ok(()) => copy_bidirectional(client, &mut server).await.map(drop),
                 Err(error) => Err(error),
             },
-            May::Read => reading(client, &mut server, first).await,
+            ProxyAccess::Read => reading(client, &mut server, first).await,
         };
         true
     }
@@ -157,7 +157,7 @@ impl Targets {
 
 /// What clients may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum May {
+pub(in crate::server) enum ProxyAccess {
     /// What the server lets them do.
     All,
     /// Only read, and only by HTTP/1.

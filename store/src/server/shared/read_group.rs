@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::replica::Asker;
+use crate::replica::ReadWaiter;
 
 /// Becomes `true` when the applied state can be read. It is closed if the member stops.
 pub type ReadTicket = watch::Receiver<bool>;
@@ -40,7 +40,7 @@ impl ReadGroup {
     }
 }
 
-impl Asker for Arc<ReadGroup> {
+impl ReadWaiter for Arc<ReadGroup> {
     fn is_gone(&self) -> bool {
         // The raft thread drops such a group, so nobody may join it afterwards.
         let mut is_open = self.is_open.lock();

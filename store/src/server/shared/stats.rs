@@ -78,7 +78,7 @@ impl StoreStats {
         }
     }
 
-    pub fn count_look(&self, is_recursive: bool, success: bool) {
+    pub fn count_get(&self, is_recursive: bool, success: bool) {
         self.count(OperationKind::Gets, success);
         if is_recursive {
             self.recursive[usize::from(!success)].fetch_add(1, Ordering::Relaxed);
@@ -368,7 +368,7 @@ mod tests {
     fn counts_show_by_name() {
         let stats = StoreStats::default();
         stats.count(OperationKind::Sets, true);
-        stats.count_look(true, false);
+        stats.count_get(true, false);
         assert!(
             stats.body(2).starts_with("{\"getsSuccess\":0,\"getsFail\":1,\"setsSuccess\":1,\"setsFail\":0,")
         );

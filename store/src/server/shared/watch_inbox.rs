@@ -278,8 +278,8 @@ struct NoticeQueue {
 impl NoticeQueue {
     /// What a notice takes here. The events of the one before are shared.
     fn weight(&self, notice: &Notice) -> usize {
-        let NoticeContent::Events { events, form } = &notice.news else { return CHANGE_BYTES };
-        let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.news {
+        let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
+        let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.content {
             NoticeContent::Events { events: others, .. } => {
                 others.first().zip(events.first()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
             }
@@ -291,14 +291,14 @@ impl NoticeQueue {
 }
 
 fn events(notice: &Notice) -> usize {
-    if let NoticeContent::Events { events, .. } = &notice.news { events.len() } else { 0 }
+    if let NoticeContent::Events { events, .. } = &notice.content { events.len() } else { 0 }
 }
 
 impl NoticeSink for Arc<StreamOutbox> {
     fn send(&self, notice: Notice) -> bool {
         let mut queue = self.queue.lock();
         let bytes = queue.weight(&notice);
-        let is_event = matches!(notice.news, NoticeContent::Events { .. });
+        let is_event = matches!(notice.content, NoticeContent::Events { .. });
         let is_too_much = queue.bytes + bytes > STREAM_NOTICE_BYTES
             || self.totals.bytes.load(Ordering::Relaxed) + bytes > host_memory::within(MAX_NOTICE_BYTES);
         if is_event && is_too_much && !queue.notices.is_empty() {

@@ -13,8 +13,8 @@ use crate::config::{Config, Discovery, Url};
 use crate::flags::url::{self, HostPort};
 use crate::log_throttle::Admitted;
 use crate::server::dns;
+use crate::server::log_site::should_log;
 use crate::server::names::addresses;
-use crate::server::news::news;
 
 /// Time between two looks at the directory.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
@@ -156,7 +156,7 @@ fn first(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
 }
 
 pub(super) async fn wait(url: &str, error: &ClientError) {
-    if let Some(Admitted { held_back }) = news(&error.to_string()) {
+    if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
         tracing::warn!(url, %error, held_back, "the directory of members does not answer; trying again");
     }
     tokio::time::sleep(PATIENCE).await;

@@ -36,6 +36,8 @@ use crate::replica::backlog::MAX_UNAPPLIED;
 use crate::replica::duties::EXPIRE_MOST;
 use crate::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
 use crate::server::allocator;
+use crate::server::background::mirror;
+use crate::server::background::retention;
 use crate::server::bind::{bind, bind_shared};
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::{ApiContext, CLUSTER_VERSION, V3Limits};
@@ -45,8 +47,8 @@ use crate::server::clients::listen::{self, ClientPort};
 use crate::server::data_dir::mark::Marker;
 use crate::server::data_dir::{self, OpenedDataDir, replay};
 use crate::server::handle::{MemberHandle, request_timeout};
+use crate::server::log_site::should_log;
 use crate::server::names;
-use crate::server::news::news;
 use crate::server::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
 use crate::server::proxy;
 use crate::server::shared::SharedState;
@@ -56,13 +58,11 @@ use crate::server::socket::Listener;
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
 use crate::server::threads::driver::Driver;
 use crate::server::threads::image::keyspace::KeyspaceWriter;
-use crate::server::threads::image::{Imager, JOB_QUEUE};
+use crate::server::threads::image::{ImageWriter, JOB_QUEUE};
+use crate::server::threads::raft_pair::RaftPair;
 use crate::server::threads::space::{self, Space};
-use crate::server::threads::turns::Turns;
 use crate::server::threads::watching;
 use crate::server::tls::{self, ClientTls, RevocationList, ServerTls};
-use crate::server::upkeep::mirror;
-use crate::server::upkeep::retention;
 use crate::state::MemberIdentity;
 use crate::state::sled::SledState;
 use crate::wire::command::Command;
@@ -255,7 +255,7 @@ fn start_helpers(config: &Config, handle: &MemberHandle) {
 
 async fn end_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>) {
     let joined = async {
-        peers::insist(inputs, Input::Stop).await;
+        peers::send_reliably(inputs, Input::Stop).await;
         tokio::task::spawn_blocking(move || threads.into_iter().for_each(|thread| drop(thread.join()))).await
     };
     if tokio::time::timeout(STOP_TIMEOUT, joined).await.is_err() {
@@ -415,17 +415,17 @@ fn start_threads(
         applying: Applying::new(config.snapshot_count, applied.index).since(driver.log_since_checkpoint()),
         times: shared.metrics.apply_times(),
     };
-    let turns = Arc::new(Turns::new(driver, inputs.clone()).context("cannot make a timer")?);
+    let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot make a timer")?);
     let watcher = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
-    let imager = Imager::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
+    let imager = ImageWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
         .with_keyspace(disk.keyspace);
     let (failed, failures) = mpsc::unbounded_channel();
     let threads = vec![
         spawn("raft", &failed, {
-            let turns = Arc::clone(&turns);
-            move || turns.take().map_err(Into::into)
+            let pair = Arc::clone(&pair);
+            move || pair.run_thread().map_err(Into::into)
         })?,
-        spawn("log", &failed, move || turns.take().map_err(Into::into))?,
+        spawn("log", &failed, move || pair.run_thread().map_err(Into::into))?,
         spawn("apply", &failed, move || {
             let shared = Arc::clone(&applier.shared);
             let ended = applier.run();
@@ -573,7 +573,7 @@ async fn publish(config: &Config, handle: &MemberHandle) {
             answer = handle.propose(command, None) => match answer {
                 Ok(_) => return,
                 Err(error) => {
-                    if let Some(Admitted { held_back }) = news(&error.cause) {
+                    if let Some(Admitted { held_back }) = should_log(&error.cause) {
                         tracing::warn!(
                             why = error.cause,
                             held_back,

@@ -46,7 +46,7 @@ pub struct Driver<L: LogStore> {
     /// The next round is due even without input.
     is_due: bool,
     /// The memory permits of the peers' messages in this round.
-    taken: Vec<OwnedSemaphorePermit>,
+    permits: Vec<OwnedSemaphorePermit>,
     /// The snapshots received in this round. Raft decides whether to install one.
     arrived: Vec<ReceivedState>,
     /// To the apply thread.
@@ -73,7 +73,7 @@ impl DriverSurroundings<'_> {
 }
 
 /// The apply thread has ended.
-struct Gone;
+struct ApplyThreadGone;
 
 fn time() -> Now {
     Now { monotonic: now(), wall_ns: now_ns(), steady_ns: steady_ns() }
@@ -150,7 +150,7 @@ impl<L: LogStore> Driver<L> {
             members,
             stopping: false,
             is_due: false,
-            taken: Vec::new(),
+            permits: Vec::new(),
             arrived: Vec::new(),
             tasks,
         }
@@ -198,7 +198,7 @@ impl<L: LogStore> Driver<L> {
         match self.inputs.recv_timeout(wait) {
             Ok(input) => {
                 // Entries applied since the last round make room in the backlog for these inputs.
-                self.show_applied();
+                self.update_applied();
                 self.take(input);
                 for _ in 1..MAX_BATCH {
                     let Ok(input) = self.inputs.try_recv() else { break };
@@ -223,7 +223,7 @@ impl<L: LogStore> Driver<L> {
         let wanted =
             self.arrived.drain(..).filter(|state| self.replica.is_to_install(state.machine.applied.index));
         self.shared.arrived.lock().extend(wanted);
-        self.taken.clear();
+        self.permits.clear();
         self.shared.metrics.late_heartbeats.inc_by(result.is_late.into());
         for number in result.refused {
             self.answer(number, Err(TooManyWait));
@@ -232,12 +232,12 @@ impl<L: LogStore> Driver<L> {
             self.answer(number, Ok(CommandAnswer::V3(Ok(V3Answer::Renewed(ttl_s)))));
         }
         if let Some(new) = result.leadership {
-            self.show_leadership(new, time.monotonic);
+            self.publish_leadership(new, time.monotonic);
         }
-        let Ok(()) = self.hand_on() else { return Ok(false) };
-        self.look_at_applied();
+        let Ok(()) = self.send_tasks() else { return Ok(false) };
+        self.follow_apply_thread();
         // The apply thread may have made room before it could see that this thread waits for it.
-        let Ok(()) = self.hand_on() else { return Ok(false) };
+        let Ok(()) = self.send_tasks() else { return Ok(false) };
         Ok(!self.stopping)
     }
 
@@ -254,7 +254,7 @@ impl<L: LogStore> Driver<L> {
             Input::Propose(proposal) => self.replica.propose(proposal),
             Input::Read(group) => self.replica.read(group),
             Input::Peer(delivery) => {
-                self.taken.extend(delivery.room);
+                self.permits.extend(delivery.room);
                 self.replica.step(delivery.message, time());
             }
             Input::Snapshot(arrived) => {
@@ -267,11 +267,11 @@ impl<L: LogStore> Driver<L> {
                 self.replica.report_snapshot(to, sent);
             }
             Input::Durable(index) => {
-                self.show_applied();
+                self.update_applied();
                 self.replica.note_durable(index);
             }
             Input::Shrink(index) => {
-                self.show_applied();
+                self.update_applied();
                 self.replica.shrink(index);
             }
             Input::Wake => {}
@@ -288,7 +288,7 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    fn show_leadership(&self, new: Leadership, time: Instant) {
+    fn publish_leadership(&self, new: Leadership, time: Instant) {
         self.shared.leadership.send_modify(|(old, since)| {
             if old.leader != new.leader {
                 *since = time;
@@ -304,7 +304,7 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    fn look_at_applied(&mut self) {
+    fn follow_apply_thread(&mut self) {
         if let Some(snapshot) = self.shared.snapshot.lock().take() {
             let position = snapshot.applied();
             self.peers.keep_snapshot(snapshot);
@@ -314,12 +314,12 @@ impl<L: LogStore> Driver<L> {
         self.peers.forget_snapshot_except(self.replica.snapshot_index());
         // Set before the index is read, so that the apply thread sees the flag if it publishes a later index.
         self.shared.reads_wait.store(self.replica.waits_for_apply(), Ordering::SeqCst);
-        self.show_applied();
+        self.update_applied();
     }
 
     /// Tells the replica the applied index, and serves the reads that have waited for it. The log can be compacted only up to that
     /// index.
-    fn show_applied(&mut self) {
+    fn update_applied(&mut self) {
         let applied = self.shared.applied.load(Ordering::SeqCst);
         for group in self.replica.note_applied(applied) {
             group.serve();
@@ -327,7 +327,7 @@ impl<L: LogStore> Driver<L> {
     }
 
     /// Sends tasks to the apply thread until its queue is full.
-    fn hand_on(&mut self) -> Result<(), Gone> {
+    fn send_tasks(&mut self) -> Result<(), ApplyThreadGone> {
         let waiting = self.replica.tasks();
         while let Some(task) = waiting.pop_front() {
             match self.tasks.try_send(task) {
@@ -335,7 +335,7 @@ impl<L: LogStore> Driver<L> {
                     waiting.push_front(task);
                     break;
                 }
-                Err(TrySendError::Disconnected(_)) => return Err(Gone),
+                Err(TrySendError::Disconnected(_)) => return Err(ApplyThreadGone),
                 Ok(()) => {}
             }
         }

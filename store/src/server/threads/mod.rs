@@ -11,6 +11,6 @@
 pub mod apply;
 pub mod driver;
 pub mod image;
+pub(super) mod raft_pair;
 pub mod space;
-pub(super) mod turns;
 pub mod watching;

@@ -66,7 +66,7 @@ async fn told(stream: &WatchStream, last: i64) -> Vec<i64> {
     let mut told = Vec::new();
     while told.last() != Some(&last) {
         let notice = timeout(LIMIT, poll_fn(|cx| stream.poll_next(cx))).await.unwrap();
-        if let NoticeContent::Events { events, .. } = notice.news {
+        if let NoticeContent::Events { events, .. } = notice.content {
             told.extend(events.iter().map(|event| event.change.at.main));
         }
     }

@@ -34,7 +34,7 @@ pub(in crate::server) use self::open::{Guard, Guarded};
 pub use self::own::make_own;
 pub use self::revoked::RevocationList;
 pub(in crate::server) use self::stream::TlsStream;
-use self::trust::{Trust, Whom};
+use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles};
 use crate::config::{Tls, Url};
@@ -233,13 +233,13 @@ pub fn server_config(
     let demands = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
     let trust = match &tls.trusted_ca {
         Some(ca) if demands => {
-            let whom = match (mutual, tls.cert_auth) {
-                (false, _) => Whom::Clients,
-                (true, true) => Whom::Members,
+            let owner = match (mutual, tls.cert_auth) {
+                (false, _) => CertificateOwner::Clients,
+                (true, true) => CertificateOwner::Members,
                 // etcd does not look at members' certificates at all without the flag.
-                (true, false) => Whom::LaxMembers,
+                (true, false) => CertificateOwner::LaxMembers,
             };
-            Some(Arc::new(Trust::open(ca, tls, whom, revoked)?))
+            Some(Arc::new(Trust::open(ca, tls, owner, revoked)?))
         }
         Some(ca) => {
             pem::roots(ca)?;
@@ -268,7 +268,7 @@ pub fn server_config(
 /// # Errors
 /// [`FileError`] with the file at fault.
 pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<ClientTls>, FileError> {
-    let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, Whom::Members, revoked));
+    let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, CertificateOwner::Members, revoked));
     let trust = trust.transpose()?.map(Arc::new);
     let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
         Some(trust) => trust,

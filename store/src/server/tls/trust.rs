@@ -35,7 +35,7 @@ use crate::config::Tls;
 pub(super) struct Trust {
     verifiers: FromFiles<Verifiers>,
     revoked: Arc<RevocationList>,
-    whom: Whom,
+    owner: CertificateOwner,
     /// A certificate must be valid for one of these, if there are any.
     hosts: Vec<ServerName<'static>>,
     /// A certificate must have one of these common names, if there are any.
@@ -50,7 +50,7 @@ const OWN_CA: &str = "the other side shows a self-signed certificate that the CA
 
 /// Whose certificates are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Whom {
+pub(super) enum CertificateOwner {
     Clients,
     Members,
     /// Members, who may also show one that is good for servers only.
@@ -166,7 +166,7 @@ impl Trust {
     pub(super) fn open(
         ca: &Path,
         tls: &Tls,
-        whom: Whom,
+        owner: CertificateOwner,
         revoked: &Arc<RevocationList>,
     ) -> Result<Trust, FileError> {
         let (ca, crl, version) = (ca.to_owned(), tls.revoked.clone(), AtomicUsize::new(1));
@@ -176,7 +176,7 @@ impl Trust {
         // What is no name is valid for nobody.
         let name = |host: &String| server_name(host).or_else(|| server_name("no.name.invalid"));
         let hosts = tls.hosts.iter().filter_map(name).collect();
-        Ok(Trust { verifiers, revoked, whom, hosts, names: tls.names.clone(), warnings: Mutex::default() })
+        Ok(Trust { verifiers, revoked, owner, hosts, names: tls.names.clone(), warnings: Mutex::default() })
     }
 
     pub(super) fn revoked(&self) -> &Arc<RevocationList> {
@@ -194,7 +194,7 @@ impl Trust {
         if self.revoked.applies_to(&identity) {
             return Err(CertificateError::Revoked.into());
         }
-        if self.whom != Whom::Clients && identity.host.is_some_and(|host| host.is_node) {
+        if self.owner != CertificateOwner::Clients && identity.host.is_some_and(|host| host.is_node) {
             return Err(refused_because(
                 "its certificate is that of a node, which cannot act as a member".to_owned(),
             ));
@@ -246,7 +246,7 @@ impl ClientCertVerifier for Trust {
     ) -> Result<ClientCertVerified, Error> {
         self.admits(certificate)?;
         let trusted = self.verifiers.current();
-        if self.whom == Whom::Clients && version_1::is(certificate) {
+        if self.owner == CertificateOwner::Clients && version_1::is(certificate) {
             version_1::verify(certificate, &trusted.listed, &trusted.revoked, now)?;
             return Ok(self.accept_with(
                 "a client shows an X.509 certificate of version 1, which cannot say what it is for; reissue it with the \
@@ -259,7 +259,7 @@ impl ClientCertVerifier for Trust {
         if trusted.lists(certificate, now) {
             return Ok(self.accept_with(OWN_CA));
         }
-        let is_lax = self.whom == Whom::LaxMembers;
+        let is_lax = self.owner == CertificateOwner::LaxMembers;
         if is_marked_ca(certificate) {
             verify(if is_lax {
                 &[CertificateRole::Client, CertificateRole::Server]

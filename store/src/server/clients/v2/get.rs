@@ -27,7 +27,7 @@ type BodyOrSize = Result<(u64, Bytes), usize>;
 ///
 /// # Errors
 /// The tree's; 503 if a large one gets no permit or no memory within the request timeout.
-pub(in crate::server::clients) async fn look(
+pub(in crate::server::clients) async fn encode_node(
     api: &ApiContext,
     memory: &ClientMemory,
     get: &Get,
@@ -36,7 +36,7 @@ pub(in crate::server::clients) async fn look(
     let by = now() + handle.timeout();
     let mut share = Reservation::default();
     loop {
-        let (index, node) = handle.look(get)?;
+        let (index, node) = handle.read_node(get)?;
         let size = v2::get_size_within(&node, large_gets.within());
         let made = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
             make((index, &node), size, handle.shared().leader_now_ns(), memory, share)
@@ -68,7 +68,7 @@ async fn make_apart(
 ) -> Result<BodyOrSize, ApiError> {
     let making = spawn_blocking(move || {
         let _turn = turn;
-        let (index, node) = handle.look(&get)?;
+        let (index, node) = handle.read_node(&get)?;
         Ok(make((index, &node), v2::get_size(&node), handle.shared().leader_now_ns(), &memory, share))
     });
     // It ends without a result only if this member does.

@@ -40,12 +40,12 @@ async fn answers_of_every_size_are_those_of_the_tree() {
     let (api, _queue) = member();
     let memory = memory(64 << 20);
     for (path, bytes) in [("/1/small", 0), ("/1/middle", 200 << 10), ("/1/large", 2000 << 10)] {
-        let (index, body) = look(&api, &memory, &get(path)).await.unwrap();
-        let (_, node) = api.handle.look(&get(path)).unwrap();
+        let (index, body) = encode_node(&api, &memory, &get(path)).await.unwrap();
+        let (_, node) = api.handle.read_node(&get(path)).unwrap();
         assert!(index > 1 && body.len() > bytes, "{path}");
         assert_eq!(body, v2::get_body(&node, 0, 0), "{path}");
     }
-    assert_eq!(look(&api, &memory, &get("/1/none")).await.unwrap_err().status(), 404);
+    assert_eq!(encode_node(&api, &memory, &get("/1/none")).await.unwrap_err().status(), 404);
 }
 
 #[tokio::test]
@@ -54,10 +54,10 @@ async fn what_is_large_waits_for_those_of_its_size_and_nobody_else_does() {
     let memory = memory(64 << 20);
     let turn = api.admission.large_gets.take(usize::MAX).await.unwrap();
     let large = get("/1/large");
-    let mut waiting = pin!(look(&api, &memory, &large));
+    let mut waiting = pin!(encode_node(&api, &memory, &large));
     assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     for path in ["/1/middle", "/1/small"] {
-        assert!(look(&api, &memory, &get(path)).await.is_ok(), "{path}");
+        assert!(encode_node(&api, &memory, &get(path)).await.is_ok(), "{path}");
     }
     drop(turn);
     assert!(waiting.await.unwrap().1.len() > 2000 << 10);
@@ -67,7 +67,7 @@ async fn what_is_large_waits_for_those_of_its_size_and_nobody_else_does() {
 async fn a_small_answer_is_made_at_once() {
     let (api, _queue) = member();
     let (memory, small) = (memory(64 << 20), get("/1/small"));
-    let made = pin!(look(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
+    let made = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(made, Poll::Ready(Ok(_))));
 }
 
@@ -77,7 +77,7 @@ async fn what_waits_for_room_holds_no_turn() {
     let memory = memory(4 << 20);
     let held = memory.reserve(4 << 20).await;
     let large = get("/1/large");
-    let mut waiting = pin!(look(&api, &memory, &large));
+    let mut waiting = pin!(encode_node(&api, &memory, &large));
     // It reads the node, finds no memory, and gives the permit back.
     let turn = loop {
         tokio::select! {

@@ -92,13 +92,13 @@ async fn try_answer(
     };
     api.handle.shared().metrics.http.received(counted.insert(name(method, &request)));
     match request {
-        V2Request::Get(get) => look(api, from, &get).await,
+        V2Request::Get(get) => answer_get(api, from, &get).await,
         V2Request::QuorumGet(get) => {
             api.handle.linearize(None).await?;
             if reach == Reach::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
                 return Err(ApiError::no_credentials());
             }
-            look(api, from, &get).await
+            answer_get(api, from, &get).await
         }
         V2Request::Watch { path, recursive, since, stream } => {
             api.handle.shared().metrics.v2_watches.inc();
@@ -145,10 +145,14 @@ async fn try_answer(
     }
 }
 
-async fn look(api: &ApiContext, from: SocketAddr, get: &Get) -> Result<Response<ResponseBody>, ApiError> {
-    let looked = get::look(api, &api.admission.answers(from), get).await;
-    api.handle.shared().stats.count_look(get.recursive, looked.is_ok());
-    let (index, body) = looked?;
+async fn answer_get(
+    api: &ApiContext,
+    from: SocketAddr,
+    get: &Get,
+) -> Result<Response<ResponseBody>, ApiError> {
+    let result = get::encode_node(api, &api.admission.answers(from), get).await;
+    api.handle.shared().stats.count_get(get.recursive, result.is_ok());
+    let (index, body) = result?;
     let mut response = json_response(api, StatusCode::OK, index, ResponseBody::full(body));
     add_raft_headers(api, response.headers_mut());
     Ok(response)

@@ -66,9 +66,9 @@ fn done() -> Response<ResponseBody> {
     response
 }
 
-/// Looks at the users as this member has them.
-fn look<T>(api: &ApiContext, look: impl FnOnce(V2Users<'_>) -> T) -> T {
-    look(V2Users(&api.handle.shared().machine.read().tree))
+/// Reads the users as this member has them.
+fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
+    read(V2Users(&api.handle.shared().machine.read().tree))
 }
 
 /// Makes a change out of the users as they are now, and carries it out; again if somebody else has changed them meanwhile.
@@ -83,7 +83,7 @@ async fn change<T>(
             NotConfirmed::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, permit.who) },
             NotConfirmed::Failed(error) => failed(error.cause),
         })?;
-        let (ops, changed) = look(api, &make)?;
+        let (ops, changed) = read_users(api, &make)?;
         match carry_out(api, ops).await {
             Ok(()) => return Ok(changed),
             // It was created, changed or removed.
@@ -164,12 +164,12 @@ async fn user(
             let names = users.user_names().into_iter();
             names.filter_map(|name| Some(UserWithRoles::new(users, users.user(&name).ok()?))).collect()
         };
-        let users = Some(look(api, all)).filter(|users: &Vec<UserWithRoles>| !users.is_empty());
+        let users = Some(read_users(api, all)).filter(|users: &Vec<UserWithRoles>| !users.is_empty());
         return Ok(show(StatusCode::OK, &AllUsers { users }));
     }
     match *method {
         Method::GET => {
-            let found = look(api, |users| Ok(UserWithRoles::new(users, users.user(name)?)))?;
+            let found = read_users(api, |users| Ok(UserWithRoles::new(users, users.user(name)?)))?;
             Ok(show(StatusCode::OK, &found))
         }
         Method::PUT => {
@@ -207,10 +207,10 @@ async fn role(
         let all = |users: V2Users<'_>| {
             users.role_names().into_iter().filter_map(|name| users.role(&name).ok()).collect()
         };
-        return Ok(show(StatusCode::OK, &AllRoles { roles: look(api, all) }));
+        return Ok(show(StatusCode::OK, &AllRoles { roles: read_users(api, all) }));
     }
     match *method {
-        Method::GET => Ok(show(StatusCode::OK, &look(api, |users| users.role(name))?)),
+        Method::GET => Ok(show(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
         Method::PUT => {
             let asked: V2Role = read_json(api, from, body).await.map_err(invalid)?;
             if asked.role != name {

@@ -39,7 +39,7 @@ impl Drop for WatchGuard {
 
 /// What a watcher wants of the history. It is read as the client takes it, a little ahead: all of it would be the
 /// client's to keep here for as long as it likes, when the history has long gone on.
-struct Past {
+struct PastEvents {
     path: String,
     recursive: bool,
     /// The first index that has not been searched.
@@ -50,7 +50,7 @@ struct Past {
     ahead: VecDeque<Arc<QueuedEvent>>,
 }
 
-impl Past {
+impl PastEvents {
     /// Reads on, up to what a watcher may be behind by.
     ///
     /// # Errors
@@ -86,7 +86,7 @@ type MemoryWait = Pin<Box<dyn Future<Output = Reservation> + Send>>;
 pub(crate) struct V2Watch {
     /// The tree's index when it began.
     pub(crate) index: u64,
-    past: Past,
+    past: PastEvents,
     queue: Arc<EventQueue>,
     /// A large event waits for memory.
     waiting: Option<MemoryWait>,
@@ -123,7 +123,7 @@ impl V2Watch {
         let index = machine.tree.index();
         let since = if since == 0 { index + 1 } else { since };
         let ahead = VecDeque::new();
-        let mut past = Past { path: path.clone(), recursive, next: since, last: index, ahead };
+        let mut past = PastEvents { path: path.clone(), recursive, next: since, last: index, ahead };
         past.read(&machine.tree, &admission.unread)?;
         if !stream && !past.ahead.is_empty() {
             past.ahead.truncate(1);
@@ -253,12 +253,12 @@ mod tests {
         tree.apply(&op).unwrap().event.index()
     }
 
-    fn past(tree: &Tree, next: u64) -> Past {
+    fn past(tree: &Tree, next: u64) -> PastEvents {
         let path = "/1/a".to_owned();
-        Past { path, recursive: false, next, last: tree.index(), ahead: VecDeque::new() }
+        PastEvents { path, recursive: false, next, last: tree.index(), ahead: VecDeque::new() }
     }
 
-    fn all(past: &mut Past, tree: &Tree, unread: &UnreadEvents) -> Vec<u64> {
+    fn all(past: &mut PastEvents, tree: &Tree, unread: &UnreadEvents) -> Vec<u64> {
         let mut seen = Vec::new();
         while !past.is_done() {
             past.read(tree, unread).unwrap();

@@ -27,14 +27,14 @@ async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<Response
     Ok(caller.header_now())
 }
 
-/// Looks at the users as they are after all changes that were acknowledged.
-async fn look<T>(
+/// Reads the users as they are after all changes that were acknowledged.
+async fn read_users<T>(
     caller: &Caller,
-    look: impl FnOnce(&Users) -> Result<T, UserRefusal>,
+    read: impl FnOnce(&Users) -> Result<T, UserRefusal>,
 ) -> Result<(Option<ResponseHeader>, T), GrpcStatus> {
     caller.linearize().await?;
     let machine = caller.shared().machine.read();
-    let found = look(machine.keyspace.users())?;
+    let found = read(machine.keyspace.users())?;
     Ok((caller.header(machine.keyspace.revision()), found))
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn status(
     _request: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, GrpcStatus> {
     let (header, (enabled, revision)) =
-        look(caller, |users| Ok((users.is_enabled, users.etcd_revision().into()))).await?;
+        read_users(caller, |users| Ok((users.is_enabled, users.etcd_revision().into()))).await?;
     Ok(AuthStatusResponse { header, enabled, auth_revision: revision })
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn authenticate(
         let hash = users.users.get(&name).map(|user| user.password.clone());
         if users.is_enabled { Ok(hash.filter(|hash| !hash.is_empty())) } else { Err(UserRefusal::NotEnabled) }
     };
-    let (header, hash) = look(caller, find).await?;
+    let (header, hash) = read_users(caller, find).await?;
     if !caller.api.identities.fits(caller.from.ip(), &password, hash.as_deref()).await {
         caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
         return Err(UserRefusal::WrongPassword.into());
@@ -126,7 +126,7 @@ pub(super) async fn user_change_password(
     caller: &Caller,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, GrpcStatus> {
-    let (_, kept) = look(caller, |users| Ok(users.kept_of(&request.name, &request.password))).await?;
+    let (_, kept) = read_users(caller, |users| Ok(users.kept_of(&request.name, &request.password))).await?;
     let hashed_password =
         if let Some(kept) = kept { kept.to_owned() } else { hash(caller, request.password).await? };
     let request = AuthUserChangePasswordRequest { name: request.name, hashed_password, ..Default::default() };
@@ -146,7 +146,7 @@ pub(super) async fn user_get(
         }
         users.users.get(&request.name).map(|user| user.roles.clone()).ok_or(UserRefusal::NoUser)
     };
-    let (header, roles) = look(caller, find).await?;
+    let (header, roles) = read_users(caller, find).await?;
     Ok(AuthUserGetResponse { header, roles })
 }
 
@@ -156,7 +156,7 @@ pub(super) async fn user_list(
     _request: AuthUserListRequest,
 ) -> Result<AuthUserListResponse, GrpcStatus> {
     let find = |users: &Users| users.check_root(&caller.user).map(|()| users.users.keys().cloned().collect());
-    let (header, users) = look(caller, find).await?;
+    let (header, users) = read_users(caller, find).await?;
     Ok(AuthUserListResponse { header, users })
 }
 
@@ -204,7 +204,7 @@ pub(super) async fn role_get(
         let role = users.roles.get(&request.role).ok_or(UserRefusal::NoRole)?;
         Ok(if request.role == ROOT { vec![everything()] } else { role.permissions.clone() })
     };
-    let (header, perm) = look(caller, find).await?;
+    let (header, perm) = read_users(caller, find).await?;
     Ok(AuthRoleGetResponse { header, perm })
 }
 
@@ -221,7 +221,7 @@ pub(super) async fn role_list(
     _request: AuthRoleListRequest,
 ) -> Result<AuthRoleListResponse, GrpcStatus> {
     let find = |users: &Users| users.check_root(&caller.user).map(|()| users.roles.keys().cloned().collect());
-    let (header, roles) = look(caller, find).await?;
+    let (header, roles) = read_users(caller, find).await?;
     Ok(AuthRoleListResponse { header, roles })
 }
 

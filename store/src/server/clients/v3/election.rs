@@ -15,7 +15,7 @@ use futures_util::stream::unfold;
 use super::caller::Caller;
 use super::kv;
 use super::messages::{EncodedAnswers, encode};
-use super::recipe::{QueuedKey, failed, if_created_at, look, oldest, prefix};
+use super::recipe::{QueuedKey, failed, if_created_at, local_range, oldest, prefix};
 use super::requests::{CallRequests, decode};
 use crate::mvcc::watch::{NoticeContent, WatchEvent};
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
@@ -63,7 +63,7 @@ pub(super) async fn leader(caller: &Caller, request: LeaderRequest) -> Result<Le
 }
 
 fn find(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
-    let mut found = look(caller, &oldest(prefix))?;
+    let mut found = local_range(caller, &oldest(prefix))?;
     caller.complete(&mut found.header);
     Ok(LeaderResponse { header: found.header, kv: found.kvs.into_iter().next() })
 }
@@ -99,11 +99,11 @@ pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<Encoded
 struct ObservedElection {
     caller: Caller,
     prefix: Bytes,
-    followed: Option<Followed>,
+    followed: Option<WatchedKeys>,
 }
 
 /// The key of the leader, whose every change is told; or all keys below the name, while there is none.
-struct Followed {
+struct WatchedKeys {
     stream: WatchStream,
     has_leader: bool,
     /// What has come together and is not told yet.
@@ -156,18 +156,18 @@ impl ObservedElection {
             ..WatchCreateRequest::default()
         });
         self.followed =
-            Some(Followed { stream, has_leader: leader.is_some(), events: Vec::new().into_iter() });
+            Some(WatchedKeys { stream, has_leader: leader.is_some(), events: Vec::new().into_iter() });
     }
 }
 
-impl Followed {
+impl WatchedKeys {
     /// The next change; `None` if a compaction has removed it.
     async fn next(&mut self) -> Result<Option<Arc<WatchEvent>>, GrpcStatus> {
         loop {
             if let Some(event) = self.events.next() {
                 return Ok(Some(event));
             }
-            match poll_fn(|cx| self.stream.poll_next(cx)).await.news {
+            match poll_fn(|cx| self.stream.poll_next(cx)).await.content {
                 NoticeContent::Events { events, .. } => self.events = events.into_iter(),
                 NoticeContent::Refused(refused) => {
                     return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, refused.to_string()));

@@ -67,7 +67,9 @@ pub(super) async fn answer<M: Message + Clone + 'static>(
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
-    let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else { return Err(odd()) };
+    let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
+        return Err(unexpected_result());
+    };
     caller.complete(&mut answer.header);
     Ok(answer)
 }
@@ -78,7 +80,7 @@ pub(super) async fn delete_range(
 ) -> Result<DeleteRangeResponse, GrpcStatus> {
     check::delete_range(&request)?;
     let V3Answer::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
-        return Err(odd());
+        return Err(unexpected_result());
     };
     caller.complete(&mut answer.header);
     Ok(answer)
@@ -126,7 +128,9 @@ pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<Tx
     if check::puts(&request) {
         caller.check_quota().await?;
     }
-    let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else { return Err(odd()) };
+    let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
+        return Err(unexpected_result());
+    };
     caller.complete(&mut answer.header);
     Ok(answer)
 }
@@ -142,6 +146,6 @@ pub(super) async fn compact(
 }
 
 /// The internal error for a result that belongs to another kind of request.
-pub(super) fn odd() -> GrpcStatus {
+pub(super) fn unexpected_result() -> GrpcStatus {
     GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
 }

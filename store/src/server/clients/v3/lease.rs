@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::unfold;
 
 use super::caller::Caller;
-use super::kv::odd;
+use super::kv::unexpected_result;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, read};
 use crate::access::node::NodeRefusal;
@@ -39,7 +39,7 @@ pub(super) async fn grant(
     let id = if request.id == 0 { drawn() } else { request.id };
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
     let V3Answer::Granted(ttl) = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await? else {
-        return Err(odd());
+        return Err(unexpected_result());
     };
     Ok(LeaseGrantResponse { header: caller.header_now(), id, ttl, error: String::new() })
 }
@@ -81,7 +81,9 @@ async fn renew(
     let header = caller.header_now();
     // Writes have room beside them.
     let _turn = caller.api.admission.renewals.acquire().await;
-    let V3Answer::Renewed(ttl) = caller.propose(V3Op::RenewLease(id)).await? else { return Err(odd()) };
+    let V3Answer::Renewed(ttl) = caller.propose(V3Op::RenewLease(id)).await? else {
+        return Err(unexpected_result());
+    };
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
 

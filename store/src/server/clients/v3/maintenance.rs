@@ -87,7 +87,7 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
         }
         AlarmAction::Deactivate => {
             let ended = ended_by(found, member_id, kind);
-            for &Raised { member, kind, .. } in &ended {
+            for &RaisedAlarm { member, kind, .. } in &ended {
                 let command = Command::Alarm { member, kind, raise: false, text: String::new() };
                 caller.api.handle.propose(command, None).await?;
             }
@@ -97,7 +97,7 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Raised {
+struct RaisedAlarm {
     /// Whose it is in the state.
     member: u64,
     kind: AlarmKind,
@@ -105,7 +105,7 @@ struct Raised {
     shown: u64,
 }
 
-impl Raised {
+impl RaisedAlarm {
     fn message(&self) -> AlarmMember {
         let alarm = match self.kind {
             AlarmKind::NoSpace => AlarmType::Nospace,
@@ -123,13 +123,13 @@ impl Raised {
     }
 }
 
-fn told(alarms: &[Raised]) -> Vec<AlarmMember> {
-    alarms.iter().map(Raised::message).collect()
+fn told(alarms: &[RaisedAlarm]) -> Vec<AlarmMember> {
+    alarms.iter().map(RaisedAlarm::message).collect()
 }
 
-fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<Raised> {
+fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     let found = alarms.iter().filter(|(_, kind, _)| wanted.is_none_or(|wanted| wanted == *kind));
-    let raised = |(member, kind, text): (u64, AlarmKind, &str)| Raised {
+    let raised = |(member, kind, text): (u64, AlarmKind, &str)| RaisedAlarm {
         member,
         kind,
         shown: if text == OF_NO_MEMBER { 0 } else { member },
@@ -139,7 +139,7 @@ fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<Raised> {
 
 /// Those that a client means by this member and kind. Member 0 stands for the alarm that is nobody's, and where there is none, or
 /// for no kind, for all members.
-fn ended_by(found: Vec<Raised>, member: u64, kind: Option<AlarmKind>) -> Vec<Raised> {
+fn ended_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     let is_one = kind.is_some() && found.iter().any(|alarm| alarm.shown == member);
     found.into_iter().filter(|alarm| alarm.shown == member || member == 0 && !is_one).collect()
 }
@@ -224,10 +224,10 @@ mod tests {
 
     #[test]
     fn an_alarm_of_no_member_is_ended_alone() {
-        let raised = |member, kind, shown| Raised { member, kind, shown };
+        let raised = |member, kind, shown| RaisedAlarm { member, kind, shown };
         let (own, free) = (raised(7, AlarmKind::NoSpace, 7), raised(8, AlarmKind::NoSpace, 0));
         let other = raised(7, AlarmKind::Corrupt, 7);
-        let ended = |found: &[Raised], member, kind| ended_by(found.to_vec(), member, kind);
+        let ended = |found: &[RaisedAlarm], member, kind| ended_by(found.to_vec(), member, kind);
         let full = Some(AlarmKind::NoSpace);
         assert_eq!(ended(&[own, free], 0, full), [free]);
         assert_eq!(ended(&[own, free], 7, full), [own]);

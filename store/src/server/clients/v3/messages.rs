@@ -33,16 +33,16 @@ pub(super) fn encode(message: &impl prost::Message) -> Bytes {
 
 /// A message, as gRPC would send it, as JSON.
 pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, GrpcStatus> {
-    let odd =
+    let internal =
         |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Internal, format!("etcdserver: {error}"));
     let message =
-        DynamicMessage::decode(kind.clone(), sent.slice(PREFIX_BYTES..)).map_err(|error| odd(&error))?;
+        DynamicMessage::decode(kind.clone(), sent.slice(PREFIX_BYTES..)).map_err(|error| internal(&error))?;
     let mut text = Vec::new();
     let options = SerializeOptions::new().use_proto_field_name(true);
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-        .map_err(|error| odd(&error))?;
-    String::from_utf8(text).map_err(|error| odd(&error))
+        .map_err(|error| internal(&error))?;
+    String::from_utf8(text).map_err(|error| internal(&error))
 }
 
 /// The answers of a stream, each as [`encode`] makes it. After an error there are no more.

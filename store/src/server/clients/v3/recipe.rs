@@ -77,7 +77,7 @@ impl QueuedKey {
     pub(super) async fn wait(&self) -> Result<(), GrpcStatus> {
         loop {
             let (revision, before) = {
-                let found = self.look(&RangeRequest {
+                let found = self.local_range(&RangeRequest {
                     max_create_revision: self.created - 1,
                     sort_order: SortOrder::Descend as i32,
                     ..oldest(&self.prefix)
@@ -93,14 +93,14 @@ impl QueuedKey {
             };
             let stream = WatchStream::open(&self.caller.shared().watches);
             stream.create(watch);
-            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.news, NoticeContent::Created) {}
+            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NoticeContent::Created) {}
         }
     }
 
     /// Whether the key is still there: its lease may have ended.
     pub(super) fn is_there(&self) -> Result<bool, GrpcStatus> {
         let get = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
-        Ok(self.look(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
+        Ok(self.local_range(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
     }
 
     /// Leaves the key where it is.
@@ -108,8 +108,8 @@ impl QueuedKey {
         self.is_kept = true;
     }
 
-    fn look(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
-        look(&self.caller, request)
+    fn local_range(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+        local_range(&self.caller, request)
     }
 }
 
@@ -131,7 +131,7 @@ impl Drop for QueuedKey {
 }
 
 /// Reads this member's keys, which are at least as new as its last answer.
-pub(super) fn look(caller: &Caller, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
     let selection = {
         let machine = caller.shared().machine.read();
         machine.keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;

@@ -50,7 +50,7 @@ pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<
     let path = rpc.path;
     let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?)?;
     if !path.starts_with("/etcdserverpb.KV/") {
-        return Box::pin(rare(caller, path, request)).await;
+        return Box::pin(other_unary(caller, path, request)).await;
     }
     caller.check_capable()?;
     match path {
@@ -73,7 +73,7 @@ pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<
 }
 
 /// All calls except those of `KV`. They have their own function, so that the futures of `KV` calls stay small.
-async fn rare(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, GrpcStatus> {
+async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, GrpcStatus> {
     macro_rules! serve {
         ($serve:path) => {{
             let answer = $serve(caller, decode(request)?).await?;

@@ -124,10 +124,10 @@ impl Watching {
     }
 
     fn answer(&self, notice: Notice) -> (WatchResponse, bool) {
-        let Notice { id: watch_id, revision, news } = notice;
+        let Notice { id: watch_id, revision, content } = notice;
         let mut answer =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
-        match news {
+        match content {
             NoticeContent::Created => answer.created = true,
             NoticeContent::Refused(refused) => {
                 (answer.created, answer.canceled) = (true, true);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::pause::Pause;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::{ArchiveBatch, DiskArchive, Error};
 use crate::machine::Machine;
 use crate::mvcc::records::RecentRecords;
@@ -19,7 +19,7 @@ const PRUNED_KEYS: usize = 1000;
 
 /// The v3 keyspace on disk, and what it lacks.
 pub struct KeyspaceWriter {
-    home: Home,
+    home: KeyspaceDirs,
     archive: Arc<DiskArchive>,
     /// Leases that have changed and are not written yet.
     leases: LeaseChanges,
@@ -33,7 +33,7 @@ pub struct KeyspaceWriter {
 
 impl KeyspaceWriter {
     /// For a member that keeps its keyspace in `archive`.
-    pub fn new(home: Home, archive: Arc<DiskArchive>) -> KeyspaceWriter {
+    pub fn new(home: KeyspaceDirs, archive: Arc<DiskArchive>) -> KeyspaceWriter {
         let (leases, pause) = (LeaseChanges::new(), Pause::default());
         KeyspaceWriter { home, archive, leases, durable: 0, is_marked: false, pause }
     }

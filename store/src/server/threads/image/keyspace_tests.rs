@@ -13,7 +13,7 @@ use raft::eraftpb::Entry;
 
 use super::tests::log_installs;
 use super::*;
-use crate::archive::files::Home;
+use crate::archive::files::KeyspaceDirs;
 use crate::archive::fill::ArchiveFiller;
 use crate::config::{Config, Invocation};
 use crate::log::LogStore as _;
@@ -38,10 +38,10 @@ fn config(dir: &Path) -> Config {
 /// A member that does one thing after the other.
 struct TestMember {
     shared: Arc<SharedState>,
-    imager: Imager<SledState>,
+    imager: ImageWriter<SledState>,
     log: EngineLog,
     told: Receiver<Input>,
-    home: Home,
+    home: KeyspaceDirs,
     _lock: nix::fcntl::Flock<std::fs::File>,
 }
 
@@ -58,7 +58,7 @@ impl TestMember {
         let shared = Arc::new(SharedState::new(identity, "a".to_owned(), machine));
         *shared.archive.lock() = Some(Arc::clone(&archive));
         let ((_, jobs), (inputs, told)) = (sync_channel(1), sync_channel(64));
-        let imager = Imager::new(state, identity, Arc::clone(&shared), jobs, inputs)
+        let imager = ImageWriter::new(state, identity, Arc::clone(&shared), jobs, inputs)
             .with_keyspace(KeyspaceWriter::new(home.clone(), archive));
         let member = TestMember { shared, imager, log, told, home, _lock: lock };
         let last = member.log.last_index();

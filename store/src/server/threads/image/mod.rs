@@ -30,7 +30,7 @@ use crate::archive;
 use crate::log::progress::AppendProgress;
 use crate::log_throttle::Admitted;
 use crate::server::clock::now;
-use crate::server::news::news;
+use crate::server::log_site::should_log;
 use crate::server::shared::SharedState;
 use crate::server::shared::inputs::{Input, ReceivedState};
 use crate::state::{Delta, MemberIdentity, StateError, StateStore};
@@ -77,7 +77,7 @@ impl ImageError {
 }
 
 /// Everything the image thread owns.
-pub struct Imager<S> {
+pub struct ImageWriter<S> {
     state: S,
     identity: MemberIdentity,
     shared: Arc<SharedState>,
@@ -125,7 +125,7 @@ impl Drop for ReleaseLog {
     }
 }
 
-impl<S: StateStore> Imager<S> {
+impl<S: StateStore> ImageWriter<S> {
     /// Creates the thread's state. The image on disk must equal the state in `shared`.
     pub fn new(
         state: S,
@@ -133,12 +133,12 @@ impl<S: StateStore> Imager<S> {
         shared: Arc<SharedState>,
         jobs: Receiver<Job>,
         inputs: SyncSender<Input>,
-    ) -> Imager<S> {
+    ) -> ImageWriter<S> {
         let (written, applied) = {
             let machine = shared.machine.read();
             (machine.tree.index(), machine.applied.index)
         };
-        Imager {
+        ImageWriter {
             state,
             identity,
             shared,
@@ -160,8 +160,8 @@ impl<S: StateStore> Imager<S> {
 
     /// Writes the v3 keyspace too.
     #[must_use]
-    pub fn with_keyspace(self, keyspace: KeyspaceWriter) -> Imager<S> {
-        Imager { keyspace: Some(keyspace), ..self }
+    pub fn with_keyspace(self, keyspace: KeyspaceWriter) -> ImageWriter<S> {
+        ImageWriter { keyspace: Some(keyspace), ..self }
     }
 
     /// Runs until the apply thread has ended, and then writes the remaining changes.
@@ -475,7 +475,7 @@ impl<S: StateStore> Imager<S> {
     }
 
     fn report(&self, error: &ImageError, pause: Duration) {
-        if let Some(Admitted { held_back }) = news(&error.to_string()) {
+        if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
             tracing::error!(
                 %error,
                 held_back,

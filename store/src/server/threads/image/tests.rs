@@ -128,7 +128,7 @@ impl StateStore for Faulty {
 
 /// An image thread that is driven by hand.
 struct TestImager {
-    imager: Imager<Faulty>,
+    imager: ImageWriter<Faulty>,
     shared: Arc<SharedState>,
     wrong: Arc<Wrong>,
     told: Receiver<Input>,
@@ -145,7 +145,7 @@ impl TestImager {
         let (_, jobs) = sync_channel(1);
         let (inputs, told) = sync_channel(64);
         let state = Faulty(double, Arc::clone(&wrong), false);
-        let imager = Imager::new(state, IDENTITY, Arc::clone(&shared), jobs, inputs);
+        let imager = ImageWriter::new(state, IDENTITY, Arc::clone(&shared), jobs, inputs);
         TestImager { imager, shared, wrong, told }
     }
 
@@ -328,7 +328,7 @@ fn a_snapshot_waits_for_room() {
     let new = machine(500);
     let (state, log) = (new.snapshot(), log_installs(&shared, new.applied.index));
     let (jobs, queue) = sync_channel(JOB_QUEUE);
-    let imager = Imager { jobs: queue, ..imager };
+    let imager = ImageWriter { jobs: queue, ..imager };
     let thread = std::thread::spawn(move || imager.run());
     let (done, replaced) = sync_channel(1);
     jobs.send(Job::Install(Box::new(ReceivedState { machine: new, archive: None }), done)).unwrap();
@@ -366,7 +366,7 @@ fn a_crash_while_a_snapshot_is_taken_over_leaves_the_old_state_or_the_new() {
     let (jobs, queue) = sync_channel(JOB_QUEUE);
     let (inputs, inputs_queue) = sync_channel(8);
     let state = Watched(double, Arc::clone(&seen));
-    let imager = Imager::new(state, identity, Arc::clone(&shared), queue, inputs);
+    let imager = ImageWriter::new(state, identity, Arc::clone(&shared), queue, inputs);
     let thread = std::thread::spawn(move || imager.run());
     let (done, replaced) = sync_channel(1);
     jobs.send(Job::Checkpoint).unwrap();

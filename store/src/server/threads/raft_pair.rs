@@ -1,5 +1,5 @@
 //! The two threads that run raft and write the log. While the disk is fast, one of them does both in turn, so that a write needs no
-//! thread switch. When a write takes longer than [`PATIENCE`], the other thread takes over raft.
+//! thread switch. When a write takes longer than [`SLOW_WRITE`], the other thread takes over raft.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -16,29 +16,29 @@ use crate::node::CoreError;
 use crate::server::shared::inputs::Input;
 
 /// How long raft waits for the disk: longer than good disks take.
-const PATIENCE: Duration = Duration::from_millis(1);
+const SLOW_WRITE: Duration = Duration::from_millis(1);
 
 /// Stops the other thread when one ends, also by a panic.
-struct StopBoth<'a>(&'a Turns);
+struct StopBoth<'a>(&'a RaftPair);
 
 impl Drop for StopBoth<'_> {
     fn drop(&mut self) {
         self.0.is_over.store(true, Ordering::SeqCst);
-        self.0.ring_in(Duration::from_nanos(1));
+        self.0.wake_other_in(Duration::from_nanos(1));
     }
 }
 
-/// What the two threads share. Each runs [`Turns::take`].
-pub(in crate::server) struct Turns {
+/// What the two threads share. Each runs [`RaftPair::run_thread`].
+pub(in crate::server) struct RaftPair {
     /// The driver, while neither thread runs it.
     driver: Mutex<Option<Box<Driver<QueuedLog>>>>,
     /// Wakes the idle thread.
-    alarm: TimerFd,
+    timer: TimerFd,
     is_over: AtomicBool,
     inputs: SyncSender<Input>,
 }
 
-impl Turns {
+impl RaftPair {
     /// Creates the shared state. The first thread to run takes the driver.
     ///
     /// # Errors
@@ -46,25 +46,25 @@ impl Turns {
     pub(in crate::server) fn new(
         driver: Driver<QueuedLog>,
         inputs: SyncSender<Input>,
-    ) -> Result<Turns, Errno> {
-        let alarm = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
+    ) -> Result<RaftPair, Errno> {
+        let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
         let driver = Mutex::new(Some(Box::new(driver)));
-        let turns = Turns { driver, alarm, is_over: AtomicBool::new(false), inputs };
-        turns.ring_in(Duration::from_nanos(1));
-        Ok(turns)
+        let pair = RaftPair { driver, timer, is_over: AtomicBool::new(false), inputs };
+        pair.wake_other_in(Duration::from_nanos(1));
+        Ok(pair)
     }
 
     /// The body of both threads. Returns when this member stops.
     ///
     /// # Errors
     /// [`CoreError`]; the member must end.
-    pub(in crate::server) fn take(&self) -> Result<(), CoreError> {
+    pub(in crate::server) fn run_thread(&self) -> Result<(), CoreError> {
         let _end = StopBoth(self);
         while !self.is_over.load(Ordering::SeqCst) {
             let driver = self.driver.lock().take();
             match driver {
                 Some(driver) => self.run(driver)?,
-                None => drop(self.alarm.wait()),
+                None => drop(self.timer.wait()),
             }
         }
         Ok(())
@@ -80,9 +80,9 @@ impl Turns {
                 continue;
             }
             *self.driver.lock() = Some(driver);
-            self.ring_in(PATIENCE);
+            self.wake_other_in(SLOW_WRITE);
             writer.write_next();
-            let _ = self.alarm.unset();
+            let _ = self.timer.unset();
             let back = self.driver.lock().take();
             if let Some(back) = back {
                 driver = back;
@@ -105,9 +105,9 @@ impl Turns {
         Ok(())
     }
 
-    fn ring_in(&self, time: Duration) {
+    fn wake_other_in(&self, time: Duration) {
         let time = TimeSpec::nanoseconds(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
         // Fails only for an invalid time.
-        let _ = self.alarm.set(Expiration::OneShot(time), TimerSetTimeFlags::empty());
+        let _ = self.timer.set(Expiration::OneShot(time), TimerSetTimeFlags::empty());
     }
 }

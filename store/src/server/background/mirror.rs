@@ -18,7 +18,7 @@ use crate::mvcc::watch::NoticeContent;
 use crate::server::clock::{now_ns, steady_ns};
 use crate::server::handle::MemberHandle;
 use crate::server::limits::WATCHER_BACKLOG_BYTES;
-use crate::server::news::news;
+use crate::server::log_site::should_log;
 use crate::server::shared::SharedState;
 use crate::server::shared::event_queue::{EventQueue, EventSender, NextEvent, UnreadEvents};
 use crate::server::shared::watch_inbox::WatchStream;
@@ -72,7 +72,7 @@ impl Mirror {
                     Ok(None) => {}
                     Ok(Some(pause)) => has_ended = timeout(pause, changes.next()).await == Ok(false),
                     Err(why) => {
-                        if let Some(Admitted { held_back }) = news(&why) {
+                        if let Some(Admitted { held_back }) = should_log(&why) {
                             tracing::warn!(why, held_back, "cannot mirror the overlay's keys, trying again");
                         }
                         tokio::time::sleep(RETRY).await;
@@ -84,7 +84,7 @@ impl Mirror {
 
     /// Makes one step with every key that needs one. Returns how long there is nothing to do, if there was nothing.
     async fn pass(&mut self) -> Result<Option<Duration>, String> {
-        let view = self.look().await?;
+        let view = self.read_keys().await?;
         self.warn_of_open_api();
         for (name, why) in view.left_out.iter().filter(|(name, _)| !self.left_out.contains_key(*name)) {
             tracing::warn!("{}/{name} is not mirrored: {why}", self.prefix.as_str());
@@ -118,15 +118,15 @@ impl Mirror {
     }
 
     /// Reads both keyspaces as the majority knows them.
-    async fn look(&self) -> Result<OverlayKeys, String> {
+    async fn read_keys(&self) -> Result<OverlayKeys, String> {
         self.handle.linearize(None).await.map_err(|error| error.cause)?;
         let shared = self.handle.shared();
-        let look = {
+        let unread = {
             let machine = shared.machine.read();
             UnreadKeys::take(&self.prefix, &machine.tree, &machine.keyspace)
                 .map_err(|refusal| refusal.to_string())?
         };
-        let loaded = tokio::task::spawn_blocking(move || look.load()).await;
+        let loaded = tokio::task::spawn_blocking(move || unread.load()).await;
         let mut view = loaded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         view.set_times(shared.machine.read().keyspace.leases(), now_ns(), steady_ns());
         Ok(view)
@@ -207,7 +207,7 @@ impl PrefixWatch {
                 has_changed = true;
             }
             while let Poll::Ready(notice) = self.stream.poll_next(cx) {
-                if matches!(notice.news, NoticeContent::Canceled(_) | NoticeContent::Refused(_)) {
+                if matches!(notice.content, NoticeContent::Canceled(_) | NoticeContent::Refused(_)) {
                     return Poll::Ready(false);
                 }
                 has_changed = true;

@@ -11,35 +11,35 @@ use tokio::time::timeout;
 
 use super::dial::LinkError;
 use super::frames::read_frame;
-use super::lane::{Lane, QUEUE, QUEUE_BYTES};
+use super::send_queue::{QUEUE, QUEUE_BYTES, SendQueue};
 use super::{KEEP_ALIVE, SILENCE};
 use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind};
 
 /// A long time for what should take milliseconds.
 const SOON: Duration = Duration::from_secs(10);
 
-/// A lane whose other end is `far`.
-struct TestLane {
-    lane: Arc<Lane>,
+/// A queue whose other end is `far`.
+struct TestQueue {
+    queue: Arc<SendQueue>,
     task: JoinHandle<LinkError>,
     far: DuplexStream,
 }
 
 /// The pipe holds so many bytes. What is sent from now on is sent.
-async fn stage(pipe: usize) -> TestLane {
+async fn stage(pipe: usize) -> TestQueue {
     let (near, far) = duplex(pipe);
-    let lane = Arc::<Lane>::default();
-    let served = Arc::clone(&lane);
+    let queue = Arc::<SendQueue>::default();
+    let served = Arc::clone(&queue);
     let task = tokio::spawn(async move { served.serve(Box::new(near)).await });
     tokio::task::yield_now().await;
-    TestLane { lane, task, far }
+    TestQueue { queue, task, far }
 }
 
-impl TestLane {
+impl TestQueue {
     /// As the raft thread sends.
     fn send(&self, message: Message) -> bool {
-        let fits = self.lane.enqueue(message);
-        self.lane.push();
+        let fits = self.queue.enqueue(message);
+        self.queue.push();
         fits
     }
 
@@ -66,7 +66,7 @@ fn message(term: u64, bytes: usize) -> Message {
 async fn what_the_connection_takes_is_on_its_way_at_once() {
     let mut stage = stage(1 << 10).await;
     // Two in one go; the task has had no chance to run since.
-    assert!(stage.lane.enqueue(message(1, 10)) && stage.send(message(2, 10)));
+    assert!(stage.queue.enqueue(message(1, 10)) && stage.send(message(2, 10)));
     stage.task.abort();
     let mut arrived = Vec::new();
     stage.far.read_buf(&mut arrived).await.unwrap();
@@ -113,22 +113,22 @@ async fn what_waits_is_bounded() {
 
 #[tokio::test]
 async fn nothing_is_kept_without_a_connection() {
-    let lane = Arc::<Lane>::default();
+    let queue = Arc::<SendQueue>::default();
     for _ in 0..2 * QUEUE {
-        assert!(lane.enqueue(message(1, 1000)));
+        assert!(queue.enqueue(message(1, 1000)));
     }
-    lane.push();
+    queue.push();
     let (near, mut far) = duplex(1 << 20);
-    let served = Arc::clone(&lane);
+    let served = Arc::clone(&queue);
     let task = tokio::spawn(async move { served.serve(Box::new(near)).await });
     tokio::task::yield_now().await;
-    lane.enqueue(message(2, 0));
-    lane.push();
+    queue.enqueue(message(2, 0));
+    queue.push();
     // Both what was before and what comes after the connection.
     task.abort();
     let _ = task.await;
-    assert!(lane.enqueue(message(3, 0)));
-    lane.push();
+    assert!(queue.enqueue(message(3, 0)));
+    queue.push();
     let mut arrived = Vec::new();
     far.read_to_end(&mut arrived).await.unwrap();
     let length = FRAME_HEAD_BYTES + protobuf::Message::compute_size(&message(2, 0)) as usize;
@@ -173,45 +173,45 @@ async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
 /// A member that was killed: what is sent to it would be lost, so nothing is.
 #[tokio::test]
 async fn a_connection_that_the_peer_closes_is_given_up_before_anything_is_sent() {
-    let TestLane { lane, task, far } = stage(64).await;
-    assert!(lane.is_open());
+    let TestQueue { queue, task, far } = stage(64).await;
+    assert!(queue.is_open());
     drop(far);
     let error = timeout(SOON, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::End), "{error}");
-    assert!(!lane.is_open());
+    assert!(!queue.is_open());
 }
 
 #[tokio::test]
 async fn a_broken_connection_ends_the_service() {
-    let TestLane { lane, task, far } = stage(64).await;
+    let TestQueue { queue, task, far } = stage(64).await;
     drop(far);
     // Found by whoever sends, and told to the task, unless that one is faster.
-    assert!(lane.enqueue(message(1, 1)));
-    lane.push();
+    assert!(queue.enqueue(message(1, 1)));
+    queue.push();
     let error = timeout(SOON, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::End), "{error}");
-    assert!(lane.enqueue(message(2, 1)), "thrown away");
+    assert!(queue.enqueue(message(2, 1)), "thrown away");
 }
 
 #[tokio::test]
 async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     let mut stage = stage(1 << 10).await;
     stage.far.write_all(&[0]).await.unwrap();
-    while !stage.lane.is_redial_requested() {
+    while !stage.queue.is_redial_requested() {
         tokio::task::yield_now().await;
     }
     // More than the pipe holds, so the switch is due in the middle of a frame.
     assert!(stage.send(message(1, 1 << 14)));
     let (near, far) = duplex(1 << 10);
-    let lane = Arc::clone(&stage.lane);
-    let switch = tokio::spawn(async move { lane.switch_to(Box::new(near)).await });
+    let queue = Arc::clone(&stage.queue);
+    let switch = tokio::spawn(async move { queue.switch_to(Box::new(near)).await });
     assert_eq!(stage.next().await, message(1, 1 << 14));
     while let Some((kind, _)) = read_frame(&mut stage.far).await.unwrap() {
         assert_eq!(kind, PeerFrameKind::KeepAlive);
     }
     stage.far = far;
     switch.await.unwrap();
-    assert!(!stage.lane.is_redial_requested());
+    assert!(!stage.queue.is_redial_requested());
     assert!(stage.send(message(2, 10)));
     assert_eq!(stage.next().await, message(2, 10));
     drop(stage.far);

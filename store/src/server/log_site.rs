@@ -9,7 +9,7 @@ use crate::log_throttle::{Admitted, LogThrottle};
 
 /// Whether the caller should log a line about a lasting `cause`: the first time, and then every half minute.
 #[track_caller]
-pub(super) fn news(cause: &str) -> Option<Admitted> {
+pub(super) fn should_log(cause: &str) -> Option<Admitted> {
     static TOLD: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());
     TOLD.lock().admit(now(), &Location::caller(), cause)
 }
@@ -20,8 +20,8 @@ mod tests {
 
     #[test]
     fn each_place_tells_its_causes_once() {
-        let tell = |cause| news(cause).is_some();
+        let tell = |cause| should_log(cause).is_some();
         assert_eq!(["a", "b", "a"].map(tell), [true, true, false]);
-        assert!(news("a").is_some());
+        assert!(should_log("a").is_some());
     }
 }

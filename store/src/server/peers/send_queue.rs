@@ -29,22 +29,22 @@ pub(super) const QUEUE: usize = 4096;
 /// And the bytes of the entries in them, unless it is only one message.
 pub(super) const QUEUE_BYTES: usize = 64 << 20;
 /// The most bytes written under the lock, which the raft thread and the task share.
-const TURN_BYTES: usize = 4 * WRITE_BUFFER;
-/// How often [`Lane::switch_to`] checks whether the old connection has taken its last frame.
+const BATCH_BYTES: usize = 4 * WRITE_BUFFER;
+/// How often [`SendQueue::switch_to`] checks whether the old connection has taken its last frame.
 const SWITCH_RETRY: Duration = Duration::from_millis(5);
 
 /// The queue and connection to one peer. The raft thread sends on it; a task writes what does not go at once.
 #[derive(Default)]
-pub(super) struct Lane {
-    inner: Mutex<LaneState>,
+pub(super) struct SendQueue {
+    inner: Mutex<SendQueueState>,
     /// Wakes the link's task.
-    turn: Notify,
+    wake: Notify,
     /// Bytes written to all connections.
     sent: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
-struct LaneState {
+struct SendQueueState {
     /// The connection, while there is one.
     stream: Option<Box<dyn PeerStream>>,
     queue: VecDeque<Message>,
@@ -57,7 +57,7 @@ struct LaneState {
     blocked: bool,
     /// Bytes written to the connection since it was opened.
     total: u64,
-    /// [`Lane::sent`].
+    /// [`SendQueue::sent`].
     sent: Arc<AtomicU64>,
     /// The same when the task last checked.
     seen: u64,
@@ -67,10 +67,10 @@ struct LaneState {
     is_redial_requested: bool,
 }
 
-impl Lane {
+impl SendQueue {
     /// Without a connection. Counts in `sent`.
-    pub(super) fn new(sent: Arc<AtomicU64>) -> Lane {
-        Lane { sent, ..Lane::default() }
+    pub(super) fn new(sent: Arc<AtomicU64>) -> SendQueue {
+        SendQueue { sent, ..SendQueue::default() }
     }
 
     /// Puts a message into the queue; `false` if there is no room for it. What comes while there is no connection is thrown
@@ -107,19 +107,22 @@ impl Lane {
             Poll::Pending => {}
         }
         drop(inner);
-        self.turn.notify_one();
+        self.wake.notify_one();
     }
 
     /// Sends on this connection from now on, until it breaks.
     pub(super) async fn serve(&self, stream: Box<dyn PeerStream>) -> LinkError {
-        *self.inner.lock() =
-            LaneState { stream: Some(stream), sent: Arc::clone(&self.sent), ..LaneState::default() };
+        *self.inner.lock() = SendQueueState {
+            stream: Some(stream),
+            sent: Arc::clone(&self.sent),
+            ..SendQueueState::default()
+        };
         let _closed = Closed(self);
         loop {
             let closed = std::future::poll_fn(|cx| self.inner.lock().poll_closed(cx));
             tokio::select! {
                 error = closed => return error,
-                () = self.turn.notified() => {}
+                () = self.wake.notified() => {}
                 () = tokio::time::sleep(KEEP_ALIVE) => if let Err(error) = self.inner.lock().keep_alive() {
                     return error;
                 }
@@ -136,7 +139,7 @@ impl Lane {
     }
 
     /// Replaces the connection between two frames, so that no message is lost. Returns when the peer has read the old one to its end.
-    /// [`Lane::serve`] must be running.
+    /// [`SendQueue::serve`] must be running.
     pub(super) async fn switch_to(&self, stream: Box<dyn PeerStream>) {
         let old = loop {
             {
@@ -149,7 +152,7 @@ impl Lane {
             tokio::time::sleep(SWITCH_RETRY).await;
         };
         // The task still waits for the old connection to close.
-        self.turn.notify_one();
+        self.wake.notify_one();
         let Some(mut old) = old else { return };
         // Closing a socket with unread data resets it, which discards what is not sent yet.
         let close = async {
@@ -177,15 +180,15 @@ impl Lane {
 }
 
 /// Forgets the connection and what was queued for it when its task lets go of it.
-struct Closed<'a>(&'a Lane);
+struct Closed<'a>(&'a SendQueue);
 
 impl Drop for Closed<'_> {
     fn drop(&mut self) {
-        *self.0.inner.lock() = LaneState::default();
+        *self.0.inner.lock() = SendQueueState::default();
     }
 }
 
-impl LaneState {
+impl SendQueueState {
     fn is_open(&self) -> bool {
         self.stream.is_some() && self.fault.is_none()
     }
@@ -229,7 +232,7 @@ impl LaneState {
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
-        let end = self.total + TURN_BYTES as u64;
+        let end = self.total + BATCH_BYTES as u64;
         loop {
             if self.total >= end {
                 cx.waker().wake_by_ref();

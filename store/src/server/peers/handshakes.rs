@@ -5,7 +5,7 @@
 //! therefore accepted and the oldest one of the address with the most connections is closed: a member says hello right
 //! after it connects, and clients that hold connections open close each other's.
 //!
-//! [`Door`] is pure; [`DoorPlace`] and [`Leaving`] are what the connections hold of it.
+//! [`Handshakes`] is pure; [`HandshakeSlot`] and [`Evicted`] are what the connections hold of it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -36,7 +36,7 @@ enum Origin {
 
 /// Signals between the list and one of its connections.
 #[derive(Debug, Default)]
-struct PlaceSignals {
+struct SlotSignals {
     /// A new connection needs its slot.
     needed: Notify,
     /// Its connection is closed or has said hello.
@@ -45,18 +45,18 @@ struct PlaceSignals {
 
 /// Which members are at which address, and how many connections from there have not said hello.
 #[derive(Debug)]
-pub(super) struct Door {
+pub(super) struct Handshakes {
     members: BTreeMap<IpAddr, Vec<u64>>,
     /// The connections that wait for a place, by where they come from; the oldest first.
-    waiting: BTreeMap<Origin, VecDeque<(u64, Arc<PlaceSignals>)>>,
+    waiting: BTreeMap<Origin, VecDeque<(u64, Arc<SlotSignals>)>>,
     strangers: usize,
     next: u64,
 }
 
-impl Door {
+impl Handshakes {
     /// Creates an empty list. `members` has the members' ids by address.
-    pub(super) fn new(members: BTreeMap<IpAddr, Vec<u64>>) -> Door {
-        Door { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
+    pub(super) fn new(members: BTreeMap<IpAddr, Vec<u64>>) -> Handshakes {
+        Handshakes { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
     }
 
     /// Members are at these addresses now.
@@ -79,7 +79,7 @@ impl Door {
     }
 
     /// Takes a slot. If all were taken, also returns the connection that is evicted.
-    fn enter(&mut self, from: IpAddr) -> (Origin, u64, Arc<PlaceSignals>, Option<Arc<PlaceSignals>>) {
+    fn enter(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
         let (origin, limit) = self.origin(from);
         let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
         let is_stranger = matches!(origin, Origin::Strangers(_));
@@ -91,11 +91,11 @@ impl Door {
             None
         };
         let gone = crowded.and_then(|crowded| self.take_out(crowded, 0));
-        let (id, place) = (self.next, Arc::default());
+        let (id, slot) = (self.next, Arc::default());
         self.next += 1;
         self.strangers += usize::from(is_stranger);
-        self.waiting.entry(origin).or_default().push_back((id, Arc::clone(&place)));
-        (origin, id, place, gone)
+        self.waiting.entry(origin).or_default().push_back((id, Arc::clone(&slot)));
+        (origin, id, slot, gone)
     }
 
     /// The unknown address with the most connections; of several the one with the oldest.
@@ -113,57 +113,60 @@ impl Door {
         }
     }
 
-    fn take_out(&mut self, origin: Origin, at: usize) -> Option<Arc<PlaceSignals>> {
+    fn take_out(&mut self, origin: Origin, at: usize) -> Option<Arc<SlotSignals>> {
         let here = self.waiting.get_mut(&origin)?;
-        let (_, place) = here.remove(at)?;
+        let (_, slot) = here.remove(at)?;
         if here.is_empty() {
             self.waiting.remove(&origin);
         }
         self.strangers -= usize::from(matches!(origin, Origin::Strangers(_)));
-        Some(place)
+        Some(slot)
     }
 }
 
 /// The slot of a connection that has not said hello; released when dropped.
-pub(super) struct DoorPlace {
-    door: Arc<Mutex<Door>>,
+pub(super) struct HandshakeSlot {
+    handshakes: Arc<Mutex<Handshakes>>,
     origin: Origin,
     id: u64,
-    place: Arc<PlaceSignals>,
+    slot: Arc<SlotSignals>,
 }
 
 /// A connection that has lost its slot to a new one and is about to close.
-pub(super) struct Leaving(Arc<PlaceSignals>);
+pub(super) struct Evicted(Arc<SlotSignals>);
 
-impl DoorPlace {
+impl HandshakeSlot {
     /// Takes a slot. If all are taken, an old connection is told to close. The caller should wait for that, so that there are never
     /// more connections than slots.
-    pub(super) fn enter(door: &Arc<Mutex<Door>>, from: IpAddr) -> (DoorPlace, Option<Leaving>) {
-        let (origin, id, place, gone) = door.lock().enter(from);
+    pub(super) fn enter(
+        handshakes: &Arc<Mutex<Handshakes>>,
+        from: IpAddr,
+    ) -> (HandshakeSlot, Option<Evicted>) {
+        let (origin, id, slot, gone) = handshakes.lock().enter(from);
         let leaving = gone.map(|gone| {
             gone.needed.notify_one();
-            Leaving(gone)
+            Evicted(gone)
         });
-        (DoorPlace { door: Arc::clone(door), origin, id, place }, leaving)
+        (HandshakeSlot { handshakes: Arc::clone(handshakes), origin, id, slot }, leaving)
     }
 
     /// Returns when another connection needs the slot.
     pub(super) async fn until_needed(&self) {
-        self.place.needed.notified().await;
+        self.slot.needed.notified().await;
     }
 }
 
-impl Leaving {
+impl Evicted {
     /// Returns when the connection has closed.
     pub(super) async fn until_left(self) {
         self.0.left.notified().await;
     }
 }
 
-impl Drop for DoorPlace {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.door.lock().leave(self.origin, self.id);
-        self.place.left.notify_one();
+        self.handshakes.lock().leave(self.origin, self.id);
+        self.slot.left.notify_one();
     }
 }
 
@@ -179,18 +182,18 @@ mod tests {
         IpAddr::V4(Ipv4Addr::new(192, 168, 31, last))
     }
 
-    fn door() -> Arc<Mutex<Door>> {
-        Arc::new(Mutex::new(Door::new([(address(66), vec![3])].into())))
+    fn handshakes() -> Arc<Mutex<Handshakes>> {
+        Arc::new(Mutex::new(Handshakes::new([(address(66), vec![3])].into())))
     }
 
     /// Whether a place has to be given up. Asking takes the message away.
-    fn must_go(waiting: &DoorPlace) -> bool {
+    fn must_go(waiting: &HandshakeSlot) -> bool {
         let needed = std::pin::pin!(waiting.until_needed());
         needed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
     /// So many of the last ones keep their places.
-    fn stay(all: &[DoorPlace]) -> usize {
+    fn stay(all: &[HandshakeSlot]) -> usize {
         let gone: Vec<bool> = all.iter().map(must_go).collect();
         let stay = gone.iter().filter(|gone| !**gone).count();
         assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest go: {gone:?}");
@@ -199,16 +202,18 @@ mod tests {
 
     #[test]
     fn strangers_cannot_take_the_members_places() {
-        let door = door();
+        let handshakes = handshakes();
         let mut kept = Vec::new();
         for last in 100..=200 {
-            kept.extend(std::iter::repeat_with(|| DoorPlace::enter(&door, address(last)).0).take(9));
+            kept.extend(
+                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(9),
+            );
         }
-        assert_eq!(door.lock().strangers, MAX_STRANGERS);
-        let (member, gone) = DoorPlace::enter(&door, address(66));
-        assert!(gone.is_none() && !must_go(&member), "a member has a place of its own");
+        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
+        let (member, gone) = HandshakeSlot::enter(&handshakes, address(66));
+        assert!(gone.is_none() && !must_go(&member), "a member has a slot of its own");
         for last in 100..=200 {
-            kept.push(DoorPlace::enter(&door, address(last)).0);
+            kept.push(HandshakeSlot::enter(&handshakes, address(last)).0);
         }
         assert!(!must_go(&member), "and keeps it");
     }
@@ -216,49 +221,57 @@ mod tests {
     /// A member that is no member by its address: it has a host name, or comes through NAT.
     #[test]
     fn a_newcomer_finds_a_place_and_those_with_many_make_room() {
-        let door = door();
+        let handshakes = handshakes();
         let mut silent = Vec::new();
         for last in 1..=8 {
-            silent.extend(std::iter::repeat_with(|| DoorPlace::enter(&door, address(last)).0).take(8));
+            silent.extend(
+                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(8),
+            );
         }
         assert_eq!(stay(&silent), MAX_STRANGERS);
-        let (member, gone) = DoorPlace::enter(&door, address(99));
+        let (member, gone) = HandshakeSlot::enter(&handshakes, address(99));
         assert!(gone.is_some() && must_go(&silent[0]), "the oldest of those who have most");
         // They come again and again, while the member is still busy with its handshake.
         for n in 0..250 {
-            silent.push(DoorPlace::enter(&door, address(n % 8 + 1)).0);
+            silent.push(HandshakeSlot::enter(&handshakes, address(n % 8 + 1)).0);
         }
         assert!(!must_go(&member), "they drive out each other");
-        assert_eq!(door.lock().strangers, MAX_STRANGERS);
+        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
     }
 
     #[test]
     fn with_one_from_each_address_the_oldest_goes() {
-        let door = door();
-        let all: Vec<DoorPlace> = (0..80).map(|last| DoorPlace::enter(&door, address(last)).0).collect();
+        let handshakes = handshakes();
+        let all: Vec<HandshakeSlot> =
+            (0..80).map(|last| HandshakeSlot::enter(&handshakes, address(last)).0).collect();
         // One of them is the member's.
         assert_eq!(stay(&all[16..]), 64);
-        assert!(!must_go(&all[66]) && door.lock().strangers == MAX_STRANGERS);
+        assert!(!must_go(&all[66]) && handshakes.lock().strangers == MAX_STRANGERS);
     }
 
     #[test]
     fn one_address_has_few_places_and_gets_them_back() {
-        let door = door();
-        let mut all: Vec<DoorPlace> = (0..9).map(|_| DoorPlace::enter(&door, address(9)).0).collect();
+        let handshakes = handshakes();
+        let mut all: Vec<HandshakeSlot> =
+            (0..9).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
         assert_eq!(stay(&all), MAX_PER_ADDRESS);
-        assert!(DoorPlace::enter(&door, address(10)).1.is_none(), "another address is not affected");
+        assert!(
+            HandshakeSlot::enter(&handshakes, address(10)).1.is_none(),
+            "another address is not affected"
+        );
         all.pop();
-        assert!(DoorPlace::enter(&door, address(9)).1.is_none());
+        assert!(HandshakeSlot::enter(&handshakes, address(9)).1.is_none());
         drop(all);
-        let door = door.lock();
-        assert!(door.waiting.is_empty() && door.strangers == 0, "{door:?}");
+        let handshakes = handshakes.lock();
+        assert!(handshakes.waiting.is_empty() && handshakes.strangers == 0, "{handshakes:?}");
     }
 
     #[test]
     fn the_newcomer_waits_until_the_other_has_left() {
-        let door = door();
-        let mut all: Vec<DoorPlace> = (0..8).map(|_| DoorPlace::enter(&door, address(9)).0).collect();
-        let left = DoorPlace::enter(&door, address(9)).1.unwrap().until_left();
+        let handshakes = handshakes();
+        let mut all: Vec<HandshakeSlot> =
+            (0..8).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
+        let left = HandshakeSlot::enter(&handshakes, address(9)).1.unwrap().until_left();
         let mut left = std::pin::pin!(left);
         let mut poll = || left.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(poll(), Poll::Pending);
@@ -268,22 +281,26 @@ mod tests {
 
     #[test]
     fn a_mapped_address_is_the_same_address() {
-        let door = door();
+        let handshakes = handshakes();
         let mapped: IpAddr = "::ffff:192.168.31.66".parse().unwrap();
-        assert_eq!(door.lock().members_at(mapped), [3]);
-        let all: Vec<DoorPlace> = (0..MAX_PER_MEMBER).map(|_| DoorPlace::enter(&door, mapped).0).collect();
-        let more = DoorPlace::enter(&door, address(66));
+        assert_eq!(handshakes.lock().members_at(mapped), [3]);
+        let all: Vec<HandshakeSlot> =
+            (0..MAX_PER_MEMBER).map(|_| HandshakeSlot::enter(&handshakes, mapped).0).collect();
+        let more = HandshakeSlot::enter(&handshakes, address(66));
         assert!(more.1.is_some() && must_go(&all[0]));
     }
 
     #[test]
     fn half_of_an_ipv6_address_says_whose_it_is() {
         let at = |ip: &str| ip.parse::<IpAddr>().unwrap();
-        let door = Arc::new(Mutex::new(Door::new([(at("2001:db8::66"), vec![3])].into())));
-        let host = |n: usize| DoorPlace::enter(&door, at(&format!("2001:db8::1:{n:x}")));
-        let all: Vec<DoorPlace> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
+        let handshakes = Arc::new(Mutex::new(Handshakes::new([(at("2001:db8::66"), vec![3])].into())));
+        let host = |n: usize| HandshakeSlot::enter(&handshakes, at(&format!("2001:db8::1:{n:x}")));
+        let all: Vec<HandshakeSlot> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
         assert!(host(99).1.is_some() && must_go(&all[0]));
-        assert!(DoorPlace::enter(&door, at("2001:db8:0:1::1")).1.is_none(), "another network");
-        assert!(DoorPlace::enter(&door, at("2001:db8::66")).1.is_none(), "a member there has its own places");
+        assert!(HandshakeSlot::enter(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
+        assert!(
+            HandshakeSlot::enter(&handshakes, at("2001:db8::66")).1.is_none(),
+            "a member there has its own places"
+        );
     }
 }
