@@ -1,6 +1,6 @@
 //! The file of a backup: a snapshot as etcd makes it, which etcd and its tools take too, and in it the v2 keyspace.
 //!
-//! It is a database of [bbolt](crate::bolt), and after that the SHA-256 of it, 32 bytes.
+//! A backup is a [bbolt](crate::bolt) database, followed by its SHA-256 (32 bytes).
 //!
 //! | bucket | holds |
 //! |---|---|
@@ -217,7 +217,7 @@ impl<W: Write> Write for Summed<W> {
     }
 }
 
-/// Writes a backup. `size` is told how many bytes the database will have, before the first of them.
+/// Writes a backup. `size` is called with the size of the database before its first byte is written.
 ///
 /// # Errors
 /// Those of `to`, and of reading the v3 keyspace.
@@ -250,7 +250,7 @@ pub fn applied(database: &Bolt) -> Result<u64, BoltError> {
     Ok(applied)
 }
 
-/// What etcdctl tells of a snapshot.
+/// The figures that `etcdctl snapshot status` prints.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     /// CRC-32C of the names of the buckets, each with its keys and values behind it.
@@ -263,7 +263,7 @@ pub struct Fingerprint {
     pub bytes: u64,
 }
 
-/// What etcdctl tells of a snapshot: its hash is the same for the same content, on whatever pages that is.
+/// Computes the figures of `etcdctl snapshot status`. The hash depends only on the content, not on the layout of pages.
 ///
 /// # Errors
 /// [`BoltError`].
@@ -283,12 +283,12 @@ pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
     Ok(found)
 }
 
-/// What a backup has, or a snapshot of etcd's.
+/// The content of a backup, or of a snapshot of etcd.
 #[derive(Debug)]
 pub struct Restored {
     /// The v2 keyspace; a snapshot of etcd's has none.
     pub tree: Option<Tree>,
-    /// The v3 keyspace. Its records have gone to whoever keeps them.
+    /// The v3 keyspace, without its records, which were passed to the caller.
     pub keyspace: Keyspace,
 }
 
@@ -317,14 +317,14 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
     let mut leases = StoredLeases::new();
     database.for_each("lease", &mut |_, value| {
         let lease = StoredLease::decode(value).map_err(|_| BackupError::V3("list of leases"))?;
-        // The same for all members that are made of it, whatever their clocks say.
+        // Independent of clocks, so that all members restored from the backup are equal.
         let times = LeaseTimes { ttl_s: lease.ttl_s, ends_ns: lease.ttl_s.saturating_mul(SECOND_NS) };
         leases.insert(lease.id, times);
         Ok::<_, BackupError>(())
     })?;
     let mut compacted = 0;
     database.for_each("meta", &mut |key, value| {
-        // One that had begun may have removed something.
+        // A compaction that had only begun may have removed revisions too.
         if [FINISHED.as_bytes(), SCHEDULED.as_bytes()].contains(&key) {
             let (at, _) = read_revision(value).ok_or(BackupError::V3("last compaction"))?;
             compacted = at.main.max(compacted);

@@ -1,4 +1,4 @@
-//! What to do when the disk has lost or changed what a member has written. The errors that find it end with this.
+//! The advice at the end of every error about data that the disk has lost or changed.
 
 /// Where the lost part may still be, and how the cluster gets another member.
 pub(crate) const ADVICE: &str = "If the damaged part can be read elsewhere as it was when this member stopped, put that in its place. \

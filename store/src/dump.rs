@@ -26,7 +26,7 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// How keys are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyFormat {
-    /// For a person.
+    /// Readable text.
     Text,
     Json,
 }

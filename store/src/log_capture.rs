@@ -36,8 +36,8 @@ impl LogCapture {
     }
 }
 
-/// With a single subscriber in the process, tracing asks the thread that comes to a line first whether anybody listens, and
-/// remembers that for all. Tests run beside each other, so there are two more, for ever.
+/// With a single subscriber in the process, tracing asks the first thread that reaches a call site whether it is enabled, and caches
+/// that for all threads. Tests run in parallel, so two more permanent subscribers turn that shortcut off.
 fn everybody_is_asked() {
     static MADE: Once = Once::new();
     MADE.call_once(|| {

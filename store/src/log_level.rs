@@ -22,8 +22,8 @@ pub fn filter(level: &str) -> Result<&str, String> {
     }
 }
 
-/// What a level is here that etcd 3.2 knows, in lower case: by its name, its first letter or its number. Others stay as they are.
-/// `None` if it is empty.
+/// Translates a lower-case log level of etcd 3.2, given by name, first letter or number. Other texts are returned unchanged; `None` if
+/// it is empty.
 pub fn of_etcd(level: &str) -> Option<&str> {
     Some(match level {
         "" => return None,
@@ -37,7 +37,7 @@ pub fn of_etcd(level: &str) -> Option<&str> {
     })
 }
 
-/// Whoever starts the log says how its filter is changed.
+/// Registers the function that changes the log's filter.
 pub fn install(change: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) {
     // There is one log.
     let _ = CHANGE.set(Box::new(change));

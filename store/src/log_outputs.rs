@@ -15,8 +15,8 @@ pub struct LogOutputs {
 }
 
 impl LogOutputs {
-    /// Opens the files. What is in them stays. If one cannot be written, the log goes to standard error as well, which is told so:
-    /// the first release took any value here, so none may keep a member from starting.
+    /// Opens the files for appending. If one cannot be opened, the log also goes to standard error, with a warning: the first release
+    /// accepted any value here, so none may keep a member from starting.
     pub fn open(outputs: &BTreeSet<LogOutput>) -> LogOutputs {
         let mut is_stderr = outputs.contains(&LogOutput::Stderr);
         let mut files = Vec::new();

@@ -61,15 +61,15 @@ impl Member {
     }
 }
 
-/// What a member is, and is to become.
+/// A member's present and desired role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     Voter,
-    /// It is to vote as soon as it has caught up.
+    /// A learner that is promoted as soon as it has caught up.
     Joining,
-    /// It receives the log and does not vote until somebody promotes it.
+    /// A learner that stays one until a client promotes it.
     Learner,
-    /// It was removed, and raft's configuration has it still.
+    /// Removed, but still in raft's configuration.
     Leaving,
 }
 

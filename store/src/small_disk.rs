@@ -7,7 +7,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// Does `work` on a tmpfs with these mount options, which takes root: others are told that the test is skipped.
+/// Runs `work` on a tmpfs with these mount options. That needs root; otherwise the test is skipped with a message.
 pub(crate) fn on_tmpfs(options: &str, work: impl FnOnce(&Path)) {
     if !nix::unistd::geteuid().is_root() {
         eprintln!("SKIPPED: a tmpfs cannot be mounted; run the test as root");

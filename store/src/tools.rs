@@ -1,5 +1,4 @@
-//! What the program `store` does beside being a member: work on a data directory or a backup. No other program knows their
-//! formats.
+//! The subcommands of `store`: `gateway`, and those that work on a data directory or a backup, whose formats no other program knows.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
@@ -134,7 +133,7 @@ const GATEWAY_FLAGS: &[Flag] = &[
     },
 ];
 
-/// What can be done.
+/// A subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ToolCommand {
     /// Print all keys in a data directory.
@@ -148,7 +147,7 @@ pub enum ToolCommand {
 }
 
 impl ToolCommand {
-    /// What the first argument asks for; `None` for a member.
+    /// The subcommand that the first argument names; `None` to run a member.
     pub fn asked_for(args: &[String]) -> Option<ToolCommand> {
         match args.first()?.as_str() {
             "dump" => Some(ToolCommand::Dump),

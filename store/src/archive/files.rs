@@ -4,10 +4,9 @@
 //! member/keyspace/INDEX-NUMBER/FIRST-LAST.keys
 //! ```
 //!
-//! A keyspace that came with a snapshot has a directory of its own, with the raft index of the snapshot; the first one has
-//! 0. It belongs to the applied state once the image of that has reached this index. So one rename, that of the image's file
-//! `current`, replaces both, and a crash before it leaves both as they were. The same snapshot may arrive twice, which the
-//! number tells apart.
+//! A keyspace that came with a snapshot has its own directory, named by the snapshot's raft index; the first keyspace has index 0. It
+//! becomes current once the image of the applied state has reached that index. So one rename, of the image's file `current`, replaces
+//! both, and a crash before it leaves both unchanged. The number tells apart two arrivals of the same snapshot.
 //!
 //! `member/state/keyspace` is an empty file that says that there is a v3 keyspace, so that a missing one is noticed.
 
@@ -44,7 +43,7 @@ pub(super) fn remove(dir: &Path) {
     }
 }
 
-/// Where the keyspaces of a member are.
+/// The directories of a member's v3 keyspaces.
 #[derive(Debug, Clone)]
 pub struct KeyspaceDirs {
     dir: PathBuf,

@@ -15,7 +15,7 @@ const BATCH_BYTES: usize = 4 << 20;
 pub struct ArchiveFiller {
     archive: DiskArchive,
     records: RecentRecords,
-    /// Of keys and values in `records`.
+    /// The size of the keys and values in `records`.
     bytes: usize,
 }
 
@@ -35,7 +35,7 @@ impl ArchiveFiller {
         if self.bytes < BATCH_BYTES {
             return Ok(());
         }
-        // With this index no start takes it for a whole one.
+        // Index 0 marks it as incomplete for a later start.
         let unfinished = KeyspaceSummary { index: 0, revision: 0, compacted: 0, digest: Digest::default() };
         self.write(&unfinished, &LeaseChanges::new())
     }
@@ -46,7 +46,7 @@ impl ArchiveFiller {
         self.archive.write(&ArchiveBatch { summary, added, removed: &[], leases })
     }
 
-    /// Makes it whole and durable. `keyspace` is what was made of the records, with the entries up to raft index `index`.
+    /// Completes the archive and makes it durable. `keyspace` was built from the records, and has the entries up to raft index `index`.
     ///
     /// # Errors
     /// [`Error`]; the snapshot has to be read anew.

@@ -12,7 +12,7 @@
 //! | 3 leases | those that were granted, renewed or have ended; postcard |
 //! | 4 commit | [`KeyspaceSummary`]; postcard |
 //!
-//! What stands before a commit counts, all of it or nothing.
+//! A commit makes the frames before it valid, atomically.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,7 @@ use crate::log::disk::Disk;
 use crate::mvcc::records::{KeyRecord, Revision};
 use crate::mvcc::stored::{self, KeyspaceSummary, LeaseChanges, LeaseTimes};
 
-/// What a segment begins with.
+/// The first bytes of a segment.
 pub(super) const MAGIC: &[u8; 8] = b"weftkv1\n";
 /// Bytes of a frame before its body.
 pub(super) const HEAD_BYTES: usize = 9;
@@ -42,7 +42,7 @@ pub(super) enum FrameKind {
 pub(super) struct ArchiveFrame<'a> {
     pub(super) kind: FrameKind,
     pub(super) body: &'a [u8],
-    /// Where the next one begins.
+    /// The offset of the next frame.
     pub(super) next: u64,
 }
 

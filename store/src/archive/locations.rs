@@ -10,7 +10,7 @@ use crate::mvcc::records::Revision;
 /// Locations in each block but the last.
 const BLOCK: usize = 4096;
 
-/// Where a record is.
+/// The location of a record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordLocation {
     main: i64,

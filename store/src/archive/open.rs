@@ -29,11 +29,11 @@ pub struct OpenedArchive<D: Disk> {
     pub keyspace: Keyspace,
     /// What it says of itself.
     pub summary: KeyspaceSummary,
-    /// What stands behind the last whole batch, if anything does.
+    /// Any bytes after the last complete batch.
     pub tail: Option<ArchiveTail>,
 }
 
-/// What follows the last whole batch: one that was cut short, or damage.
+/// The bytes after the last complete batch: an interrupted write, or damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchiveTail {
     pub path: PathBuf,
@@ -67,7 +67,7 @@ impl<D: Disk> DiskArchive<D> {
                 archive.examine(numbers, &path)?
             else {
                 if top.is_none() {
-                    // It was begun, and nothing in it was finished.
+                    // The segment has no committed batch.
                     leftovers.push(path);
                     continue;
                 }
@@ -182,7 +182,7 @@ fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
             None => {}
         }
     }
-    // Of those that begin with the same number, the one that holds most comes first.
+    // Of segments with the same first number, the one that covers most comes first.
     files.sort_by_key(|((first, last), _)| (*first, std::cmp::Reverse(*last)));
     let mut kept: Vec<NumberedFile> = Vec::new();
     for (numbers, path) in files {

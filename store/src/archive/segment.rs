@@ -1,4 +1,4 @@
-//! What is known in memory of each segment: where its records are, and which of them are gone. Pure.
+//! The in-memory index of a segment: where its records are, and which are removed. Pure.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::mvcc::stored::KeyspaceSummary;
 
 /// A file of records, in the order of their revisions. `F` is the open file.
 pub(super) struct Segment<F> {
-    /// The numbers of the segments that it has taken the place of, or only its own.
+    /// The range of segment numbers that were merged into it; its own number twice if none.
     pub(super) numbers: (u64, u64),
     pub(super) path: Arc<Path>,
     pub(super) file: Arc<F>,
@@ -23,7 +23,7 @@ pub(super) struct Segment<F> {
     gone: Arc<Vec<u64>>,
     /// Bytes of the records that are not.
     pub(super) live_bytes: u64,
-    /// Where lists of removed records stand.
+    /// The offsets of the lists of removed records.
     pub(super) removals: Arc<Vec<u64>>,
 }
 
@@ -66,7 +66,7 @@ impl<F> Segment<F> {
         }
     }
 
-    /// Something was written, up to `length`.
+    /// Adds written content, which ends at `length`.
     pub(super) fn extend(&mut self, written: SegmentContent, length: u64, summary: KeyspaceSummary) {
         (self.length, self.summary) = (length, summary);
         self.live_bytes += written.record_bytes;
@@ -99,7 +99,7 @@ impl<F> Segment<F> {
     pub(super) fn remove(&mut self, at: Revision) -> bool {
         let Some(number) = self.find(at).filter(|number| !self.is_gone(*number)) else { return false };
         Arc::make_mut(&mut self.gone)[number / 64] |= 1 << (number % 64);
-        // With what stands between it and the next record, which is of no use without it either.
+        // Includes the bytes up to the next record, which are garbage now too.
         self.live_bytes = self.live_bytes.saturating_sub(self.extent(number));
         true
     }
@@ -110,7 +110,7 @@ impl<F> Segment<F> {
         end.saturating_sub(self.entries[number].offset.into())
     }
 
-    /// Where a record is that is not gone, and about how long.
+    /// The offset and approximate length of a record that is not removed.
     pub(super) fn place(&self, at: Revision) -> Option<(u64, u64)> {
         let number = self.find(at).filter(|number| !self.is_gone(*number))?;
         Some((self.entries[number].offset.into(), self.extent(number)))
@@ -135,9 +135,9 @@ pub(super) fn holder<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> 
     segments[number].find(at).map(|_| number)
 }
 
-/// Consecutive segments that should become one of at most `most` bytes, because that frees as much as is written, or because
-/// they are small. The last is not among them: it is still written to. For each, `sizes` has its bytes, and those in use;
-/// `room` bytes can be written.
+/// Consecutive segments that should be merged into one of at most `most` bytes: because that frees as much as it writes, or because
+/// they are small. Never the last one, which is still written to. `sizes` has each segment's size and bytes in use; `room` is the free
+/// disk space.
 pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Range<usize>> {
     let full = sizes.len().saturating_sub(1);
     (0..full).find_map(|start| {
@@ -157,7 +157,7 @@ pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Ran
     })
 }
 
-/// So many small segments become one.
+/// The number of small segments that are merged.
 const MERGED: usize = 8;
 
 #[cfg(test)]

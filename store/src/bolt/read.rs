@@ -19,7 +19,7 @@ pub enum BoltError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is something else.
+    /// The file is not a bbolt database.
     #[error("it is not a bbolt database, as etcd's snapshots are")]
     Other,
     /// A page is not what it should be.
@@ -56,7 +56,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     number(bytes, at).map(u64::from_le_bytes)
 }
 
-/// What a meta says, if it is valid.
+/// The fields of a valid meta page.
 struct BoltMeta {
     page_size: u32,
     root: u64,
@@ -95,7 +95,7 @@ impl Bolt {
             file.read_exact_at(&mut page, at).ok().and_then(|()| BoltMeta::read(&page))
         };
         let first = read(0);
-        // Where the second is depends on the size of a page, which a damaged first one does not say.
+        // The offset of the second meta depends on the page size, which is unknown if the first is damaged.
         let sizes = std::iter::successors(Some(*PAGE_SIZES.start()), |size| Some(size * 2));
         let mut sizes = sizes.take_while(|size| PAGE_SIZES.contains(size));
         let second = match &first {
@@ -153,7 +153,7 @@ impl Bolt {
         })?;
         let Some(found) = found else { return Ok(false) };
         let root = u64_at(&found, 0).ok_or(damaged)?;
-        // A small bucket is not on a page of its own.
+        // A small bucket is stored inline.
         let page = match root {
             0 => ReadPage { id: self.root, bytes: found.get(BUCKET..).unwrap_or_default().to_vec() },
             root => self.page(root, &mut left)?,

@@ -14,7 +14,7 @@ const FIRST_PAGE: u64 = 3;
 /// Takes the key and value of an element.
 pub type Take<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
-/// What becomes a bucket.
+/// The source of a bucket's keys and values.
 pub trait Bucket {
     /// Calls `take` with every element, in the order of their keys. It is called twice, and must do the same then.
     ///
@@ -34,14 +34,14 @@ struct LeafPage {
 /// Pages of one level, and where each begins.
 type PageLevel = Vec<(Vec<u8>, u64)>;
 
-/// Where everything will be.
+/// The page numbers of everything, computed before the first byte is written.
 pub struct Layout<'a> {
     buckets: Vec<(&'a str, &'a dyn Bucket, Vec<LeafPage>)>,
     pages: u64,
 }
 
 impl<'a> Layout<'a> {
-    /// For these buckets, which are in the order of their names.
+    /// Computes the layout of these buckets, which must be sorted by name.
     ///
     /// # Errors
     /// Those of the buckets.
@@ -110,7 +110,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// Pages for so many bytes.
+/// The number of pages that `bytes` need.
 fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE).max(1) as u64
 }
@@ -135,7 +135,7 @@ fn leaves(bucket: &dyn Bucket) -> io::Result<Vec<LeafPage>> {
     Ok(leaves)
 }
 
-/// Where the leaves are if the first is at page `next`, and the page after them.
+/// Places the leaves from page `next` on. Returns their positions, and the first page after them.
 fn place(leaves: &[LeafPage], mut next: u64) -> (PageLevel, u64) {
     let mut level = PageLevel::new();
     for leaf in leaves {
@@ -187,7 +187,7 @@ fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
             count += 1;
         }
         if rest.len() - count == 1 {
-            // One would be left alone.
+            // Avoids a last page with a single element.
             count = if count > 2 { count - 1 } else { count + 1 };
         }
         let (group, others) = rest.split_at(count);

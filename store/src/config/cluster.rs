@@ -1,4 +1,4 @@
-//! Who the first members of a cluster are, or where that is to be found out.
+//! The initial members of a cluster, or how they are discovered.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::registry::{Registry, registry};
 use super::{ConfigError, Note, Url, value};
 use crate::flags::Parsed;
 
-/// Where the first members are found that no flag names.
+/// How the initial members are discovered, if no flag names them.
 #[derive(Debug, Clone)]
 pub enum Discovery {
     /// In a directory of another store, by its URL.
@@ -20,7 +20,7 @@ pub enum Discovery {
     /// By SRV records.
     Domain {
         name: String,
-        /// What is behind the names of the services.
+        /// The suffix of the SRV service names.
         service: Option<String>,
     },
 }

@@ -1,7 +1,7 @@
 //! `--config-file`: etcd's settings in YAML. Its keys are the flags, and those of certificates are in two groups.
 //!
-//! As in etcd, all other flags and the environment are ignored then. But one that decides membership or access stops the start
-//! if the file leaves that setting out: the member would begin a cluster of its own, or let everybody in.
+//! As in etcd, all other flags and the environment are ignored then. But if an ignored flag decides membership or access, and the file
+//! lacks that setting, the start fails: otherwise the member would start a new cluster, or accept every client.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,7 @@ const GROUPS: [(&str, [&str; 2]); 3] = [
 ];
 /// The group of v3 discovery. It has groups inside, and the name of each setting is found at any depth.
 const DISCOVERY: &str = "discovery-config";
-/// Of `--proxy`. Without quotes it is no text in YAML.
+/// The value `off` of `--proxy`, which YAML reads as a boolean unless it is quoted.
 const OFF: (&str, &str) = ("proxy", "off");
 
 /// Reads the settings of this process: from the file that `--config-file` names, or from the command line and the environment.

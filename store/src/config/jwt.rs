@@ -13,9 +13,9 @@ const TTL: Duration = Duration::from_secs(300);
 pub struct Jwt {
     /// How they are signed, such as `RS256`.
     pub method: String,
-    /// What they are checked with, PEM.
+    /// The key that verifies tokens, PEM.
     pub public_key: Option<PathBuf>,
-    /// What they are signed with, PEM; for `HS256` and its kin the secret itself.
+    /// The key that signs tokens, PEM; for `HS256` and the other HMAC methods, the secret itself.
     pub private_key: Option<PathBuf>,
     /// How long one lasts.
     pub ttl: Duration,

@@ -1,5 +1,4 @@
-//! Which URLs share a port. Clients are served with TLS and without it at one port if two URLs say so; everything else needs a port of
-//! its own.
+//! Which URLs may share a port. One port can serve clients both with and without TLS; everything else needs its own port.
 
 use std::net::SocketAddr;
 

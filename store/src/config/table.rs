@@ -6,12 +6,12 @@ use super::{ConfigError, Note};
 use crate::client::without_login;
 use crate::flags::{Flag, Kind, Parsed};
 
-/// What the store makes of a flag.
+/// How the store supports a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Support {
-    /// It does what it does in etcd.
+    /// It works as in etcd.
     Full,
-    /// There is nothing it could act on; said in the log if it is given.
+    /// Accepted without effect. The log gives this reason if the flag is used.
     NoEffect(&'static str),
     /// Only the given value is possible; any other is refused with the hint.
     Only(&'static str, &'static str),
@@ -192,7 +192,7 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("warning-apply-duration", true),
     ("warning-unary-request-duration", true),
 ];
-/// What new flags of etcd are called before they are settled.
+/// The prefix of etcd's flags before they become stable.
 const NEW: &str = "experimental-";
 /// Flags of ours that have lost that in etcd 3.6.
 const SETTLED: [&str; 4] = [

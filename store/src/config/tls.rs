@@ -15,7 +15,7 @@ pub struct Tls {
     /// Certificate chain, PEM.
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// Who signs the other side's certificates, PEM.
+    /// The CA that signs the other side's certificates, PEM.
     pub trusted_ca: Option<PathBuf>,
     /// Whether clients must show a certificate.
     pub cert_auth: bool,
@@ -31,7 +31,7 @@ pub struct Tls {
     pub suites: Vec<String>,
     /// Whether TLS 1.2 and 1.3 are ruled out.
     pub without: (bool, bool),
-    /// For how long the certificate is good that this member makes there for itself; `None` if others have made it.
+    /// The validity of the self-signed certificate that this member generates; `None` if the operator provides one.
     pub made_for: Option<Duration>,
 }
 
@@ -93,7 +93,7 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
         if tls.cert.is_some() || !parsed.bool(flag) {
             return tls;
         }
-        // Where etcd has them.
+        // The same path as in etcd.
         let dir = data_dir.join("fixtures").join(side);
         Tls {
             cert: Some(dir.join("cert.pem")),
@@ -217,7 +217,7 @@ pub(super) fn check_scheme(
     Ok(())
 }
 
-/// What lets others in whom the operator may not expect.
+/// Warnings about settings that allow more access than the operator may expect.
 pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls: &Tls) -> Vec<Note> {
     let is_open =
         |url: &&Url| url.listen_addrs().is_some_and(|address| !address.ip().to_canonical().is_loopback());

@@ -130,8 +130,8 @@ impl Url {
         self.port
     }
 
-    /// Where to listen: an IP address, `localhost`, or every address if the host is empty; `None` for names and Unix sockets. Which
-    /// network a link-local address is on, only the system can tell.
+    /// The address to listen on: an IP address, `localhost`, or every address if the host is empty. `None` for names and Unix sockets.
+    /// The interface of a link-local address is left to the caller, because only the system can resolve it.
     pub fn listen_addrs(&self) -> Option<SocketAddr> {
         if self.socket().is_some() {
             return None;

@@ -1,5 +1,5 @@
-//! What a change of etcd's members did to its v2 keyspace, where it keeps them. One that was refused is in the log too, and did
-//! nothing: counted, it would give other names to the keys in order that came after it.
+//! Replays a membership change of etcd in its v2 keyspace, where etcd stores the members. The log also has refused changes. They must
+//! be skipped, or later in-order keys would get other names.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub(super) struct ConfChange {
     pub(super) member: Vec<u8>,
 }
 
-/// What a change says of a member. The keyspace has the same, but for the promotion.
+/// A member as a change describes it. The keyspace stores the same, without the promotion.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 struct EtcdMember {
@@ -31,7 +31,7 @@ struct EtcdMember {
     #[serde(rename = "peerURLs")]
     peer_urls: Option<Vec<String>>,
     is_learner: bool,
-    /// It is a learner already, and votes from now on.
+    /// The change promotes an existing learner.
     #[serde(skip_serializing)]
     is_promote: bool,
 }
@@ -72,7 +72,7 @@ impl ConfChange {
         let old = members.iter().find(|(other, _)| *other == id).map(|(_, member)| member);
         let new = EtcdMember::read(&self.member);
         let is_taken = members.iter().any(|(other, member)| *other != id && new.shares_url(member));
-        // There can be one learner at a time.
+        // etcd allows one learner at a time.
         let is_one_too_many = new.is_learner && members.iter().any(|(_, member)| member.is_learner);
 
         let adds = ![REMOVE, UPDATE].contains(&self.kind);

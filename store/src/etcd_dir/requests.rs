@@ -1,4 +1,4 @@
-//! What an entry of etcd's log did to the keys.
+//! Decodes an entry of etcd's log into its effect on the keys.
 
 use prost::Message;
 
@@ -58,11 +58,11 @@ pub(super) enum EntryContent {
     Nothing,
 }
 
-/// What happens to the tree.
+/// The effect on the tree.
 #[derive(Debug, PartialEq)]
 pub(super) enum TreeChange {
     Change(TreeOp),
-    /// Everything is removed that has expired by then.
+    /// Removes all keys that have expired by this time.
     Expire(i64),
     Members(ConfChange),
 }

@@ -25,7 +25,7 @@ use crate::mvcc::request::{GrantLease, V3Op, V3Request};
 use crate::users::change::{NewUser, UserChange, UserChangeKind};
 use crate::users::{Users, password};
 
-/// Who wants something (`etcdserverpb.RequestHeader`).
+/// The user of a request (`etcdserverpb.RequestHeader`).
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct EtcdHeader {
     /// Drawn by the member that took the request.
@@ -38,8 +38,8 @@ pub(crate) struct EtcdHeader {
     auth_revision: u64,
 }
 
-/// What is wanted, by the numbers of `etcdserverpb.InternalRaftRequest`. What changes neither keys nor users is left out: reads,
-/// logins, and the times that leases have left, which begin anew.
+/// The operation, with the field numbers of `etcdserverpb.InternalRaftRequest`. Those that change neither keys nor users are left out:
+/// reads, logins, and lease checkpoints, because all leases restart.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum EtcdV3Op {
     #[prost(message, tag = "4")]
@@ -89,7 +89,7 @@ pub struct EtcdV3Request {
     pub(super) wanted: EtcdV3Op,
 }
 
-/// What decides whether a request is carried out, besides the keyspace.
+/// The state, other than the keyspace, that decides whether a request is applied.
 #[derive(Debug)]
 pub struct Replay {
     /// Counts the changes of the users as etcd does.
@@ -111,7 +111,7 @@ impl Replay {
         })?;
         let mut users = Users::default();
         database.for_each("auth", &mut |name, value| {
-            // Whoever reads the users complains.
+            // An error is reported where the users are read.
             let _ = users.read_setting(name, value);
             Ok::<_, BoltError>(())
         })?;
@@ -139,11 +139,11 @@ impl Replay {
             V3Op::RevokeLease(id) => keyspace.leases().get(*id).is_some_and(|lease| lease.keys().count() > 0),
             _ => false,
         };
-        // The users have changed since it was taken: its client was told to ask again.
+        // The users changed after the request was accepted, so etcd refused it.
         if is_of_keys && keyspace.users().is_enabled && auth_revision < self.auth_revision {
             return Ok(());
         }
-        // Everything else was checked before it went into the log.
+        // All other requests were authorized before they went into the log.
         let user = Some(user).filter(|_| is_of_keys || matches!(op, V3Op::Users(_)));
         let before = keyspace.users().revision;
         drop(keyspace.apply(V3Request { user, ..V3Request::own(0, op) })?);
@@ -178,7 +178,7 @@ impl Replay {
 }
 
 impl EtcdV3Request {
-    /// What there is to do; `None` for what etcd could not do either.
+    /// The equivalent operation; `None` if etcd refused it too.
     fn op(self, users: &Users) -> Option<V3Op> {
         let salt = self.salt();
         let kind = match self.wanted {
@@ -200,7 +200,7 @@ impl EtcdV3Request {
                 UserChangeKind::AddUser(NewUser { name: asked.name, password })
             }
             EtcdV3Op::ChangePassword(AuthUserChangePasswordRequest { name, password, hashed_password }) => {
-                // Who has only a certificate is not given a password by this.
+                // A user with only a certificate does not get a password by this.
                 let has_none = users.users.get(&name).is_some_and(|user| user.password.is_empty());
                 let hashed_password = hashed(has_none, &password, &hashed_password, salt)?;
                 let password = String::new();

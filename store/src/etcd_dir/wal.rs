@@ -32,7 +32,7 @@ pub(super) struct WalEntry {
     pub(super) data: Vec<u8>,
 }
 
-/// What a disk writes at once, or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
 /// Whether a sector was never written of a record that begins at `at` in its file.

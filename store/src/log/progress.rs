@@ -51,7 +51,7 @@ impl AppendProgress {
         counts.begun
     }
 
-    /// The same for an append that begins the log anew, after a snapshot at raft index `index`.
+    /// The same for an append that resets the log, after a snapshot at raft index `index`.
     pub(crate) fn begin_install(&self, index: u64) -> u64 {
         let number = self.begin();
         self.counts.lock().installs.push_back((number, index));
@@ -93,7 +93,7 @@ impl AppendProgress {
         self.counts.lock().writing_since = Some(now);
     }
 
-    /// It has done so: this append and all before it are durable.
+    /// Records that this append and all before it are durable.
     pub(crate) fn save(&self, number: u64, now: Instant) {
         let mut counts = self.counts.lock();
         counts.saved = number;

@@ -1,8 +1,7 @@
-//! The raft log for a thread that does not wait for the disk: what it appends can be read at once, from memory, and somebody else
-//! writes it.
+//! An asynchronous raft log: appended entries can be read at once, from memory, and a [`LogWriter`] writes them later.
 //!
-//! All that comes while the disk is busy is written and synced together as soon as it is free. [`LogStore::saved`] tells how far that
-//! has got. `server::threads::raft_pair` says who writes.
+//! Appends that come while the disk is busy are written and synced together (group commit). [`LogStore::saved`] says how far that has
+//! got. `server::threads::raft_pair` decides which thread writes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +26,7 @@ const MAX_BYTES: usize = 64 << 20;
 pub struct QueuedLog<D: Disk = OsDisk> {
     reader: LogReader<D>,
     hard_state: HardState,
-    /// The hard state has changed, and nobody has been told to write it yet: that can wait for the next append.
+    /// The hard state has changed and is not queued yet; it can wait for the next append.
     untold: bool,
     truncated: Position,
     last: u64,
@@ -64,7 +63,7 @@ struct Append {
     number: u64,
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
-    /// Of the entries' data.
+    /// The size of the entries' data.
     bytes: usize,
 }
 
@@ -83,11 +82,11 @@ impl Append {
     }
 }
 
-/// Writes what a [`QueuedLog`] is told to, in order.
+/// Carries out the writes that a [`QueuedLog`] has queued, in order.
 pub struct LogWriter<D: Disk = OsDisk> {
     log: EngineLog<D>,
     writes: Receiver<LogWrite>,
-    /// What did not go with what came before it.
+    /// A write that could not be merged with the previous one.
     next: Option<LogWrite>,
     progress: Arc<AppendProgress>,
 }
@@ -114,7 +113,7 @@ impl<D: Disk> QueuedLog<D> {
         }
     }
 
-    /// Who writes. It is locked while somebody does.
+    /// The writer. A thread holds its lock while it writes.
     pub fn writer(&self) -> Arc<Mutex<LogWriter<D>>> {
         Arc::clone(&self.writer)
     }
@@ -142,7 +141,7 @@ impl<D: Disk> QueuedLog<D> {
         self.tell(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
     }
 
-    /// The hard state, if nobody has been told to write it.
+    /// The hard state, if it has changed and is not queued yet.
     fn take_untold(&mut self) -> Option<HardState> {
         std::mem::take(&mut self.untold).then(|| self.hard_state.clone())
     }

@@ -22,8 +22,8 @@ pub const OVER_QUOTA: &str =
 /// effect of [`OVER_QUOTA`]. Members know it by this text too.
 pub const BY_CLIENT: &str = "a client has raised it, and `etcdctl alarm disarm` ends it";
 
-/// The same for an alarm that a client has raised without naming a member. It is kept as one of the member that was asked, because
-/// the members of earlier releases know no others.
+/// The same for an alarm that a client has raised without naming a member. It is stored under the member that took the request, because
+/// earlier releases know only alarms of members.
 pub const OF_NO_MEMBER: &str = "a client has raised it for no member, and `etcdctl alarm disarm` ends it";
 
 /// The raised alarms, with their texts: at most one of each kind for each member.

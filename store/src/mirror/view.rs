@@ -26,7 +26,7 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 const NOTES: &str = "/0/mirror";
 
 impl Prefix {
-    /// Checks a prefix; a slash at its end does not count.
+    /// Checks a prefix; a trailing slash is ignored.
     ///
     /// # Errors
     /// What is wrong with it.
@@ -140,8 +140,8 @@ impl UnreadKeys {
     }
 }
 
-/// Whether every flannel takes a key for that of a subnet, such as `subnets/172.17.71.0-24`. Dual-stack hosts add one of IPv6:
-/// `subnets/172.17.71.0-24&fd00:0:0:5::-64`. What somebody has written before the address does not matter to flannel.
+/// Whether every version of flannel takes a key for a subnet, such as `subnets/172.17.71.0-24`. Dual-stack hosts append an IPv6 subnet:
+/// `subnets/172.17.71.0-24&fd00:0:0:5::-64`. flannel ignores any text before the address.
 fn is_subnet(name: &str) -> bool {
     let name = name.strip_prefix(SUBNETS).and_then(|name| name.strip_prefix('/')).unwrap_or_default();
     let (v4, v6) = name.split_once('&').map_or((name, None), |(v4, v6)| (v4, Some(v6)));
@@ -232,7 +232,7 @@ impl Synced {
         format!("{index} {revision}{expires}")
     }
 
-    /// What [`Synced::write`] has written.
+    /// Parses the output of [`Synced::write`].
     pub(super) fn read(text: &str) -> Option<Synced> {
         let mut words = text.split(' ');
         let (index, revision) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);

@@ -19,7 +19,7 @@ pub enum MirrorWrite {
 }
 
 impl MirrorStep {
-    /// What carries the step out for the key `name`, in this order. `lease` is the id of a new lease, should one be needed, and
+    /// The writes that carry out the step for the key `name`, in order. `lease` is the id for a new lease, if one is needed, and
     /// `now_ns` the wall clock.
     pub fn writes(self, prefix: &Prefix, name: &str, lease: i64, now_ns: i64) -> Vec<MirrorWrite> {
         let path = prefix.v2_path(name);

@@ -1,4 +1,4 @@
-//! What a request must be like before it is replicated, with etcd's errors.
+//! Validates a request before it is replicated, with etcd's errors.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +69,7 @@ pub struct ReadOnlyTxn {
     pub are_serializable: bool,
 }
 
-/// What a transaction reads, if it does nothing else.
+/// The reads of a transaction, if it is read-only.
 pub fn reads(request: &TxnRequest) -> Option<ReadOnlyTxn> {
     let mut reads = ReadOnlyTxn { are_serializable: true };
     for op in request.success.iter().chain(&request.failure) {
@@ -104,7 +104,7 @@ fn sizes(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
             Some(TxnOp::RequestRange(inner)) => range(inner)?,
             Some(TxnOp::RequestPut(inner)) => put(inner)?,
             Some(TxnOp::RequestDeleteRange(inner)) => delete_range(inner)?,
-            // What is nested shares the limit with what it is in.
+            // A nested transaction shares the limit with its parent.
             Some(TxnOp::RequestTxn(inner)) => sizes(inner, max_ops - most)?,
             None => return Err(V3Refusal::KeyNotFound),
         }

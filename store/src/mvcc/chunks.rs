@@ -97,7 +97,7 @@ impl Keyspace {
 }
 
 impl ChunkSelection {
-    /// What it takes to load it, at most.
+    /// An upper bound for the cost of loading it.
     pub fn work(&self) -> LoadCost {
         self.rows.iter().map(SelectedRecord::work).sum()
     }

@@ -1,9 +1,9 @@
-//! How many keys exist in any part of the index, without going over all of them: a client that reads a million keys in pages is
-//! told with each page how many there are.
+//! Counts the keys in any range of the index without visiting all of them: a client that reads a million keys in pages gets their count
+//! with every page.
 //!
-//! The keys are divided into blocks, in order, and each block knows how many of its keys exist. A count adds up the blocks that lie
-//! within a range as a whole, and looks at single keys at its ends only. The same holds for a past revision, except for blocks in
-//! which a key has begun or ceased to exist since.
+//! The keys are divided into ordered blocks, and each block stores its number of live keys. A count adds up the blocks that lie wholly
+//! within the range, and visits single keys only at its ends. That works for a past revision too, except in blocks where a key was
+//! created or deleted since.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -65,7 +65,7 @@ impl KeyCounts {
             return Some(KeyBytes::clone(first));
         }
         if block.existing == 0 && !first.is_empty() {
-            // The one before it takes over.
+            // Merged into the previous block.
             let first = KeyBytes::clone(first);
             let gone = self.0.remove(&first)?;
             let (_, before) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;

@@ -1,4 +1,4 @@
-//! For each key, at which revisions it changed. All of it is in memory, and none of the values.
+//! The index of the v3 keyspace: for each key, the revisions at which it changed. It is all in memory, and holds no values.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -45,7 +45,7 @@ pub(super) struct Latest {
 #[derive(Debug, Clone, Default)]
 pub struct KeyHistory {
     versions: SmallVec<[KeyVersion; 1]>,
-    /// Of the last put: where the key was created, how often it was put since, and its lease.
+    /// From the last put: the key's create revision, version and lease.
     created: i64,
     puts: i64,
     lease: i64,
@@ -172,7 +172,7 @@ pub struct KeyIndex {
     keys: BTreeMap<KeyBytes, KeyHistory>,
     /// How many of them exist, in each part.
     counts: KeyCounts,
-    /// Where [`KeyIndex::prune`] goes on; `None` when it is done.
+    /// The key at which [`KeyIndex::prune`] continues; `None` when it is done.
     pruning: Option<KeyBytes>,
 }
 
@@ -285,7 +285,7 @@ impl KeyIndex {
         self.pruning = Some(KeyBytes::from([]));
     }
 
-    /// What [`KeyIndex::prune`] has still to remove.
+    /// The revisions that [`KeyIndex::prune`] has not removed yet.
     pub(super) fn unpruned(&self, compacted: i64) -> impl Iterator<Item = Revision> {
         let keys = self.pruning.is_some().then(|| self.keys.values());
         let unreadable = move |history: &KeyHistory| {

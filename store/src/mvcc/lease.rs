@@ -59,7 +59,7 @@ pub struct V3Leases {
     by_end: BTreeSet<(i64, i64)>,
     /// The sum of their hashes.
     sum: u64,
-    /// Those that were granted, renewed or have ended since [`V3Leases::take_changed`].
+    /// The leases that were granted, renewed or ended since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
 }
 

@@ -31,7 +31,7 @@ pub struct Selection {
     archive: Option<Arc<dyn Archive>>,
 }
 
-/// What a transaction that only reads has found.
+/// The records that a read-only transaction has selected.
 #[derive(Debug)]
 pub struct TxnSelection {
     revision: i64,
@@ -47,7 +47,7 @@ enum OpSelection {
     Nothing,
 }
 
-/// What it takes to load a selection.
+/// The cost of loading a selection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoadCost {
     /// About how many bytes the answer has, without those that are on disk.
@@ -103,7 +103,7 @@ impl Keyspace {
             return Err(V3Refusal::NoKey);
         }
         let at = self.readable(request.revision)?;
-        // One more than asked for tells whether there is more.
+        // One more than the limit, to find out whether there are more.
         let most = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
             Ok(limit) if limit > 0 && !needs_all(request) => limit.saturating_add(1),
@@ -144,7 +144,7 @@ impl Keyspace {
         let found = branch(txn, succeeded).iter().map(|op| match &op.request {
             Some(TxnOp::RequestRange(range)) => Ok(OpSelection::Range(self.select(range)?)),
             Some(TxnOp::RequestTxn(inner)) => Ok(OpSelection::Txn(self.select_txn(inner)?)),
-            // There are no others.
+            // A read-only transaction has none of these.
             Some(TxnOp::RequestPut(_) | TxnOp::RequestDeleteRange(_)) | None => Ok(OpSelection::Nothing),
         });
         let found = found.collect::<Result<_, super::V3Error>>()?;
@@ -153,7 +153,7 @@ impl Keyspace {
 }
 
 impl TxnSelection {
-    /// What it takes to load it.
+    /// The cost of loading it.
     pub fn work(&self) -> LoadCost {
         let work = |found: &OpSelection| match found {
             OpSelection::Range(selection) => selection.work(),
@@ -200,7 +200,7 @@ impl TxnSelection {
 }
 
 impl Selection {
-    /// What it takes to load it.
+    /// The cost of loading it.
     pub fn work(&self) -> LoadCost {
         self.rows.iter().map(SelectedRecord::work).sum()
     }

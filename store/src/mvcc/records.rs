@@ -1,4 +1,4 @@
-//! What each revision has written: the newest records in memory, all others in an archive.
+//! The records of all revisions: the newest in memory, all others in an archive.
 //!
 //! ```text
 //! write --> recent --take_unwritten--> writing --written--> archive
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use etcd_proto::mvccpb::KeyValue;
 
-/// What a record takes in memory beside its key and value.
+/// The memory of a record, without its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
 /// A revision, and which of its changes: a transaction may make several.
@@ -26,7 +26,7 @@ pub struct Revision {
     pub sub: u32,
 }
 
-/// What a change has written.
+/// The record of one change of a key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct KeyRecord {
     /// The key with its new value; for a delete, only the key and the revision.
@@ -66,7 +66,7 @@ pub trait Archive: Debug + Send + Sync {
 /// Records that are not in the archive yet.
 pub type RecentRecords = BTreeMap<Revision, Arc<KeyRecord>>;
 
-/// What has to go into the archive, all of it or nothing.
+/// The changes that must be written to the archive, atomically.
 #[derive(Debug, Clone, Default)]
 pub struct UnwrittenRecords {
     pub added: Arc<RecentRecords>,
@@ -79,7 +79,7 @@ pub struct UnwrittenRecords {
 pub struct Records {
     recent: RecentRecords,
     removed: Vec<Revision>,
-    /// What [`Records::take_unwritten`] has returned last, until it is written.
+    /// The last result of [`Records::take_unwritten`], until it is written.
     writing: UnwrittenRecords,
     archive: Option<Arc<dyn Archive>>,
     /// Bytes of keys and values in `recent` and in `writing`.
@@ -147,7 +147,7 @@ impl Records {
         [Arc::clone(&self.writing.added), Arc::new(self.recent.clone())]
     }
 
-    /// What is to be removed and may still be in the archive or in [`Records::all_in_memory`].
+    /// The revisions to be removed that may still be in the archive or in [`Records::all_in_memory`].
     pub(super) fn pending_removals(&self) -> Vec<Revision> {
         self.writing.removed.iter().chain(&self.removed).copied().collect()
     }
@@ -170,7 +170,7 @@ impl Records {
         let is_enough = |found: &[(Revision, Arc<KeyRecord>)], next: Revision| {
             found.len() >= most && found.last().is_some_and(|(last, _)| last.main != next.main)
         };
-        // What is being written may be in the archive already.
+        // Records that are being written may be in the archive already.
         let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));
         let first = in_memory().next().map(|(at, _)| *at);
         if let Some(archive) = &self.archive {
@@ -221,7 +221,7 @@ impl Records {
         self.writing.clone()
     }
 
-    /// What [`Records::take_unwritten`] has returned is in the archive.
+    /// Drops the last result of [`Records::take_unwritten`], which is in the archive now.
     pub fn forget_written(&mut self) {
         self.writing = UnwrittenRecords::default();
         self.bytes -= std::mem::take(&mut self.writing_bytes);

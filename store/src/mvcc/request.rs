@@ -1,4 +1,4 @@
-//! What is replicated of the v3 API, as protobuf: a command that changes the keyspace, and the answer to it.
+//! The replicated requests of the v3 API, as protobuf, and their results.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ impl V3Request {
     }
 }
 
-/// What to do. Numbers are on disk, and are never given to something else.
+/// The operation. The field numbers are stored on disk, and must never be reused.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum V3Op {
     #[prost(message, tag = "2")]
@@ -52,7 +52,7 @@ pub enum V3Op {
     /// Start the time of a lease anew.
     #[prost(sfixed64, tag = "8")]
     RenewLease(i64),
-    /// End leases whose time is over, at most so many.
+    /// Revoke expired leases, at most this many.
     #[prost(uint32, tag = "9")]
     EndLeases(u32),
     /// A new leader: start the time of all leases anew, by its clock.
@@ -75,7 +75,7 @@ pub struct GrantLease {
 }
 
 impl V3Op {
-    /// What etcd calls it, as far as it has the same.
+    /// The operation's name in etcd, where etcd has the same one.
     pub fn name(&self) -> &'static str {
         match self {
             V3Op::Put(_) => "Put",

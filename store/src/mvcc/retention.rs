@@ -14,9 +14,9 @@ const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
 /// How much of the history is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
-    /// All that is younger.
+    /// Keep the history of this duration.
     Time(Duration),
-    /// So many revisions.
+    /// Keep this many revisions.
     Revisions(i64),
 }
 

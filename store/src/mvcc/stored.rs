@@ -1,8 +1,7 @@
-//! What of the keyspace goes to disk and to other members, and how it is put together again.
+//! The form in which the keyspace goes to disk and to other members, and how it is restored.
 //!
-//! Pruning may lag behind a compaction, and each member does it in its own time. So what is stored is defined by the last
-//! compaction alone: for each key its changes since, and the value that it had then. Two members with the same state give the
-//! same records.
+//! Pruning may lag behind a compaction, differently on each member. So the stored form depends only on the last compaction: for each
+//! key, its value then and its changes since. Two members with the same state produce the same records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use super::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision, 
 use crate::tree::Digest;
 use crate::users::Users;
 
-/// What a stored keyspace says of itself.
+/// The header of a stored keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyspaceSummary {
     /// The raft index up to which entries are applied to it.
@@ -94,13 +93,13 @@ pub struct FrozenKeyspace {
     users: Users,
     /// Records that may not be in the archive, oldest first.
     in_memory: [Arc<RecentRecords>; 2],
-    /// What nobody can read any more, in order, as far as the archive or the memory still has it.
+    /// The compacted revisions that are still in the archive or in memory, in order.
     removed: Vec<Revision>,
     archive: Option<Arc<dyn Archive>>,
 }
 
 impl FrozenKeyspace {
-    /// What it says of itself.
+    /// Its header.
     pub fn summary(&self) -> &KeyspaceSummary {
         &self.summary
     }
@@ -145,7 +144,7 @@ impl FrozenKeyspace {
         let mut taken = Ok(());
         if let Some(archive) = &self.archive {
             archive.scan(Revision { main: 0, sub: 0 }, &mut |at, record| {
-                // What was being written may be in both.
+                // Records that were being written may be in both.
                 let more = first.is_none_or(|first| at < first);
                 if more && is_there(&at) {
                     taken = take(at, &record);
@@ -196,7 +195,7 @@ impl Restoring {
         Restoring { keyspace: Keyspace { leases, revision, compacted, ..Keyspace::default() }, users: None }
     }
 
-    /// Adds a record; they may come in any order. It is not kept: whoever stores it gives it to the keyspace's
+    /// Indexes a record; they may come in any order. The record itself is not kept: the caller stores it in the keyspace's
     /// [`super::records::Records`].
     pub fn add(&mut self, at: Revision, record: &KeyRecord) {
         self.keyspace.index.restore(at, record);
@@ -222,7 +221,7 @@ impl Restoring {
                 keyspace.leases.attach(latest.lease, key);
             }
         }
-        // What was stored may be from the middle of that.
+        // The keyspace may have been stored in the middle of pruning.
         if keyspace.compacted > 0 {
             keyspace.index.prune_anew();
         }

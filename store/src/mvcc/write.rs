@@ -132,7 +132,7 @@ impl Keyspace {
         result
     }
 
-    /// Writes the users as the value of their key. That is no write of a client's: the revision stays, and nobody can watch it.
+    /// Stores the users as the value of their key. Unlike a client's write, this keeps the revision and notifies no watch.
     fn put_users(&mut self) {
         let before = self.latest(USERS_KEY).map(|before| (before.created, before.version));
         let (at, record) = users_record(&self.users, self.revision, before);
@@ -234,7 +234,7 @@ impl Keyspace {
 
 fn matches(compare: &Compare, kv: &KeyValue) -> bool {
     let wanted = compare.target_union.as_ref();
-    // What does not go with the target counts as absent.
+    // A value of another kind than the target counts as absent.
     let order = match compare.target() {
         CompareTarget::Version => {
             kv.version.cmp(if let Some(TargetUnion::Version(number)) = wanted { number } else { &0 })

@@ -1,4 +1,4 @@
-//! What the `raft` crate reads: the log through [`LogStore`], the voters, and a snapshot made on request.
+//! The `Storage` of the `raft` crate: the log through [`LogStore`], the voters, and a snapshot made on request.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! What the apply thread decides: when the image on disk must follow.
+//! The logic of the apply thread: when the image on disk must be written.
 
 use raft::eraftpb::{Entry, EntryType};
 

@@ -23,7 +23,8 @@ pub const CHECKPOINT_BYTES: u64 = 128 << 20;
 /// The most bytes of entries kept for followers that are a little behind. A follower that missed more gets a
 /// snapshot.
 pub const CATCH_UP_BYTES: u64 = 64 << 20;
-/// The same on a disk that is nearly full. A snapshot for a member that was away for a moment takes far more room, here and there.
+/// The same on a disk that is nearly full. It is not 0, because a snapshot for a member that was briefly away needs far more space on
+/// both sides.
 const CATCH_UP_BYTES_WHEN_LOW: u64 = 1 << 20;
 /// The most bytes of entries kept for active followers that are further behind, or are being sent a snapshot.
 pub const HELD_BYTES: u64 = 512 << 20;
@@ -34,7 +35,7 @@ const STEP_BYTES: u64 = 256 << 10;
 /// Bytes read from the log at once while it is measured.
 const READ_BYTES: u64 = 4 << 20;
 
-/// The size at which an entry with this data counts.
+/// The size that an entry with this data is counted with.
 pub(super) fn entry_bytes(data: &[u8]) -> u64 {
     data.len() as u64 + ENTRY_BYTES
 }
@@ -69,7 +70,7 @@ impl LogSizes {
         Ok(tail)
     }
 
-    /// Of a log that begins after `index`.
+    /// The sizes of an empty log that begins after `index`.
     pub(super) fn starting(index: u64) -> LogSizes {
         LogSizes { sums: VecDeque::from([(index, 0)]), last: index, total: 0 }
     }

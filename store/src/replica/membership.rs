@@ -1,5 +1,5 @@
-//! Has raft's configuration follow the list of members, one change after the other.
-//! [`Machine::member_steps`](crate::machine::Machine::member_steps) says what it lacks.
+//! Makes raft's configuration follow the list of members, one change at a time.
+//! [`Machine::member_steps`](crate::machine::Machine::member_steps) has the missing changes.
 
 use std::time::Instant;
 
@@ -13,9 +13,9 @@ use crate::wire::command::Command;
 /// A removal that waits for a majority of the others.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
-    /// Who is to go, and since when it waits.
+    /// The member whose removal is blocked, and since when.
     stuck: Option<(u64, Instant)>,
-    /// The entry that withdraws the last one. Until it is applied, nobody is removed.
+    /// The index of the entry that withdrew the last removal. No member is removed until it is applied.
     withdrawn_at: u64,
 }
 
@@ -59,8 +59,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// Withdraws a removal that would leave no majority of those who answer: carried out later, when somebody is back, it would
-    /// surprise a client that was told of a failure. Returns whether the list of members can be followed.
+    /// Withdraws a removal that would leave no active majority. If it were carried out later, when a member is back, it would surprise
+    /// the client, which has got an error. Returns whether the list of members can be followed.
     fn withdraw_removal(&mut self, steps: &[RoleChange], around: &impl Surroundings) -> bool {
         if self.applied < self.removal.withdrawn_at {
             return false;

@@ -30,7 +30,7 @@ pub struct Proposal {
     pub ttl_ns: Option<i64>,
     /// When the client stops waiting. The entry is not proposed after that.
     pub deadline: Instant,
-    /// What it renews, if it is a client's renewal of a lease. A [`Promise`](super::Promise) may answer that before the log does.
+    /// Set if the command is a client's lease renewal. A [`Promise`](super::Promise) may answer that before it is applied.
     pub renewal: Option<Renewal>,
 }
 
@@ -47,7 +47,7 @@ struct WaitingEntry {
 }
 
 impl WaitingEntry {
-    /// What it counts towards [`MAX_FORWARDED_BYTES`].
+    /// Its size towards [`MAX_FORWARDED_BYTES`].
     fn forwarded_bytes(&self) -> u64 {
         if self.number.is_some() { 0 } else { entry_bytes(&self.entry.data) }
     }
@@ -90,7 +90,7 @@ impl Proposals {
         let fresh = std::mem::take(&mut self.fresh);
         let (forwarded, own) = fresh.into_iter().partition(|waiting| waiting.number.is_none());
         self.fresh = own;
-        // Nobody here waits for these.
+        // No client of this member waits for these, so refusals are ignored.
         self.propose(core, forwarded, now, around);
     }
 
@@ -175,7 +175,7 @@ impl Proposals {
     }
 }
 
-/// Takes what a forwarded entry needs from the room that is left for such; `false` if that is not enough.
+/// Subtracts the size of a forwarded entry from `room`; `false` if it does not fit.
 fn take_room(room: &mut u64, waiting: &WaitingEntry) -> bool {
     let left = room.checked_sub(waiting.forwarded_bytes());
     *room = left.unwrap_or(*room);

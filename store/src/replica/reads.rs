@@ -19,7 +19,7 @@ use crate::node::Core;
 /// How long a ReadIndex request may go unanswered before it is sent again.
 const RETRY: Duration = Duration::from_millis(300);
 
-/// Whoever waits for a read.
+/// One or more clients that wait for a linearizable read.
 pub trait ReadWaiter {
     /// Whether the client has gone, so that the read is not needed any more.
     fn is_gone(&self) -> bool;

@@ -1,4 +1,4 @@
-//! Has the C library's allocator give freed memory back to the system.
+//! Makes the C library's allocator return freed memory to the system.
 //!
 //! glibc returns only what is free at the end of a heap, and after one large allocation not even that. A member would keep the most
 //! memory that it has ever needed. Other C libraries need no help.
@@ -37,7 +37,7 @@ mod glibc {
     /// So much may stay free at the end of each heap.
     const KEPT_BYTES: c_int = 2 << 20;
     const PERIOD: Duration = Duration::from_secs(2);
-    /// Threads that allocate wait while their heap is trimmed. The pause after it is at least so many times as long.
+    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its duration.
     const PAUSE_FACTOR: u32 = 200;
 
     pub(super) fn set(parameter: c_int, bytes: c_int) {

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, lookup_host};
 use crate::config::Url;
 use crate::server::socket::Listener;
 
-/// How many connections may wait to be accepted, as in Go, if the system allows so many. Each one more waits for a second.
+/// The listen backlog, as in Go, if the system allows that many. A connection beyond it is delayed by a second.
 const WAITING: i32 = 4096;
 
 /// Listens at an address. The one that stands for all those of IPv4 stands for all of IPv6 too, as in Go, where this host has any.

@@ -21,14 +21,14 @@ const SETTINGS: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
 const MAX_DATAGRAM: usize = 4096;
 
-/// Where a service is.
+/// The host and port of an SRV record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServiceAddress {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-/// What stands in the answer to a question, by priority; `None` if it did not fit into a datagram.
+/// The targets in a DNS response, by priority; `None` if the response was truncated.
 fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
     let packet = Packet::parse(answer).context("the answer cannot be read")?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
@@ -147,7 +147,7 @@ async fn ask(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress
     let mut answer = vec![0; MAX_DATAGRAM];
     let length = loop {
         let length = socket.recv(&mut answer).await?;
-        // A late answer to somebody else's question.
+        // Skips late responses to other queries.
         if answer[..length].starts_with(&id.to_be_bytes()) {
             break length;
         }

@@ -14,11 +14,11 @@ pub(super) fn host(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Where a connection comes from. A socket for both families says so in IPv6 even for an address of IPv4.
+/// The address of a connection, with IPv4-mapped addresses, which a dual-stack socket reports, turned into IPv4.
 pub(super) fn canonical(from: SocketAddr) -> SocketAddr {
     match from.ip().to_canonical() {
         v4 @ IpAddr::V4(_) => SocketAddr::new(v4, from.port()),
-        // With the network that a link-local address is on.
+        // Keeps the scope of a link-local address.
         IpAddr::V6(_) => from,
     }
 }

@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Time between two lookups.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Where a URL leads.
+/// The scheme and the resolved addresses of a URL.
 type Resolved = (Scheme, Vec<SocketAddr>);
 
 /// The addresses of a URL's host, with its port.

@@ -111,7 +111,7 @@ pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     })
 }
 
-/// Has no image be the current one any more.
+/// Leaves the directory without a current image.
 pub(super) fn unset_current(dir: &Path) -> Result<(), StateError> {
     let path = dir.join(CURRENT);
     fs::remove_file(&path).map_err(fail(&path))?;

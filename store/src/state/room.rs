@@ -56,7 +56,7 @@ impl ImageSpace {
     }
 }
 
-/// The largest size of a new image in bytes, for a state with so many nodes and a snapshot of so many bytes.
+/// An upper bound for the size of a new image, from the size of a state's snapshot and its number of nodes.
 pub fn image_bytes(snapshot_bytes: u64, nodes: u64) -> u64 {
     (snapshot_bytes / 100 * PERCENT)
         .saturating_add(nodes.saturating_mul(NODE_BYTES))

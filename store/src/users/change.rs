@@ -16,8 +16,7 @@ pub struct UserChange {
     pub kind: Option<UserChangeKind>,
 }
 
-/// What is changed. Numbers are on disk, and are never given to something else. No message holds a password as it was
-/// given: hashes have taken their places.
+/// The change. The field numbers are stored on disk, and must never be reused. Passwords appear only as hashes.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum UserChangeKind {
     /// Clients have to be users from now on. Holds the secret for tokens.
@@ -66,7 +65,7 @@ pub struct NewUser {
 }
 
 impl UserChange {
-    /// What etcd calls it.
+    /// The change's name in etcd.
     pub fn name(&self) -> &'static str {
         match &self.kind {
             Some(UserChangeKind::Enable(_)) => "AuthEnable",
@@ -97,8 +96,8 @@ impl Users {
         Ok(has_changed)
     }
 
-    /// What is kept of a new password in place of its hash, if anything is: a user who only has a certificate gets no password, and an
-    /// empty one lets nobody in. This is decided before the change is replicated, because members of earlier releases keep whatever
+    /// The value to store instead of a new password's hash, if any: a user with only a certificate gets no password, and an empty
+    /// password locks the account. This is decided before the change is replicated, because members of earlier releases store whatever
     /// it holds.
     pub fn kept_of(&self, name: &str, password: &str) -> Option<&'static str> {
         let has_none = self.users.get(name).is_some_and(|user| user.password.is_empty());

@@ -101,7 +101,7 @@ impl Users {
     pub fn read_user(&mut self, value: &[u8]) -> Result<(), Damaged> {
         let stored = StoredUser::decode(value).map_err(|_| Damaged)?;
         let StoredUser { name, mut password, mut roles, options } = stored;
-        // etcd 3.4 may have given one all the same, with which nobody gets in.
+        // etcd 3.4 may have stored a password anyway, which it never accepts.
         if options.is_some_and(|options| options.no_password) {
             password.clear();
         } else if password.is_empty() {

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{UserRefusal, Users};
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Debug, Serialize, Deserialize)]
 struct Claims {
     username: String,
-    /// That of the users when it was given.
+    /// The revision of the users when the token was issued.
     revision: u64,
     /// When it ends, in seconds of Unix time.
     exp: u64,
@@ -32,7 +32,7 @@ pub struct Tokens {
     ttl_s: u64,
 }
 
-/// What is wrong with the settings.
+/// Why the settings cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// No such way to sign.
@@ -74,7 +74,7 @@ fn elliptic(pem: &[u8], algorithm: Algorithm) -> Result<KeyPair, String> {
 }
 
 impl Tokens {
-    /// With the contents of the key files. A private key has the public one in it.
+    /// Takes the contents of the key files. A private key includes the public one.
     ///
     /// # Errors
     /// [`Unusable`].
@@ -109,7 +109,7 @@ impl Tokens {
         };
         let mut checks = Validation::new(algorithm);
         checks.leeway = 0;
-        // etcd's tokens are for nobody in particular.
+        // etcd's tokens have no audience.
         checks.validate_aud = false;
         let tokens = Tokens { algorithm, checks, public, private, ttl_s };
         tokens.try_out()?;
@@ -140,7 +140,7 @@ impl Tokens {
         encode(&Header::new(self.algorithm), &claims, self.private.as_ref()?).ok()
     }
 
-    /// Whose token it is.
+    /// Verifies a token, and returns its user.
     ///
     /// # Errors
     /// [`UserRefusal::InvalidToken`], also if users have changed since it was given: the password may have been one of them. All

@@ -2,10 +2,10 @@
 
 /// As in etcd: `--bcrypt-cost`.
 pub const DEFAULT_COST: u32 = 10;
-/// bcrypt looks at no more of a password: 72 bytes with the zero behind it.
+/// The longest password: bcrypt uses only 72 bytes, including a terminating zero.
 pub const MAX_BYTES: usize = 71;
-/// Stands for the hash of an empty password that a user was given later: as in etcd nobody gets in with a password then, until the
-/// user has another one. It is a hash that no password is known for, so that it takes as long to refuse one.
+/// Stored when a user's password is changed to the empty one. As in etcd, no password is accepted then until it is changed again. It is
+/// a well-formed hash of no known password, so that a refusal takes as long as usual.
 pub const LOCKED: &str = "$2b$10$.....................................................";
 /// Bytes of what is hashed with a password, so that equal ones have other hashes.
 pub const SALT_BYTES: usize = 16;
@@ -21,7 +21,8 @@ pub fn hash(password: &str, cost: u32) -> Result<String, String> {
     })
 }
 
-/// Hashes a password that somebody has already, where several have to come to the same hash. As in etcd, what is too long is cut.
+/// Hashes an existing password with a given salt, so that several members get the same hash. As in etcd, a password that is too long is
+/// truncated.
 pub fn hash_with(password: &str, salt: [u8; SALT_BYTES]) -> String {
     let hashed = bcrypt::hash_with_salt(password, DEFAULT_COST, salt);
     hashed.expect("the cost is one that there is").to_string()

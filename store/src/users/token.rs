@@ -1,10 +1,10 @@
-//! What a client shows after it has given its password: its name, signed with a secret that all members have.
+//! The token that a client gets for its password: its name, signed with a secret that all members share.
 //!
 //! So a token is good on every member at once, and no member has to keep it. The signature covers the hash of the password: another
 //! password ends the token.
 //!
-//! No backup has the secret, for whoever has it can be root. After a restore the leader draws another one. It also replaces those of
-//! the release before, which are shorter: some of them were made of what a backup has.
+//! Backups do not contain the secret, because anyone who has it can act as root. After a restore the leader generates a new one. It
+//! also replaces the shorter secrets of the previous release, some of which were derived from data in a backup.
 
 use aws_lc_rs::hmac::{HMAC_SHA256, Key, Tag, sign, verify};
 use base64::Engine as _;
@@ -17,7 +17,7 @@ const MAC_BYTES: usize = 32;
 /// Bytes of the random secret.
 pub const SECRET_BYTES: usize = 48;
 
-/// What a token says, once it was checked.
+/// The content of a verified token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedToken {
     pub name: String,
@@ -40,7 +40,7 @@ impl Users {
         self.is_enabled && self.secret.len() < SECRET_BYTES
     }
 
-    /// Whether there is no secret at all, so that nobody gets a token: the state after a restore by this release.
+    /// Whether there is no secret at all, so that no token can be issued. That is the state after a restore by this release.
     pub fn lacks_secret(&self) -> bool {
         self.is_enabled && self.secret.is_empty()
     }
@@ -58,7 +58,7 @@ impl Users {
         Ok(BASE64.encode([mac.as_ref(), &given_s.to_be_bytes(), name.as_bytes()].concat()))
     }
 
-    /// What a token says; `None` if no member has given it, or it has lost its force.
+    /// Verifies a token; `None` if no member has issued it, or it is no longer valid.
     pub fn check_token(&self, token: &str) -> Option<CheckedToken> {
         if self.secret.is_empty() {
             return None;

@@ -44,15 +44,15 @@ pub struct V2User {
 pub struct V2Role {
     pub role: String,
     pub permissions: Permissions,
-    /// What it is to permit too.
+    /// Permissions to add.
     #[serde(skip_serializing)]
     pub grant: Option<Permissions>,
-    /// What it is not to permit any more.
+    /// Permissions to remove.
     #[serde(skip_serializing)]
     pub revoke: Option<Permissions>,
 }
 
-/// What a role permits.
+/// The permissions of a role.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Permissions {
@@ -82,16 +82,16 @@ impl V2UserRefusal {
     }
 }
 
-/// What is done with a key.
+/// An access to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Use<'a> {
     /// The clean path of the key: the one that is read or written.
     pub key: &'a str,
     /// Only what is in this directory.
     pub is_content: bool,
-    /// All that is below it too.
+    /// It includes everything below the key.
     pub is_recursive: bool,
-    /// It is changed, not only read.
+    /// It is a write.
     pub is_write: bool,
 }
 
@@ -122,7 +122,7 @@ impl V2Role {
         V2Role { role: ROOT.to_owned(), permissions: Permissions::everything(), ..V2Role::default() }
     }
 
-    /// What everybody may do until somebody takes it away.
+    /// The default role of clients without credentials.
     fn guest() -> V2Role {
         V2Role { role: GUEST.to_owned(), permissions: Permissions::everything(), ..V2Role::default() }
     }
@@ -222,7 +222,7 @@ impl V2Users<'_> {
         }
     }
 
-    /// What creates a user, or changes one. Its password is a hash already. Returns also what the user is then, and whether it
+    /// The operation that creates or changes a user, whose password is already hashed. Also returns the resulting user, and whether it
     /// is new.
     ///
     /// # Errors
@@ -264,7 +264,7 @@ impl V2Users<'_> {
         }
     }
 
-    /// What removes a user.
+    /// The operation that removes a user.
     ///
     /// # Errors
     /// [`V2UserRefusal`].
@@ -278,7 +278,7 @@ impl V2Users<'_> {
         }
     }
 
-    /// What creates a role, or changes one. Returns also what the role is then, and whether it is new.
+    /// The operation that creates or changes a role. Also returns the resulting role, and whether it is new.
     ///
     /// # Errors
     /// [`V2UserRefusal`].
@@ -313,7 +313,7 @@ impl V2Users<'_> {
         }
     }
 
-    /// What removes a role.
+    /// The operation that removes a role.
     ///
     /// # Errors
     /// [`V2UserRefusal`].
@@ -325,7 +325,7 @@ impl V2Users<'_> {
         }
     }
 
-    /// What makes clients without a name guests, in this order.
+    /// The operations that enable authentication, in order.
     ///
     /// # Errors
     /// [`V2UserRefusal`].
@@ -339,7 +339,7 @@ impl V2Users<'_> {
         Ok(path.map(|path| create(path, &guest)).into_iter().chain([enabled("true")]).collect())
     }
 
-    /// What lets everybody do everything again.
+    /// The operations that disable authentication.
     ///
     /// # Errors
     /// [`V2UserRefusal`].

@@ -136,7 +136,7 @@ pub enum MemberChange {
         id: u64,
         /// The URLs at which other members reach it, sorted.
         peer_urls: Vec<String>,
-        /// Whether it stays a learner until somebody promotes it.
+        /// Whether it stays a learner until a client promotes it.
         stays_learner: bool,
     },
     /// A member leaves for ever.

@@ -57,7 +57,7 @@ pub fn set_level(message: &mut Message, level: u64) {
     message.mut_unknown_fields().add_varint(LEVEL, level);
 }
 
-/// What the sender can apply; 0 for a member of the first release.
+/// The sender's feature level, which says which commands it can apply; 0 for the first release.
 pub fn level(message: &Message) -> u64 {
     let values = message.get_unknown_fields().get(LEVEL);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)

@@ -104,15 +104,15 @@ pub enum TransferError {
     Beyond {
         /// Where it begins.
         offset: u64,
-        /// What was offered.
+        /// The offered size.
         total: u64,
     },
     /// All chunks have arrived, but the checksum of the whole snapshot is wrong.
     #[error("the snapshot is damaged: its checksum is {found:08x}, not {wanted:08x}")]
     Whole {
-        /// What was offered.
+        /// The offered checksum.
         wanted: u32,
-        /// What has come.
+        /// The checksum of the received bytes.
         found: u32,
     },
     /// The receiver acknowledges more bytes than the snapshot has, or fewer than before.

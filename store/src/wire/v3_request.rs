@@ -19,7 +19,7 @@ use crate::mvcc::check::MAX_TXN_OPS;
 /// Parts that a request may have for each operation that a transaction may have: a put has four, and transactions within a transaction
 /// have as many operations each.
 const PARTS_PER_OP: usize = 256;
-/// What a part takes in memory, at most.
+/// The most memory that one parsed part takes.
 const PART_BYTES: usize = 256;
 /// A smaller request may have any parts.
 const SMALL_BYTES: usize = 2 << 10;
@@ -37,7 +37,7 @@ pub enum InvalidRequest {
     /// It has more parts than this.
     #[error("etcdserver: request is too large: it has more than {0} parts")]
     TooManyParts(usize),
-    /// It is no JSON, or not what the call takes.
+    /// It is not JSON, or not the call's request type.
     #[error("{0}")]
     Json(String),
 }
@@ -48,12 +48,12 @@ pub fn method(path: &str) -> Option<MethodDescriptor> {
     POOL.get_service_by_name(service)?.methods().find(|known| known.name() == method)
 }
 
-/// How many parts a request may have where a transaction may have so many operations.
+/// The most parts in a request, for a limit of `max_txn_ops` operations in a transaction.
 fn most_parts(max_txn_ops: usize) -> usize {
     PARTS_PER_OP.saturating_mul(max_txn_ops.max(MAX_TXN_OPS))
 }
 
-/// About how many bytes the request of a call takes once it is parsed, beside its own; 0 for a small one.
+/// About how much more memory a call's request takes once it is parsed; 0 for a small one.
 ///
 /// # Errors
 /// [`InvalidRequest::TooManyParts`].
@@ -96,14 +96,14 @@ fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usiz
 #[derive(Debug, Clone)]
 pub struct JsonRequests {
     kind: MessageDescriptor,
-    /// What has not been parsed.
+    /// The bytes that are not parsed yet.
     rest: Bytes,
     is_first: bool,
     most_parts: usize,
 }
 
 impl JsonRequests {
-    /// Those of a body for a call that takes messages of that kind.
+    /// Parses `body` as requests of the type `kind`.
     pub fn new(kind: MessageDescriptor, body: Bytes, max_txn_ops: usize) -> JsonRequests {
         JsonRequests { kind, rest: body, is_first: true, most_parts: most_parts(max_txn_ops) }
     }
@@ -112,7 +112,7 @@ impl JsonRequests {
         if count_values(object) > self.most_parts {
             return Err(InvalidRequest::TooManyParts(self.most_parts));
         }
-        // Straight into the message: as a value of its own it would take many times its size.
+        // Parsed straight into the message, because a generic JSON value would take many times its size.
         let mut object = serde_json::Deserializer::from_slice(object);
         let options = DeserializeOptions::new();
         let message = DynamicMessage::deserialize_with_options(self.kind.clone(), &mut object, &options);

@@ -1,4 +1,4 @@
-//! What a client is told about its watches.
+//! The notices that a client gets about its watches.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::mvcc::request::V3Change;
 /// The id of a watch that could not be created, and of what concerns a whole stream.
 pub const NO_ID: i64 = -1;
 
-/// A change, with what was there before if somebody asks for that.
+/// A change, with the previous value if a watch wants it.
 #[derive(Debug)]
 pub struct WatchEvent {
     pub change: V3Change,
@@ -34,12 +34,12 @@ pub enum WatchRefusal {
     TooMany,
 }
 
-/// What a client is told about a watch.
+/// A message to a client about one watch.
 #[derive(Debug, Clone)]
 pub struct Notice {
     /// The watch, or [`NO_ID`].
     pub id: i64,
-    /// Everything up to this revision has been told.
+    /// All changes up to this revision have been sent.
     pub revision: i64,
     pub content: NoticeContent,
 }
@@ -50,7 +50,7 @@ pub enum NoticeContent {
     Created,
     /// The watch cannot begin.
     Refused(WatchRefusal),
-    /// It ends. The number is that of the compaction which has removed what it would have to tell, or 0.
+    /// The watch has ended. The number is the revision of the compaction that has ended it, or 0.
     Canceled(i64),
     /// Nothing has happened up to the revision.
     Progress,
@@ -66,16 +66,16 @@ pub enum NoticeContent {
 /// How a client wants changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventForm {
-    /// With what was there before.
+    /// Include the previous value (`prev_kv`).
     pub with_before: bool,
-    /// Those of one revision in parts if they are large.
+    /// Split a large revision into fragments.
     pub in_parts: bool,
 }
 
-/// Where the notices for one client's stream go.
+/// Receives the notices for one client's stream.
 pub trait NoticeSink {
-    /// Takes a notice. Returns `false` if there is no room for its events: [`Watches::resume`](super::Watches::resume) must be called when there is.
-    /// Other notices are always taken, and so are the first events that wait.
+    /// Queues a notice. Returns `false` if the queue is too full for its events; [`Watches::resume`](super::Watches::resume) must be
+    /// called when there is room again. Other notices are always accepted, and so are events while no others wait.
     fn send(&self, notice: Notice) -> bool;
 }
 

@@ -1,4 +1,4 @@
-//! Ranges of keys, by which those that contain a key are found without a look at the others.
+//! An interval tree: finds the key ranges that contain a key, without visiting the others.
 //!
 //! A treap: a search tree by where ranges begin, which random ranks keep balanced. Each node knows how far the ranges below it
 //! reach, so a search leaves out whole branches that end before the key.
@@ -166,7 +166,7 @@ fn without(tree: RangeBranch, span: &Span) -> RangeBranch {
     Some(node)
 }
 
-/// One tree of two, where all of `left` is before all of `right`.
+/// Merges two trees. All of `left` must be before all of `right`.
 fn merge(left: RangeBranch, right: RangeBranch) -> RangeBranch {
     match (left, right) {
         (Some(mut left), Some(right)) if left.rank > right.rank => {

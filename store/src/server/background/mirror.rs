@@ -28,7 +28,7 @@ use crate::wire::command::Command;
 
 /// Keys that are written at the same time.
 const CONCURRENT: usize = 64;
-/// Time after a failure, and between two looks at whether all members know the v3 API.
+/// The pause after a failure, and between checks whether all members support the v3 API.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the member.
@@ -50,7 +50,7 @@ pub(in crate::server) async fn keep(handle: MemberHandle, prefix: Prefix) {
 struct Mirror {
     handle: MemberHandle,
     prefix: Prefix,
-    /// What is not mirrored, and was said to be.
+    /// The keys that are not mirrored, as already logged.
     left_out: BTreeMap<String, &'static str>,
     /// The API that had no users at the last look, while the other one had.
     open_api: Option<&'static str>,

@@ -1,4 +1,4 @@
-//! What a client connection is doing, since when, and the timeout that follows. Pure: every call takes the time.
+//! Tracks what a client connection is doing, and which timeout applies. Pure: every call takes the time.
 //!
 //! | the connection | its timeout | reason |
 //! |---|---|---|
@@ -10,7 +10,7 @@
 //! | reads responses slowly | [`answer_time`] of the length of all that are in transit | [`Timeout::Response`] |
 //! | leaves a response unread (HTTP/2) | [`answer_time`] of a piece of each, from the last piece | [`Timeout::Stall`] |
 //!
-//! The body of a request has its own timeout where it is read, because there the client can be told.
+//! A request's body has its own timeout where it is read, because there the client can get an error response.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::server::limits::{
     HANDSHAKE_TIMEOUT, HEAD_TIMEOUT, IDLE_TIMEOUT, PIECE_BYTES, STALL_TIMEOUT, answer_time,
 };
 
-/// What took too long.
+/// The timeout that has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timeout {
     /// The TLS handshake.
@@ -35,7 +35,7 @@ pub(super) enum Timeout {
 }
 
 impl Timeout {
-    /// What the log says.
+    /// The text for the log.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Timeout::Handshake => "closed: its TLS handshake took too long",
@@ -75,12 +75,12 @@ pub(super) struct Activity {
     /// Whether there is more to come of the last request's body.
     has_body: bool,
     has_asked: bool,
-    /// Answers on their way.
+    /// Responses that are being sent.
     answers: BTreeMap<u64, Unsent>,
     next: u64,
 }
 
-/// An answer on its way.
+/// A response that is being sent.
 #[derive(Debug)]
 struct Unsent {
     bytes: usize,
@@ -111,7 +111,7 @@ impl Activity {
         (self.protocol, self.quiet, self.head) = (SpokenProtocol::Http1, now, None);
     }
 
-    /// It speaks HTTP/2, where bytes are no sign of a request.
+    /// Records that the connection uses HTTP/2, where incoming bytes need not be a request.
     pub(super) fn set_http2(&mut self) {
         (self.protocol, self.head) = (SpokenProtocol::Http2, None);
     }
@@ -147,7 +147,8 @@ impl Activity {
         }
     }
 
-    /// An answer of that length is on its way; [`Activity::end_answer`] ends it. It shares the line with those that are.
+    /// Starts a response of this length; [`Activity::end_answer`] ends it. It shares the connection's bandwidth with the other unsent
+    /// responses.
     pub(super) fn begin_answer(&mut self, now: Instant, bytes: usize) -> u64 {
         let id = self.next;
         self.next += 1;
@@ -180,7 +181,7 @@ impl Activity {
         [quiet, stall, answer, self.stuck()].into_iter().flatten().min_by_key(|(by, _)| *by)
     }
 
-    /// Where the client says how much it takes of each answer, one of them may stand still while TCP does not.
+    /// With HTTP/2's flow control, one response may stall while TCP does not.
     fn stuck(&self) -> Option<(Instant, Timeout)> {
         if self.protocol != SpokenProtocol::Http2 {
             return None;
@@ -204,8 +205,8 @@ impl Activity {
         self.blocked.is_none() && self.answers.is_empty()
     }
 
-    /// Whether nobody waits for anything on it, so that it may be closed for another: those that never asked for
-    /// anything before those that may ask again, and the oldest first.
+    /// The order in which idle connections are closed for new ones: those that never sent a request first, and then the oldest. `None`
+    /// if it is not idle.
     pub(super) fn eviction_rank(&self) -> Option<(bool, Instant)> {
         let spare = self.requests == 0 && self.blocked.is_none() && self.answers.is_empty();
         spare.then_some((self.has_asked, self.quiet))

@@ -1,5 +1,5 @@
-//! What clients hold of this member at the moment: connections, requests, watches, memory. Beyond the
-//! [limits](crate::server::limits) more is refused, and the log names the client.
+//! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::server::limits) more
+//! is refused, and the log names the client.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -61,7 +61,7 @@ impl LargeGets {
     }
 }
 
-/// What clients hold, and the limits that depend on this process.
+/// The resources that clients hold, and the limits that depend on this process.
 #[derive(Debug)]
 pub struct Admission {
     /// The slots for connections.
@@ -71,7 +71,7 @@ pub struct Admission {
     pub(super) watches: Arc<Semaphore>,
     /// How many watches there may be.
     pub(super) max_watches: usize,
-    /// Renewals of leases on their way to the log.
+    /// Permits for pending lease renewals.
     pub(super) renewals: Semaphore,
     /// HTTP/2 connections whose clients may send much before it is read.
     pub(super) wide: Arc<Semaphore>,
@@ -227,7 +227,7 @@ fn clients(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
     descriptors.saturating_sub(reserved).clamp(16, most)
 }
 
-/// Connections that may be wide: so many that what is sent on them, and half as much again for small frames, takes an eighth of the host's
+/// How many connections may have the large HTTP/2 window: their windows, plus half for small frames, may take an eighth of the host's
 /// memory.
 fn wide(host_bytes: u64) -> usize {
     let each = u64::from(WINDOW_BYTES.1) / 2 * 3;

@@ -1,4 +1,4 @@
-//! What every endpoint can reach: the member, the counters of its peers, and what clients hold.
+//! The state that all handlers share: the member, the counters of its peers, and admission control.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub const ETCD_VERSION: &str = "3.5.30";
 /// The cluster version that goes with it.
 pub const CLUSTER_VERSION: &str = "3.5.0";
 
-/// What the v3 API takes.
+/// The limits of v3 requests.
 #[derive(Debug, Clone, Copy)]
 pub struct V3Limits {
     /// Whether it takes JSON too, below `/v3`.
@@ -29,16 +29,16 @@ pub struct V3Limits {
     pub min_ttl_s: i64,
 }
 
-/// What the routes answer from.
+/// The state that all handlers share.
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "settings that do not depend on each other")]
 pub struct ApiContext {
     pub handle: MemberHandle,
     /// The other members.
     pub peers: Arc<PeerTable>,
-    /// What clients may hold.
+    /// Admission control.
     pub admission: Arc<Admission>,
-    /// Who clients are.
+    /// Authenticates clients.
     pub identities: Arc<Identities>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
@@ -46,9 +46,9 @@ pub struct ApiContext {
     pub strict_reconfig: bool,
     /// The most members that may wait to be promoted; any number if `None`.
     pub max_learners: Option<usize>,
-    /// What the v3 API takes.
+    /// The limits of v3 requests.
     pub v3: V3Limits,
-    /// What web pages may ask for.
+    /// Which web pages may make requests.
     pub browsers: Arc<Browsers>,
     /// Whether the v2 API is answered.
     pub serves_v2: bool,

@@ -24,7 +24,7 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    /// That of the request that has just come on a connection.
+    /// Wraps the body of a request that has just arrived on a connection.
     pub(super) fn new(body: Incoming, state: Arc<ConnectionState>) -> RequestBody {
         state.activity.lock().set_has_body(!body.is_end_stream());
         RequestBody { body, state }
@@ -190,9 +190,9 @@ pub(super) struct TrackedBody {
     asked: ActiveRequest,
     /// An HTTP/2 client may leave an answer of any length where it is, so each of them is due, also one without a body.
     _due: Option<UnsentData>,
-    /// What comes after the last byte.
+    /// The trailers to send after the last byte.
     trailers: Option<HeaderMap>,
-    /// What is due of an answer that comes in pieces.
+    /// The id under which the connection tracks a response that is sent in pieces.
     pieces: Option<u64>,
     _turn: Option<OwnedSemaphorePermit>,
 }

@@ -1,5 +1,5 @@
-//! What web pages may ask for. A page that somebody looks at on this host reaches every port that this host reaches, also those
-//! that nobody else does.
+//! Which web pages may make requests. A page in a browser on this host can reach every port that the host can, including those on
+//! loopback.
 
 use hyper::Method;
 use hyper::header::{
@@ -26,8 +26,8 @@ pub struct Browsers {
 }
 
 impl Browsers {
-    /// The name in a request that does not lead here. A page can give its own name this host's address, and then reads what
-    /// the browser takes for an answer of its own site. It cannot do so with an address.
+    /// The request's host name, if it is not one of ours. This stops DNS rebinding: a page can point its own name at this host's
+    /// address, and the browser then lets it read the responses. An IP address cannot be rebound.
     pub(super) fn stray_host(&self, headers: &HeaderMap) -> Option<String> {
         if !self.checks_hosts || self.hosts.iter().any(|host| host == ANY) {
             return None;
@@ -56,7 +56,7 @@ impl Browsers {
         let origin = parts.headers.get(ORIGIN)?.to_str().unwrap_or_default();
         let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok());
         let own = parts.uri.authority().map(Authority::as_str).or(host);
-        // Without TLS a page can give its own name this host's address.
+        // Without TLS, DNS rebinding can make any origin look like ours.
         let is_own = origin.split_once("://").is_some_and(|(scheme, site)| {
             own == Some(site) && (scheme == "https" || self.stray_name(site).is_none())
         });

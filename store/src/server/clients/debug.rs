@@ -1,4 +1,4 @@
-//! `/debug/vars` and `/config/local/log`: for whoever looks for a fault.
+//! The debugging endpoints `/debug/vars` and `/config/local/log`.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use super::v2::keys::read_json;
 use crate::config::without_secrets;
 use crate::log_level;
 
-/// What etcd shows there, without the memory of a Go program.
+/// etcd's variables, without Go's memory statistics.
 pub(super) fn vars(api: &ApiContext) -> Response<ResponseBody> {
     let shared = api.handle.shared();
     let leadership = shared.leadership.borrow().0;

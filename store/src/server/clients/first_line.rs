@@ -1,8 +1,8 @@
 //! Escapes what curl sends as it is typed, and hyper refuses: `<`, `>` and backticks in a key.
 //!
-//! Only the first line of a request is changed. Where that begins depends on the length of the request before, which only hyper knows.
-//! But clients wait for an answer before they send the next request: what comes after an answer begins with such a line, unless it is
-//! what nobody has read of the last request's body.
+//! Only the first line of a request is changed. Where it begins depends on the length of the previous request, which only hyper knows.
+//! But clients wait for a response before they send the next request. So the first bytes after a response begin such a line, unless
+//! they are the unread rest of the last request's body.
 
 use std::io;
 use std::pin::Pin;

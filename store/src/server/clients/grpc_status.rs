@@ -15,7 +15,7 @@ use crate::wire::v3_request::InvalidRequest;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-/// What a message cannot have in a header (gRPC over HTTP/2, "Percent-Encoded").
+/// The bytes of a message that must be escaped in a header (gRPC over HTTP/2, "Percent-Encoded").
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// A code of gRPC.
@@ -38,7 +38,7 @@ pub(super) enum GrpcCode {
 }
 
 impl GrpcCode {
-    /// Its name in Go, as metrics have it.
+    /// Its name in Go, which the metrics use as a label.
     pub(super) fn name(self) -> &'static str {
         match self {
             GrpcCode::Cancelled => "Canceled",

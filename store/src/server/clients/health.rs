@@ -36,7 +36,7 @@ pub(super) async fn answer(api: &ApiContext, parts: &Parts) -> Response<Response
     text(status, body)
 }
 
-/// What the query asks for, in etcd's words.
+/// The query parameters, which are etcd's.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Query {
     /// `exclude=NOSPACE` passes over that alarm, or over the check of that name. It may be there several times.
@@ -110,7 +110,7 @@ struct HealthAnswer<'a> {
     alarms: Vec<Reason<'a>>,
 }
 
-/// Something that is wrong with a member.
+/// An alarm or fault of a member.
 #[derive(Serialize)]
 struct Reason<'a> {
     #[serde(serialize_with = "hex")]
@@ -127,9 +127,9 @@ fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Er
 
 /// Status and body of the answer. `alarms` are those that all members know of.
 ///
-/// A member is unhealthy if it cannot serve or has an alarm or a fault of its own. The alarms of others do not make it so,
-/// for clients do better with it than with the others; but it tells them: together in the field `reason` as etcd 3.5 has
-/// it, and one by one in `alarms`, for what reads them must not have to guess where a text ends.
+/// A member is unhealthy if it cannot serve, or has an alarm or fault itself. Alarms of other members leave it healthy, because clients
+/// are better off with it than with them. It still reports them: joined in the field `reason` as in etcd 3.5, and one by one in
+/// `alarms`, so that programs need not split a text.
 fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     let alarms = reasons(own, alarms);
     let is_healthy = own.serves && alarms.iter().all(|reason| reason.member != own.member);
@@ -144,7 +144,7 @@ fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     if is_healthy { (StatusCode::OK, body) } else { (StatusCode::SERVICE_UNAVAILABLE, body + "\n") }
 }
 
-/// What is wrong, each fault once. The disk alarm of this member is the current one, not the one it has replicated.
+/// All alarms and faults, each once. For this member's disk alarm, the current state wins over the replicated one.
 fn reasons<'a>(own: &MemberHealth<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
     let member = own.member;
     let room = own.room.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });

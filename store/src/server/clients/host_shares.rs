@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// So many permits for each host. Hosts that hold none are forgotten.
+/// A semaphore for each host. Hosts that hold no permit are forgotten.
 #[derive(Debug)]
 pub(super) struct HostShares {
     each: usize,

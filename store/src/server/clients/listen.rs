@@ -78,7 +78,7 @@ impl ClientPort {
         !matches!(self, ClientPort::Plain(_))
     }
 
-    /// What a new connection is answered from, and with which TLS. `None` if it ends before it begins with either.
+    /// Chooses the context and the TLS settings for a new connection. `None` if it ends before its protocol is known.
     async fn choose(
         self,
         socket: &Socket,

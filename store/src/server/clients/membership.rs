@@ -13,7 +13,7 @@ use crate::server::clock::now_ns;
 use crate::server::shared::MemberView;
 use crate::wire::v2::ApiError;
 
-/// What a client is told where a change would stop some member.
+/// The error for a change that a member of the first release could not apply.
 pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member is of the first release, which cannot follow changes of the members; upgrade it";
 
 /// Why the members were not changed.
@@ -23,7 +23,7 @@ pub(super) enum MembershipError {
     NotCapable,
     /// The peer URLs cannot be used.
     Urls(String),
-    /// Those who would be left and are connected are no majority.
+    /// The remaining connected members would not be a majority.
     NoMajority,
     /// The list of members does not allow it.
     Change(MemberRefusal),
@@ -147,7 +147,7 @@ fn leaves_majority(api: &ApiContext, id: u64) -> bool {
     }
     let others: Vec<u64> = view.voters.voters.iter().copied().filter(|other| *other != id).collect();
     let active = others.iter().filter(|other| **other == shared.member_id || linked.contains(other)).count();
-    // That nobody at all would be left is said by the list.
+    // The removal of the last voter is refused where it is applied.
     others.is_empty() || active > others.len() / 2
 }
 

@@ -29,7 +29,7 @@ struct SizeClass {
     largest: usize,
     units: Arc<Semaphore>,
     limit: usize,
-    /// What one address may have of it.
+    /// The share of each address.
     addresses: HostShares,
 }
 
@@ -63,8 +63,8 @@ impl Reservation {
 }
 
 impl MemoryPool {
-    /// An empty one with classes of those up to a size and of so many bytes, the smaller first. What is larger than the
-    /// last of these sizes goes alone.
+    /// Creates a pool. Each class has a largest size and a total in bytes; the smaller class comes first. A body above the last size is
+    /// admitted only alone.
     pub(super) fn new(classes: &[(usize, usize)]) -> Arc<MemoryPool> {
         let alone = SizeClass::new(usize::MAX, 1, 1);
         let class =
@@ -72,12 +72,12 @@ impl MemoryPool {
         Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect() })
     }
 
-    /// What a client at `address` may do with it.
+    /// The pool as the client at `address` may use it.
     pub(super) fn of(self: &Arc<MemoryPool>, address: IpAddr) -> ClientMemory {
         ClientMemory { pool: Arc::clone(self), address: host(address) }
     }
 
-    /// The class for so many bytes and what they count for there; `None` for what everyone may have.
+    /// The class for `bytes`, and how much they count there; `None` for small bodies, which are not counted.
     fn class(&self, bytes: usize) -> Option<(usize, usize)> {
         if bytes <= UNCOUNTED_BYTES {
             return None;
@@ -135,7 +135,7 @@ impl ClientMemory {
         let Some((number, units)) = self.pool.class(bytes) else { return Reservation { held: None, bytes } };
         let class = &self.pool.classes[number];
         let (all, own) = class.permits(units);
-        // Its own first: who has too much already does not stand in the others' way. Neither is ever closed.
+        // The address's share first, so that a client over its share does not block others. Neither semaphore is ever closed.
         let of_address = class.addresses.of(self.address).acquire_many_owned(own).await;
         let of_class = Arc::clone(&class.units).acquire_many_owned(all).await;
         let held = of_address.ok().zip(of_class.ok());
@@ -156,7 +156,7 @@ impl<T> AsRef<[u8]> for Holding<T> {
     }
 }
 
-/// The same bytes, holding `held` as long as there are any of them.
+/// Attaches `held` to the bytes, so that it is dropped with the last of them.
 pub(super) fn holding<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
     Bytes::from_owner(Holding { bytes, _held: held })
 }
@@ -166,8 +166,8 @@ pub(super) fn holding_memory(bytes: impl Into<Bytes>, share: Reservation) -> Byt
     if share.is_none() { bytes.into() } else { holding(bytes.into(), share) }
 }
 
-/// A body with its reservation. `estimate` is its expected size; where it turns out so much larger that it
-/// does not fit, it is made again when it does.
+/// Builds a body within a memory reservation. `estimate` is its expected size. If the body is so much larger that it does not fit, it
+/// is built again once there is memory.
 pub(super) async fn in_memory(pool: &ClientMemory, estimate: usize, make: impl Fn() -> String) -> Bytes {
     let mut needed = estimate;
     loop {

@@ -19,7 +19,7 @@ pub(super) fn page(api: &ApiContext) -> String {
     let text = &mut counted;
     server(text, shared, &shared.metrics);
     add(text, "etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", [("", written)]);
-    // With 0 for no limit, the dashboards' share of it that is used would always be too much.
+    // Omitted without a quota: with 0, dashboards would always show the quota as exceeded.
     if let Some(quota) = api.v3.quota_bytes {
         let help = "Bytes that the v3 keyspace may take.";
         add(text, "etcd_server_quota_backend_bytes", help, [("", quota)]);

@@ -24,7 +24,7 @@ use super::body::TrackedBody;
 /// Bytes of a next request that a client may send before its watch has ended.
 const EARLY_BYTES: usize = 4096;
 
-/// Where a connection finds the answer that it is to send itself.
+/// The place where a handler leaves a watch's response for the connection to send.
 #[derive(Clone, Default)]
 pub(super) struct Parking(Arc<Mutex<Option<Box<Response<TrackedBody>>>>>);
 

@@ -24,7 +24,7 @@ use crate::wire::v2_request;
 /// How long a refusal waits for news of the other members, which may have given the right just now.
 const NEWS_WAIT: Duration = Duration::from_secs(1);
 
-/// What only root of the v2 API may do, where that alone has users.
+/// The refusal when only the v2 API has users, and its root is needed.
 const NEEDS_V2_ROOT: &str = "etcdserver: permission denied: the v2 API has users, so its root must ask: give its name and password to \
                              `cli` (--username root:PASSWORD), or come with a certificate whose common name is root";
 /// The same for a snapshot, which has the keys of both APIs.
@@ -32,7 +32,7 @@ const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot 
                              ask: run `cli backup save` with --username or --v2-username root:PASSWORD, or with a certificate whose \
                              common name is root";
 
-/// What only root of the v3 API may do, where that alone has users.
+/// The refusal when only the v3 API has users, and its root is needed.
 const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root must ask: give its name and password (--username root:PASSWORD), or come \
                              with the certificate of a user who has the role root there";
 
@@ -67,7 +67,7 @@ impl Permit<'_> {
     /// Checks the client against all that the cluster has acknowledged. The first check is not enough for a change that gives rights: the
     /// client may have held back its body until users were required, and this member may have been behind.
     ///
-    /// It cannot be checked where it is applied: members of earlier releases carry out whatever is in the log, and would differ.
+    /// It cannot be checked where it is applied: members of earlier releases apply whatever is in the log, and would diverge.
     ///
     /// # Errors
     /// [`NotConfirmed`].
@@ -135,7 +135,7 @@ impl Permit<'_> {
     }
 }
 
-/// What a client of the v2 API is told who may not do what is for `who`.
+/// The error text for a v2 client that is refused a request which needs `who`.
 pub(super) fn v2_refusal(api: &ApiContext, who: Who) -> String {
     let refusal = ApiError::no_credentials().cause;
     if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Root(Api::V3) {
@@ -200,7 +200,7 @@ pub(super) fn route_for_node(
     if route.read == Who::KeyUser { node::check_v2_read(key) } else { Ok(()) }
 }
 
-/// Logs that a node was refused, and returns what it is told.
+/// Logs that a node was refused, and returns its error.
 pub(super) fn node_refusal(api: &ApiContext, from: SocketAddr, refusal: NodeRefusal) -> GrpcStatus {
     let why = refusal.to_string();
     api.admission.log_client_error(from, "a node has been refused", &why);
@@ -210,7 +210,7 @@ pub(super) fn node_refusal(api: &ApiContext, from: SocketAddr, refusal: NodeRefu
 /// How much of a path a client may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// All that it stands for.
+    /// Everything that the path names.
     All,
     /// Only what is in the directory of that name: it may have become a file by the time of the answer.
     Content,
@@ -226,7 +226,7 @@ pub(super) async fn route(
     if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Nothing {
         return Some(Reach::All);
     }
-    // In memory of its own, so that a store without users need not carry its state.
+    // Boxed, so that the future stays small for a store without users.
     Box::pin(reach(api, &Credentials::new(from, parts), who, key, parts)).await
 }
 
@@ -255,7 +255,7 @@ async fn reach_of_key(api: &ApiContext, shown: &Credentials, key: &str, parts: &
     if v2::V2Users(tree).permit(user, wanted) {
         return Some(Reach::All);
     }
-    // Whoever writes a slash at the end means the directory. Unlike in etcd, that gives no right on a file of this name.
+    // A trailing slash means the directory. Unlike in etcd, it gives no permission for a file of that name.
     let means_content = key.ends_with('/') && !is_file(tree, &full_path(key));
     let may = means_content && v2::V2Users(tree).permit(user, Use { is_content: true, ..wanted });
     may.then_some(Reach::Content)

@@ -20,7 +20,7 @@ use crate::server::socket::Socket;
 /// Time in which a client may read the last answer, and finish what it sends, after we have closed our side: a
 /// connection that is closed while something is unread is reset, and the answer may be lost with it.
 const LINGER: Duration = Duration::from_secs(1);
-/// What an HTTP/2 client says first (RFC 9113 section 3.4).
+/// The first bytes from an HTTP/2 client (RFC 9113 section 3.4).
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Writes a last message, closes our side and waits a moment for the client to close.
@@ -39,7 +39,7 @@ pub(in crate::server) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>
     let _ = timeout(LINGER, said).await;
 }
 
-/// Without delay; given up when the other host acknowledges nothing, or answers no probe, for a while.
+/// Sets `TCP_NODELAY`, and the timeouts for a host that acknowledges no data or no keepalive probe.
 pub(in crate::server) fn tune(tcp: &TcpStream) {
     let (after, every, times) = KEEPALIVE;
     let socket = SockRef::from(tcp);

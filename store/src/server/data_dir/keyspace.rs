@@ -49,8 +49,8 @@ pub(in crate::server) fn open(
     Ok(archive)
 }
 
-/// The same without a log: `machine` gets what is on disk of its v3 keyspace, which may end before or behind the rest. It is good
-/// for reading only.
+/// The same without a log: `machine` gets the v3 keyspace as it is on disk, which may be behind or ahead of the rest. The result is
+/// only for reading.
 pub(in crate::server) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::Result<()> {
     if let Some(OpenedArchive { archive, keyspace, summary, .. }) = home.open(machine.applied.index)? {
         machine.set_keyspace(keyspace, summary.index);

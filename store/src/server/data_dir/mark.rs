@@ -1,4 +1,4 @@
-//! What a start must know of the past and neither the state nor the raft log tells: empty files in the member's directory.
+//! Marker files in the member's directory: facts that a start needs, and that neither the state nor the raft log holds.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use crate::server::dirs::sync_dir;
 
-/// Something that is so as long as its file is there.
+/// A fact that holds as long as its empty file exists.
 pub(in crate::server) struct Marker(PathBuf);
 
 impl Marker {

@@ -25,9 +25,9 @@ const TRIES: usize = 10;
 
 /// What a data directory holds.
 pub struct OfflineData {
-    /// What the member has: all that was applied, and the rest of its log.
+    /// The applied state, with the rest of the log applied too.
     pub machine: Machine,
-    /// Where its log should be and is not. What was changed last may be missing then.
+    /// The directory of the log, if the log is missing. The last changes may be lost then.
     pub lost_log: Option<PathBuf>,
 }
 
@@ -69,7 +69,7 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
     let mut tries = 1;
     loop {
         match etcd_dir::read(data_dir) {
-            // It may have removed a file meanwhile, or not have finished one.
+            // A running member may have removed a file meanwhile, or not have finished one.
             Err(_) if tries < TRIES => tries += 1,
             done => return Ok((done?.tree, None)),
         }

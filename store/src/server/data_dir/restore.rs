@@ -58,8 +58,8 @@ pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions
     dirs::sync_dir(&dir, "data-dir")
 }
 
-/// Where to write below the data directory. A member usually runs as a user of its own, who owns that directory and can put links into
-/// it, so root writes nothing there: the process becomes that user, for good.
+/// Returns the path to write to, below the data directory. A member usually runs as its own user, who owns that directory and could put
+/// symbolic links into it. So root writes nothing there: the process permanently switches to that user.
 fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let owner = fs::metadata(data_dir)?;
     if !unistd::geteuid().is_root() || owner.uid() == 0 {
@@ -73,7 +73,7 @@ fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(PathBuf::from("."))
 }
 
-/// What a backup has.
+/// A summary of a backup's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
     /// Bytes of its database.

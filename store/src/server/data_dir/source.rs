@@ -1,4 +1,4 @@
-//! What a member can be made of: a backup, or the data directory of an etcd or of another store.
+//! The sources that a member can be restored from: a backup, or the data directory of an etcd or of another store.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _};
@@ -26,10 +26,10 @@ use crate::tree::Tree;
 
 /// Bytes that are read at once.
 const BLOCK: usize = 1 << 20;
-/// Of which a file with a checksum has a multiple and the checksum.
+/// The size of a file with a checksum is a multiple of this, plus the checksum.
 pub(in crate::server) const SECTOR: u64 = 512;
 
-/// What a member is made of.
+/// The data that a member is restored from.
 pub(in crate::server) struct EtcdSource {
     database: Option<Bolt>,
     /// The v2 keys, where they are no part of the database.

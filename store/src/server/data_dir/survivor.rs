@@ -1,7 +1,7 @@
-//! `--force-new-cluster`: after a majority of the disks is lost, one that is left begins a cluster of its own.
+//! `--force-new-cluster`: after a majority of the members is lost, a survivor starts a new cluster with its data.
 //!
-//! All that its raft log holds is applied, also what it never heard to be committed: others may have acknowledged it. etcd
-//! drops that, and with it writes that clients were told of.
+//! Its whole raft log is applied, including entries that it does not know to be committed, because the others may have acknowledged
+//! them. etcd drops those, and with them acknowledged writes.
 //!
 //! The flag is carried out once. It often stays in an environment file, and must not throw out those who have joined since.
 

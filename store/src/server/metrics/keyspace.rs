@@ -14,7 +14,7 @@ use crate::mvcc::request::{V3Answer, V3Change};
 #[derive(Debug)]
 pub struct KeyspaceCounts {
     ranges: IntCounter,
-    /// Of calls of `Range` that have failed, and of those that have succeeded.
+    /// The durations of failed and of successful calls of `Range`.
     range_times: [Histogram; 2],
     puts: IntCounter,
     deletes: IntCounter,
@@ -81,7 +81,7 @@ impl KeyspaceCounts {
         self.range_times[usize::from(is_success)].observe(took.as_secs_f64());
     }
 
-    /// A transaction was carried out that only reads so many ranges.
+    /// Counts a read-only transaction with this many ranges.
     pub fn read_txn(&self, ranges: u64) {
         self.add(&Operations { ranges, ..Operations::default() });
     }
@@ -126,7 +126,7 @@ impl KeyspaceCounts {
 }
 
 impl Operations {
-    /// Those that a transaction came to.
+    /// The operations that a transaction has carried out.
     fn of(txn: &TxnResponse) -> Operations {
         let mut all = Operations::default();
         for response in txn.responses.iter().filter_map(|op| op.response.as_ref()) {

@@ -40,7 +40,7 @@ impl Maker {
         self.histograms(name, help, &[], Some(buckets)).with_label_values(&[])
     }
 
-    /// Without buckets those of Prometheus's clients.
+    /// Without `buckets`, Prometheus's default buckets are used.
     pub(super) fn histograms(
         &self,
         name: &str,

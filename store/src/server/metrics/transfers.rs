@@ -55,7 +55,7 @@ impl SnapshotMetrics {
         }
     }
 
-    /// One is on its way. It takes the place of one before that has not ended.
+    /// Records the start of a transfer. It replaces an unfinished one for the same member.
     pub fn begin(&self, member: u64) -> Instant {
         let begun = now();
         if self.begun.lock().insert(member, begun).is_none() {
@@ -64,7 +64,7 @@ impl SnapshotMetrics {
         begun
     }
 
-    /// The one that began then has ended.
+    /// Records the end of the transfer that started at `begun`.
     pub fn end_of(&self, member: u64, begun: Instant, has_arrived: bool) {
         let is_last = self.begun.lock().get(&member) == Some(&begun);
         if is_last {

@@ -192,7 +192,7 @@ pub struct Compaction<'a> {
 }
 
 impl Compaction<'_> {
-    /// A step that has `begun` then has removed so many revisions, and others have waited for it.
+    /// Records a step that started at `begun` and removed this many revisions. Other threads have waited for it.
     pub fn step(&mut self, begun: Instant, removed: usize) {
         self.removed += removed as u64;
         self.work.pauses.iter().for_each(|pauses| pauses.observe(milliseconds(begun)));

@@ -37,7 +37,7 @@ use crate::wire::raft_message;
 /// Time in which the other side of a failed handshake may fetch the alert.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// What accepting needs to know, shared by all listeners.
+/// The state for accepting peers, shared by all listeners.
 pub struct Acceptor {
     shared: Arc<SharedState>,
     members: Arc<PeerTable>,
@@ -224,7 +224,7 @@ async fn serve(
         peer.stats.count_received(body.len());
         let read = read_message(&body, hello.from, acceptor.shared.member_id);
         let mut message = read.inspect_err(|_| peer.stats.count_refused())?;
-        // Closed, so that it dials again and is told.
+        // The connection is closed, so that the peer redials and learns of its removal.
         if peer.has_left() {
             return Err(LinkError::Refused("it has been removed from this cluster"));
         }
@@ -298,7 +298,7 @@ async fn greet(
         Err(error) => return Err(unfit.map_or_else(|| error.into(), LinkError::Io)),
     };
     *id = hello.as_ref().ok().map(|hello| hello.from).filter(|id| acceptor.members.get(*id).is_some());
-    // TLS is up, so the other side can be told in words what is wrong with its certificate.
+    // TLS is up, so the reply can say what is wrong with the other side's certificate.
     let refused = match (unfit, &hello) {
         (Some(unfit), _) => Some((HelloReply::BadCertificateName, LinkError::Io(unfit))),
         (None, Err(error @ PeerError::Version(_))) => Some((HelloReply::OtherVersion, (*error).into())),

@@ -20,7 +20,7 @@ use crate::wire::transfer::{SnapshotRefusal, TransferError};
 pub(in crate::server) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
 
-/// What dialling needs to know.
+/// This member's ids and TLS settings, for dialling.
 #[derive(Clone)]
 pub struct Dialler {
     pub cluster: u64,
@@ -31,7 +31,7 @@ pub struct Dialler {
 }
 
 impl Dialler {
-    /// For a process that is no member yet.
+    /// For a process that is not a member yet.
     pub fn new(tls: Option<ClientTls>) -> Dialler {
         Dialler { cluster: 0, me: 0, tls }
     }
@@ -151,7 +151,7 @@ async fn dial_one(
     }
 }
 
-/// Without delay, and given up when the other side acknowledges nothing for a while (a cut cable).
+/// Sets `TCP_NODELAY`, and a timeout for a peer that acknowledges nothing, as after a cut cable.
 pub(super) fn tune(tcp: &TcpStream) {
     let _ = tcp.set_nodelay(true);
     let _ = nix::sys::socket::setsockopt(

@@ -52,7 +52,7 @@ async fn write_frame(
     Ok(())
 }
 
-/// The same, and on its way when this returns.
+/// Writes a frame and flushes it.
 ///
 /// # Errors
 /// [`LinkError`].
@@ -65,7 +65,7 @@ pub(super) async fn send_frame(
     flush(stream).await
 }
 
-/// Puts what is in a buffer on its way.
+/// Flushes the stream's buffer.
 ///
 /// # Errors
 /// [`LinkError`].

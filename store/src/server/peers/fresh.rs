@@ -25,7 +25,7 @@ const TELL: Duration = Duration::from_secs(30);
 /// Why this member must not start. Another one says so.
 #[derive(Debug, thiserror::Error)]
 pub enum StartRefused {
-    /// It has been in its cluster before, with data that it no longer has.
+    /// This member has run before, and has lost its data.
     #[error(
         "member {member:x} has already been bootstrapped (says member {by:x} at {url}), but its data directory is empty: \
          what it had is lost, or --data-dir (or --wal-dir) is another one now, or not mounted. It must not come back empty \
@@ -37,10 +37,10 @@ pub enum StartRefused {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// Where that one answered.
+        /// The URL of the member that says so.
         url: Url,
     },
-    /// It was made from a backup, and another member takes it for that of the old cluster.
+    /// This member was restored from a backup, and the other one still belongs to the old cluster.
     #[error(
         "member {member:x} was made from a backup, and member {by:x} at {url} is still that of the old cluster, which had a \
          member {member:x} too: both have the same peer URLs and --initial-cluster-token. Make all members of the new cluster \
@@ -50,10 +50,10 @@ pub enum StartRefused {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// Where that one answered.
+        /// The URL of the member that says so.
         url: Url,
     },
-    /// It has been removed from its cluster.
+    /// This member has been removed from its cluster.
     #[error(
         "member {member:x} has been removed from the cluster (says member {by:x} at {url}); {}",
         REMOVED_ADVICE
@@ -62,13 +62,13 @@ pub enum StartRefused {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// Where that one answered.
+        /// The URL of the member that says so.
         url: Url,
     },
 }
 
 impl StartRefused {
-    /// The same for a member that was made from a backup: it has lost nothing.
+    /// The refusal as it applies to a member that was restored from a backup, and so has lost nothing.
     #[must_use]
     pub fn restored(self) -> StartRefused {
         match self {

@@ -1,10 +1,9 @@
-//! Messages of the other members on their way to the raft thread, within a memory limit.
+//! Passes the peers' messages to the raft thread, within a memory limit.
 //!
-//! The raft thread's queue counts messages, and one may have 16 MiB. Each large message therefore reserves memory while
-//! it waits, out of one limit for all connections. When there is none, its connection waits and so does the sender,
-//! which can then refuse its own clients. It waits for [`PATIENCE`] at most: if the raft thread stands still, for
-//! example because its disk does not respond, the other members must not give up their connections. After that the
-//! message is dropped, which raft allows, and the next one has its turn.
+//! The raft thread's queue counts messages, and one may have 16 MiB. So each large message reserves memory while it waits, from one
+//! limit for all connections. At the limit its connection waits, and so does the sender, which can then refuse its own clients. The
+//! wait ends after [`PATIENCE`]: if the raft thread is stuck, for example on its disk, the other members must not give up their
+//! connections. The message is then dropped, which raft allows.
 //!
 //! Small messages, heartbeats and votes among them, reserve nothing, so other connections cannot delay them. Behind a
 //! large message on their own connection they wait as long as it does; in the queue they would wait no less, because
@@ -39,13 +38,13 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// For large messages of so many bytes together.
+    /// Creates an inbox in which large messages may take `bytes` together.
     pub(super) fn new(inputs: SyncSender<Input>, bytes: usize) -> Inbox {
         let units = bytes / UNIT;
         Inbox { inputs, room: Arc::new(Semaphore::new(units)), units, patience: PATIENCE }
     }
 
-    /// Where other inputs go.
+    /// The raft thread's queue, for other inputs.
     pub(super) fn inputs(&self) -> &SyncSender<Input> {
         &self.inputs
     }
@@ -69,10 +68,10 @@ impl Inbox {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        // What is larger than all of it goes alone.
+        // A message that is larger than the limit is admitted alone.
         let units = u32::try_from(bytes.div_ceil(UNIT).min(self.units)).unwrap_or(u32::MAX);
         let share = timeout(self.patience, Arc::clone(&self.room).acquire_many_owned(units)).await;
-        // It is never closed.
+        // The semaphore is never closed.
         share.map_err(|_| NoRoom)?.map(Some).map_err(|_| NoRoom)
     }
 }

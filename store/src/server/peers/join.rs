@@ -1,5 +1,5 @@
-//! A new member asks a running cluster who belongs to it (`--initial-cluster-state=existing`): its own id is that of the
-//! member with its peer URLs, which somebody has added before.
+//! A new member asks a running cluster for its members (`--initial-cluster-state=existing`). It takes the id of the member with its own
+//! peer URLs, which an operator must have added before.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 /// How long members may say that they do not know this one: their lists may lag behind.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a member tells a new one, or a proxy.
+/// The list of members, as it is sent to a new member or a proxy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::server) struct Introduction {
     cluster: u64,
@@ -55,7 +55,7 @@ pub struct JoinedCluster {
 /// Why a member cannot join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Nobody has added it.
+    /// This member has not been added to the cluster.
     #[error(
         "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (says {by}); add this one first, \
          with `cli member add {name} --peer-urls={urls}`"
@@ -67,7 +67,7 @@ pub enum JoinError {
         /// The member that says so.
         by: Url,
     },
-    /// It has been a member with data.
+    /// This member has run before, and has lost its data.
     #[error(
         "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has been running before, but the data \
          directory is empty. It must not come back under its old id: it has forgotten what it voted for and acknowledged. If \
@@ -78,7 +78,7 @@ pub enum JoinError {
         /// Its peer URLs.
         urls: String,
     },
-    /// `--initial-cluster` names nobody else.
+    /// `--initial-cluster` names no other member.
     #[error(
         "--initial-cluster-state=existing: --initial-cluster must name a running member of the cluster as well"
     )]
@@ -134,7 +134,7 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
     }
 }
 
-/// Who belongs to the cluster, as the first of the members says that answers; `None` if nobody does.
+/// The list of members from the first member that answers; `None` if none does.
 pub(in crate::server) async fn members(
     urls: &[Url],
     dialler: &Dialler,

@@ -45,7 +45,7 @@ struct PeerSender {
     /// The task that dials and serves the queue.
     link_task: AbortHandle,
     peer: PeerLink,
-    /// The snapshot on its way.
+    /// The task that sends a snapshot.
     sending: Mutex<Option<AbortHandle>>,
 }
 
@@ -134,7 +134,7 @@ impl Peers {
         }
     }
 
-    /// Lets go of the snapshot unless it is the one at `index`; those on their way are not affected.
+    /// Drops the snapshot unless it is the one at `index`. Running transfers are not affected.
     pub fn forget_snapshot_except(&self, index: Option<u64>) {
         let old = self.parcel.lock().take_if(|parcel| Some(parcel.index()) != index);
         self.free(old);
@@ -150,7 +150,7 @@ impl Peers {
             let parcel = parcel.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
             deliver(&parcel, &message, &peer, &dialler).await
         });
-        // Of two for the same follower the first is stale: this member has led, has not, and leads again.
+        // An earlier transfer to the same follower is stale: this member has lost leadership and regained it.
         if let Some(before) = link.sending.lock().replace(task.abort_handle()) {
             before.abort();
         }

@@ -60,7 +60,7 @@ const REDIAL: Duration = Duration::from_millis(250);
 const SILENCE: Duration = Duration::from_secs(5);
 /// A link without other traffic says that often that it is alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// A snapshot on its way must get further within that time.
+/// A snapshot transfer must make progress within this time.
 const STALL: Duration = Duration::from_secs(10);
 /// Bytes gathered before a write, and read at once.
 const WRITE_BUFFER: usize = 64 * 1024;

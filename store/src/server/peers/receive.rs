@@ -36,7 +36,7 @@ struct LastTransfer {
     stop: Arc<Notify>,
 }
 
-/// Why a transfer has failed, and what the sender is told.
+/// Why a transfer has failed, and the refusal for the sender.
 struct FailedTransfer(LinkError, SnapshotRefusal);
 
 impl From<TransferError> for FailedTransfer {
@@ -105,7 +105,7 @@ impl SnapshotReceiver {
                 Ok(into.shutdown().await?)
             }
             Err(FailedTransfer(error, refusal)) => {
-                // It may be gone.
+                // The sender may be gone.
                 let _ = send_frame(&mut into, PeerFrameKind::Refused, &[&[refusal.code()]]).await;
                 let _ = into.shutdown().await;
                 Err(error)
@@ -130,7 +130,7 @@ impl SnapshotReceiver {
                 restored = self.fill(id, from, have) => restored,
                 told = &mut tell => return Err(FailedTransfer(told.err().unwrap_or(LinkError::End), SnapshotRefusal::Damaged)),
             };
-            // It ends now, and what it is writing must not be cut: another frame follows.
+            // Waits for its end, because another frame follows and must not cut into what it is writing.
             let _ = tell.await;
             restored
         };
@@ -161,8 +161,8 @@ impl SnapshotReceiver {
             match kind {
                 PeerFrameKind::KeepAlive => {}
                 PeerFrameKind::Chunk => {
-                    // The file may make us wait. With it goes the spool: should this be given up meanwhile, nobody else
-                    // has it before the write has ended.
+                    // The write may block. The spool moves into the blocking task, so that no other transfer can use it before the
+                    // write has ended, even if this one is cancelled.
                     arriving = blocking(move || arriving.take(&body).map(|()| arriving)).await?;
                     have.send_replace(Some(arriving.incoming().have()));
                 }
@@ -180,7 +180,7 @@ impl SnapshotReceiver {
     }
 }
 
-/// What is offered, if it is for us.
+/// Checks that an offer is for this member, and returns it.
 fn check(
     (kind, body): (PeerFrameKind, Vec<u8>),
     sender: u64,

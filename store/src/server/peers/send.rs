@@ -69,7 +69,7 @@ impl OutgoingSnapshot {
         self.id.get_or_try_init(measure).await.copied()
     }
 
-    /// Chunks from `offset` on, made in a thread of its own as fast as they are taken.
+    /// Encodes the chunks from `offset` on, in a separate thread, as fast as they are consumed.
     fn chunks(self: &Arc<Self>, offset: u64) -> mpsc::Receiver<(u64, Vec<u8>)> {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let parcel = Arc::clone(self);
@@ -77,7 +77,7 @@ impl OutgoingSnapshot {
             let mut cut =
                 Chunker { skip: offset, offset, chunk: Vec::with_capacity(CHUNK_BYTES), to: sender };
             match parcel.snapshot.write_to(&mut cut).and_then(|()| cut.flush()) {
-                // Nobody takes the chunks any more.
+                // A broken pipe only means that the transfer has ended.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     tracing::error!(%error, "cannot read the state for a snapshot");
                 }
@@ -174,7 +174,7 @@ pub(super) async fn deliver(
     }
 }
 
-/// One connection, from where the receiver stands.
+/// Sends over one connection, from the offset that the receiver has reached.
 async fn attempt(
     parcel: &Arc<OutgoingSnapshot>,
     offer: &Offer,
@@ -215,7 +215,7 @@ async fn attempt(
     Ok(())
 }
 
-/// What the two directions of a connection share.
+/// The state that the sending and the receiving half of a connection share.
 struct SendWindow {
     window: Mutex<Window>,
     /// Told when the window has opened.
@@ -277,14 +277,14 @@ async fn hear(
                 }
                 all = have == total;
             }
-            // What it had last may have gone unsaid.
+            // The receiver need not acknowledge the last chunks separately.
             SnapshotReply::Done if flow.window.lock().is_spent() => return Ok(()),
             SnapshotReply::Done => {
                 return Err(LinkError::Refused("it confirmed the snapshot before it had all of it"));
             }
             SnapshotReply::Wait => {}
         }
-        // With everything it may take its time: it reads the state, and says every second that it is alive.
+        // Once it has all chunks, the receiver may take long to load the state. It reports every second that it is alive.
         if !all && now() - last_progress >= STALL {
             return Err(LinkError::Stalled(STALL));
         }

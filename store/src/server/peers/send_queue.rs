@@ -48,18 +48,18 @@ struct SendQueueState {
     /// The connection, while there is one.
     stream: Option<Box<dyn PeerStream>>,
     queue: VecDeque<Message>,
-    /// Of the entries in the queue.
+    /// The size of the entries in the queue.
     queued_bytes: usize,
     /// Messages as they are sent; the connection has taken those before `taken`.
     frames: Vec<u8>,
     taken: usize,
-    /// The connection takes nothing for now: the task waits for it, and nobody else tries.
+    /// The connection accepts no data for now. Only the task writes until it does.
     blocked: bool,
     /// Bytes written to the connection since it was opened.
     total: u64,
     /// [`SendQueue::sent`].
     sent: Arc<AtomicU64>,
-    /// The same when the task last checked.
+    /// The value of `total` at the last keep-alive check.
     seen: u64,
     /// Why the connection is broken.
     fault: Option<LinkError>,
@@ -68,13 +68,13 @@ struct SendQueueState {
 }
 
 impl SendQueue {
-    /// Without a connection. Counts in `sent`.
+    /// Creates a queue without a connection. It counts the written bytes in `sent`.
     pub(super) fn new(sent: Arc<AtomicU64>) -> SendQueue {
         SendQueue { sent, ..SendQueue::default() }
     }
 
-    /// Puts a message into the queue; `false` if there is no room for it. What comes while there is no connection is thrown
-    /// away: it would be stale by the time that there is one, and as long as an outage lasts it would fill memory.
+    /// Queues a message; `false` if the queue is full. Without a connection the message is dropped: it would be stale when there is one
+    /// again, and a long outage would fill the memory.
     pub(super) fn enqueue(&self, message: Message) -> bool {
         let mut inner = self.inner.lock();
         if !inner.is_open() {
@@ -253,7 +253,7 @@ impl SendQueueState {
             self.sent.fetch_add(count as u64, Ordering::Relaxed);
             if self.taken == self.frames.len() {
                 self.frames.clear();
-                // A large message does not keep its room.
+                // Frees the memory that a large message has needed.
                 self.frames.shrink_to(2 * WRITE_BUFFER);
                 self.taken = 0;
             }

@@ -37,7 +37,7 @@ fn bytes(entries: &[Entry]) -> usize {
     entries.iter().map(entry_bytes).sum()
 }
 
-/// What an entry takes in a message, with its tag and length.
+/// The size of an entry in a message, with its tag and length.
 fn entry_bytes(entry: &Entry) -> usize {
     usize::try_from(entry.compute_size()).unwrap_or(usize::MAX / 2) + 6
 }

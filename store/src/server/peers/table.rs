@@ -23,7 +23,7 @@ pub struct PeerTable {
     pub(super) handshakes: Arc<Mutex<Handshakes>>,
 }
 
-/// What is shared by all connections from and to one of them.
+/// The state that all connections from and to one peer share.
 pub(super) struct PeerConnections {
     pub(super) stats: Arc<PeerStats>,
     pub(super) slots: Arc<Semaphore>,

@@ -17,7 +17,7 @@ use crate::server::signals::Signals;
 use crate::server::socket::Listener;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// That of clients, where an endpoint has none.
+/// The client port, for endpoints that name none.
 const PORT: u16 = 2379;
 
 /// Where the gateway listens, and to which endpoints it connects its clients.

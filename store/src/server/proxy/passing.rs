@@ -28,7 +28,7 @@ pub(in crate::server) struct ProxyTarget {
     pub(in crate::server) is_https: bool,
 }
 
-/// The servers, in turn.
+/// The servers to forward to, in round robin.
 pub(in crate::server) struct Targets {
     list: Mutex<Vec<(ProxyTarget, Option<Instant>)>>,
     next: AtomicUsize,
@@ -67,7 +67,7 @@ impl Targets {
         true
     }
 
-    /// Those to try, in order: each next connection begins with another, and those that have failed lately come last.
+    /// The servers to try, in order: each connection starts with the next one, and those that have failed recently come last.
     fn in_turn(&self) -> Vec<ProxyTarget> {
         let list = self.list.lock();
         let first = self.next.fetch_add(1, Ordering::Relaxed) % list.len().max(1);
@@ -155,10 +155,10 @@ impl Targets {
     }
 }
 
-/// What clients may do.
+/// Which requests the proxy forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum ProxyAccess {
-    /// What the server lets them do.
+    /// All of them.
     All,
     /// Only read, and only by HTTP/1.
     Read,
@@ -172,10 +172,10 @@ const HEADERS: usize = 100;
 /// etcd's answer.
 const REFUSAL: &[u8] = b"HTTP/1.1 501 Not Implemented\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
-/// What begins with the head of a request.
+/// The result of parsing the head of a request.
 #[derive(Debug, PartialEq, Eq)]
 enum Begun {
-    /// One that reads, of so many bytes.
+    /// A read request, whose head has this many bytes.
     Read(usize),
     Other,
     /// The head is not complete.

@@ -35,9 +35,9 @@ pub(in crate::server) struct UnreadEvents {
 
 #[derive(Debug, Default)]
 struct UnreadByIndex {
-    /// With their bytes: one that everybody has taken since cannot be asked for them.
+    /// Each with its size, which cannot be read from an event that all watchers have already dropped.
     slots: BTreeMap<u64, (Weak<QueuedEvent>, usize)>,
-    /// Of all in `slots`.
+    /// The size of all events in `slots`.
     bytes: usize,
     sweep_at: usize,
 }
@@ -95,14 +95,14 @@ impl QueuedEvent {
         self.event.lock().clone()
     }
 
-    /// What it counts for.
+    /// Its size towards the limits.
     pub(in crate::server) fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// Whether a watcher that is behind by so many events of so many bytes may have another one of `more` bytes wait for it:
-/// there are limits to both, but a single event waits however large it is.
+/// Whether another event of `more` bytes may be queued for a watcher that has `events` with `bytes` waiting. Both are limited, but a
+/// single event may have any size.
 pub(in crate::server) fn fits(events: usize, bytes: usize, more: usize) -> bool {
     events == 0 || (events < WATCHER_BACKLOG && bytes + more <= WATCHER_BACKLOG_BYTES)
 }
@@ -156,7 +156,7 @@ impl EventQueue {
         fits
     }
 
-    /// There will be no more.
+    /// Ends the queue: no more events will come.
     pub(in crate::server) fn end(&self) {
         let mut queue = self.queue.lock();
         queue.has_ended = true;

@@ -42,7 +42,7 @@ impl ReadGroup {
 
 impl ReadWaiter for Arc<ReadGroup> {
     fn is_gone(&self) -> bool {
-        // The raft thread drops such a group, so nobody may join it afterwards.
+        // The raft thread drops such a group, so no read may join it afterwards.
         let mut is_open = self.is_open.lock();
         let is_gone = self.served.is_closed();
         *is_open &= !is_gone;

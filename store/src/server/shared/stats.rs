@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::server::clock::now;
 use crate::tree::{Action, TreeOp};
 
-/// What is counted for operations on the keys.
+/// The kinds of operations on keys that are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationKind {
     Gets,
@@ -66,7 +66,7 @@ const KINDS: [(OperationKind, &str); 7] = [
 #[derive(Debug, Default)]
 pub struct StoreStats {
     counts: [[AtomicU64; 2]; KINDS.len()],
-    /// Those among the looks that were for a whole directory.
+    /// The reads that were recursive.
     recursive: [AtomicU64; 2],
     expired: AtomicU64,
 }
@@ -124,7 +124,7 @@ impl StoreStats {
     }
 }
 
-/// What passes between this member and one other.
+/// The traffic between this member and one peer.
 #[derive(Debug, Default)]
 pub struct PeerStats {
     inner: Mutex<PeerCounts>,
@@ -158,7 +158,7 @@ struct PeerCounts {
     receiving: RecentAppends,
 }
 
-/// The last appends in one direction, as etcd looks at them for its rates: when, and how many bytes there were until then.
+/// The last appends in one direction, from which rates are computed as in etcd: the time, and the total bytes until then.
 #[derive(Debug, Default, Clone)]
 struct RecentAppends(VecDeque<(Instant, u64)>);
 
@@ -200,13 +200,13 @@ struct Latency {
 }
 
 impl PeerStats {
-    /// There is a connection to it, until the answer is dropped.
+    /// Marks the peer as linked, until the result is dropped.
     pub fn linked(&self) -> Linked<'_> {
         self.is_linked.store(true, Ordering::Relaxed);
         Linked(self)
     }
 
-    /// Where bytes are counted that are sent to it, over all connections.
+    /// The counter for the bytes sent to the peer, over all connections.
     pub fn sent_counter(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.sent_bytes)
     }
@@ -250,7 +250,7 @@ impl PeerStats {
         self.lost_links.load(Ordering::Relaxed)
     }
 
-    /// An append has been put on its way.
+    /// Counts an append to the peer.
     pub fn count_append_sent(&self) {
         let mut counts = self.inner.lock();
         let (now, bytes) = (now(), self.sent_bytes());
@@ -268,7 +268,7 @@ impl PeerStats {
         }
     }
 
-    /// It has sent an append.
+    /// Counts an append from the peer.
     pub fn count_append_received(&self) {
         let mut counts = self.inner.lock();
         let (now, bytes) = (now(), self.received_bytes());

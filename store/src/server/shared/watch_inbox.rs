@@ -1,4 +1,4 @@
-//! What the watch thread is told, and what it tells the clients of the v3 API.
+//! The queues of the watch thread: its inbox, and the outbox of each v3 watch stream.
 //!
 //! The apply thread puts changes into the [`WatchInbox`], and clients' streams put in what they ask for. The
 //! watch thread (`threads::watching`) answers with notices in the [`StreamOutbox`] of each stream. The task that serves the
@@ -22,19 +22,19 @@ use crate::server::clock::time_until;
 use crate::server::host_memory;
 use crate::server::limits::{MAX_NOTICE_BYTES, MAX_UNTOLD_BYTES, STREAM_NOTICE_BYTES};
 
-/// What a change takes in a queue beside its key and value.
+/// The memory of a queued change, without its key and value.
 const CHANGE_BYTES: usize = 128;
 
-/// What the watch thread is told, in order.
+/// An input of the watch thread.
 #[derive(Debug)]
 pub(in crate::server) enum InboxItem {
     Change(V3Change),
-    /// The changes up to this revision are not told.
+    /// The changes up to this revision are not queued; watches must read them from the history.
     Skip(i64),
     Ask(u64, StreamRequest),
 }
 
-/// What a client's stream asks for.
+/// A request from a client's stream.
 #[derive(Debug)]
 pub(in crate::server) enum StreamRequest {
     Open(Arc<StreamOutbox>),
@@ -46,7 +46,7 @@ pub(in crate::server) enum StreamRequest {
     Close,
 }
 
-/// What the watch thread has to do.
+/// The inputs of the watch thread, in order.
 #[derive(Debug, Default)]
 pub struct WatchInbox {
     inner: Mutex<InboxState>,
@@ -59,20 +59,20 @@ pub struct WatchInbox {
 #[derive(Debug, Default)]
 struct InboxState {
     items: VecDeque<InboxItem>,
-    /// Of the changes among them.
+    /// The size of the queued changes.
     bytes: usize,
     /// The revision of the keyspace.
     revision: i64,
-    /// Whether there is any stream; nobody needs changes otherwise.
+    /// Whether there is any stream. Otherwise changes need not be queued.
     is_watched: bool,
     next_stream: u64,
     is_stopped: bool,
-    /// How often watches that ask for it are told that nothing has happened.
+    /// The interval between progress notifications, for watches that ask for them.
     remind: Option<Duration>,
 }
 
 impl WatchInbox {
-    /// For a keyspace at `revision`.
+    /// Creates the inbox for a keyspace at `revision`.
     pub(in crate::server) fn new(revision: i64) -> WatchInbox {
         let inner = InboxState { revision, ..InboxState::default() };
         WatchInbox { inner: Mutex::new(inner), ..WatchInbox::default() }
@@ -83,7 +83,7 @@ impl WatchInbox {
         self.inner.lock().remind = Some(period);
     }
 
-    /// How often watches that ask for it are told that nothing has happened; `None` for never.
+    /// The interval between progress notifications; `None` for never.
     pub(in crate::server) fn reminder_period(&self) -> Option<Duration> {
         self.inner.lock().remind
     }
@@ -106,9 +106,9 @@ impl WatchInbox {
         }
     }
 
-    /// Lets the watch thread look at what has come.
+    /// Wakes the watch thread if it waits.
     pub(in crate::server) fn wake(&self) {
-        // It says that it waits before it lets go of the lock under which things come.
+        // The thread sets this flag before it releases the queue's lock, so no wake-up is lost.
         if self.is_waiting.load(Ordering::SeqCst) {
             self.filled.notify_one();
         }
@@ -126,7 +126,7 @@ impl WatchInbox {
         self.wake();
     }
 
-    /// What there is at the moment.
+    /// The current counts, for metrics.
     pub(in crate::server) fn totals(&self) -> &Totals {
         &self.totals
     }
@@ -226,7 +226,7 @@ impl WatchStream {
         self.inbox.ask(self.number, StreamRequest::Cancel(id));
     }
 
-    /// Asks up to where everything has been told.
+    /// Requests a progress notice.
     pub(in crate::server) fn progress(&self) {
         self.inbox.ask(self.number, StreamRequest::Progress);
     }
@@ -270,13 +270,13 @@ pub(in crate::server) struct StreamOutbox {
 struct NoticeQueue {
     notices: VecDeque<(Notice, usize)>,
     bytes: usize,
-    /// Something has found no room.
+    /// A notice was refused because the queue was full.
     is_full: bool,
     reader: Option<Waker>,
 }
 
 impl NoticeQueue {
-    /// What a notice takes here. The events of the one before are shared.
+    /// The memory that a notice adds. Events that it shares with the previous notice are not counted again.
     fn weight(&self, notice: &Notice) -> usize {
         let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
         let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.content {

@@ -1,15 +1,15 @@
-//! Numbers of the watches of the v3 API, for whoever looks after the member.
+//! Counts of the v3 watches, for metrics.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Of all clients together.
+/// The counts of all clients together.
 #[derive(Debug, Default)]
 pub struct Totals {
     /// Clients' streams.
     pub streams: AtomicUsize,
     /// Watches, as the watch thread has counted them last.
     pub watches: AtomicUsize,
-    /// How many of `watches` have not been told everything yet.
+    /// How many of `watches` are not current.
     pub late: AtomicUsize,
     /// Bytes in the queues of clients.
     pub bytes: AtomicUsize,
@@ -20,14 +20,14 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Something was put into a client's queue.
+    /// Counts what was added to a client's queue.
     pub fn put(&self, bytes: usize, events: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.waiting.fetch_add(events, Ordering::Relaxed);
         self.events.fetch_add(events as u64, Ordering::Relaxed);
     }
 
-    /// Something has left one.
+    /// Counts what was taken from a client's queue.
     pub fn taken(&self, bytes: usize, events: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.waiting.fetch_sub(events, Ordering::Relaxed);

@@ -16,11 +16,11 @@ use crate::server::dns;
 use crate::server::log_site::should_log;
 use crate::server::names::addresses;
 
-/// Time between two looks at the directory.
+/// The interval at which the directory is polled.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// Before it is asked again after a failure.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// For one answer, which a proxy may have to fetch from afar.
+/// The timeout for one request, which may go through a proxy.
 const LIMIT: Duration = Duration::from_secs(30);
 /// Beside the members, the directory says how many they are to be.
 const SIZE: &str = "/_config/size";

@@ -1,4 +1,4 @@
-//! What a new member concludes from the members that have registered for discovery, by either API. Pure.
+//! Decides what a new member does, from the members that have registered for discovery by either API. Pure.
 
 use anyhow::{Context, bail};
 
@@ -38,7 +38,7 @@ pub(super) enum NextStep {
 }
 
 impl Registration {
-    /// What this member writes into `directory`.
+    /// The registration that this member writes into `directory`.
     pub(super) fn own(config: &Config, directory: &str, token: &str) -> Registration {
         let urls: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
         let pairs: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();

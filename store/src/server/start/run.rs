@@ -306,7 +306,7 @@ fn new_api(
     }
 }
 
-/// Whether nobody gets in from another host without a certificate of a CA.
+/// Whether every connection from another host needs a certificate of a trusted CA.
 fn demands_certificates(config: &Config) -> bool {
     let is_local =
         |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
@@ -358,7 +358,7 @@ const READS_WAIT: Duration = Duration::from_secs(5);
 /// Time for the threads to end after the last client.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is on disk, for the threads that own it.
+/// The opened storage, until it is passed to the threads that own it.
 struct OpenedStorage {
     log: EngineLog,
     state: SledState,
@@ -551,7 +551,7 @@ async fn serve_when_published(
     Ok(())
 }
 
-/// Has the members register this one's name and client URLs.
+/// Publishes this member's name and client URLs to the cluster.
 async fn publish(config: &Config, handle: &MemberHandle) {
     let client_urls: Vec<String> = config.advertise_client.iter().map(|url| url.text().to_owned()).collect();
     let member = handle.shared().member_id;

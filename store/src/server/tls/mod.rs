@@ -43,10 +43,11 @@ use crate::flags::url;
 /// The protocols of clients, as TLS names them.
 pub(in crate::server) const HTTP1: &[u8] = b"http/1.1";
 pub(in crate::server) const HTTP2: &[u8] = b"h2";
-/// The same on a connection of `--proxy`: it passes on what others ask, so the name in its certificate is none of theirs.
+/// The same on a connection from `--proxy`. The proxy forwards other clients' requests, so the name in its certificate is not their
+/// user.
 pub(in crate::server) const PROXIED_HTTP1: &[u8] = b"proxied-http/1.1";
 pub(in crate::server) const PROXIED_HTTP2: &[u8] = b"proxied-h2";
-/// What the client port speaks, the first choice first.
+/// The protocols of the client port, in order of preference.
 pub(in crate::server) const CLIENT_PROTOCOLS: &[&[u8]] = &[PROXIED_HTTP2, PROXIED_HTTP1, HTTP2, HTTP1];
 
 /// Whether a connection is one of `--proxy`.
@@ -64,9 +65,9 @@ pub struct TlsSide<C> {
     own: Option<Arc<OwnCertificate>>,
 }
 
-/// That of a listener.
+/// The TLS of a listener.
 pub type ServerTls = TlsSide<ServerConfig>;
-/// That for dialling members.
+/// The TLS for dialling members.
 pub type ClientTls = TlsSide<ClientConfig>;
 
 impl<C> Clone for TlsSide<C> {
@@ -92,7 +93,7 @@ impl<C> TlsSide<C> {
         self.open.is_some()
     }
 
-    /// What [`Guarded`] needs for a connection whose handshake is done; `dialled` is the server's name, if this side is the client.
+    /// Creates the guard for a connection whose handshake is done. `dialled` is the server's name, if this side is the client.
     ///
     /// # Errors
     /// The other side's certificate cannot be read.
@@ -173,7 +174,7 @@ fn load(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, FileError> {
     Ok(Arc::new(certified))
 }
 
-/// What is wrong with the time of the certificate in this file, if anything is.
+/// An error text if the certificate in this file has expired or is not valid yet.
 pub fn not_valid_now(cert: &Path) -> Option<String> {
     let chain = pem::certificates(cert).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
@@ -216,7 +217,7 @@ fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
     rustls::ALL_VERSIONS.iter().filter(is_allowed).copied().collect()
 }
 
-/// What a listener needs. `demand` clients' certificates where the files say so or `mutual` is set.
+/// The TLS of a listener. It requires clients' certificates if the settings say so or `mutual` is set.
 ///
 /// # Errors
 /// [`FileError`] with the file at fault.
@@ -262,8 +263,8 @@ pub fn server_config(
     Ok(Some(TlsSide::new(config, trust, Some(own))))
 }
 
-/// What dialling another member needs: its CA, and our own certificate if there is one. Members that make their certificates
-/// themselves cannot verify each other.
+/// The TLS for dialling members: their CA, and our own certificate if there is one. Members with self-signed certificates do not verify
+/// each other.
 ///
 /// # Errors
 /// [`FileError`] with the file at fault.
@@ -345,7 +346,7 @@ pub fn is_tls_error(error: &io::Error) -> bool {
     error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).is_some()
 }
 
-/// What is wrong in a TLS handshake, by cause and with what to do; the other side's alerts are translated too.
+/// Describes a failed TLS handshake, with its cause and cure. The other side's alerts are translated too.
 pub fn describe(error: &io::Error) -> String {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
@@ -374,7 +375,7 @@ pub fn describe_client(error: &io::Error) -> String {
     }
 }
 
-/// What kind of error this is, for telling repeated ones from others: a client can choose what else is said of it.
+/// The kind of an error, as the key for throttling the log. The full text will not do, because a client can vary it.
 pub fn kind_of(error: &io::Error) -> &'static str {
     use rustls::AlertDescription as A;
     use rustls::Error as E;

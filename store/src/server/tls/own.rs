@@ -19,7 +19,7 @@ use crate::server::dirs;
 
 /// Clocks of others may be behind by this much.
 const SKEW: Duration = Duration::hours(1);
-/// How this host's own clients reach it.
+/// The names by which local clients reach this host.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Makes the files that `tls` names, if this member is to do so. Those of an earlier start are kept for as long as they are good

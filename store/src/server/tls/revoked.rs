@@ -40,7 +40,7 @@ impl RevocationList {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Is told of new ones.
+    /// A receiver that is notified of new revocations.
     pub(super) fn subscribe(&self) -> watch::Receiver<BTreeSet<Revocation>> {
         self.all.subscribe()
     }

@@ -27,7 +27,7 @@ pub(in crate::server) struct TlsStream<S> {
     session: UnbufferedServerConnection,
     /// The beginning of a record whose rest is still to come.
     incoming: BytesMut,
-    /// What the client has sent, until it is read.
+    /// Decrypted data from the client, until it is read.
     plain: BytesMut,
     /// Records that are to be sent.
     outgoing: BytesMut,
@@ -55,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         shaken.map(|()| stream)
     }
 
-    /// What was agreed with the client.
+    /// The negotiated session.
     pub(in crate::server) fn session(&self) -> &CommonState {
         &self.session
     }
@@ -190,7 +190,7 @@ fn encode<D>(records: &mut BytesMut, mut data: EncodeTlsData<'_, D>) -> io::Resu
     })
 }
 
-/// Has `write` add to the records, with as much room as it says that it needs.
+/// Appends the output of `write` to the records, and grows the buffer as much as `write` asks for.
 fn add(
     records: &mut BytesMut,
     mut write: impl FnMut(&mut [u8]) -> Result<usize, io::Result<usize>>,

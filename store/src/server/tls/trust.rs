@@ -74,7 +74,7 @@ impl Verifiers {
     fn load(ca: &Path, revoked: Option<&Path>, version: usize) -> Result<Verifiers, FileError> {
         let roots = Arc::new(pem::roots(ca)?);
         let lists = revoked.map(revocation_lists).transpose()?.unwrap_or_default();
-        // A list says only who is revoked, and each only for its own CA.
+        // A CRL lists only revoked certificates, and only those of its own CA.
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), pem::provider())
             .with_crls(lists.clone())
             .only_check_end_entity_revocation()
@@ -152,7 +152,7 @@ fn refused_because(why: String) -> Error {
     CertificateError::Other(OtherError(Arc::from(Box::from(why)))).into()
 }
 
-/// Whose a certificate is. If that cannot be read it is refused, because it may be revoked, or a node's.
+/// The identity in a certificate. An unreadable one is refused, because it may be revoked, or a node's.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Result<CertificateIdentity, Error> {
     CertificateIdentity::from_der(certificate)
         .map_err(|why| refused_because(format!("its certificate is refused: {why}")))
@@ -173,7 +173,7 @@ impl Trust {
         let files = [Some(ca.clone()), crl.clone()].into_iter().flatten().collect();
         let load = move || Verifiers::load(&ca, crl.as_deref(), version.fetch_add(1, Ordering::Relaxed));
         let (verifiers, revoked) = (FromFiles::open(files, load)?, Arc::clone(revoked));
-        // What is no name is valid for nobody.
+        // An invalid host name matches no certificate.
         let name = |host: &String| server_name(host).or_else(|| server_name("no.name.invalid"));
         let hosts = tls.hosts.iter().filter_map(name).collect();
         Ok(Trust { verifiers, revoked, owner, hosts, names: tls.names.clone(), warnings: Mutex::default() })

@@ -38,7 +38,7 @@ pub(super) fn is_current(certificate: &X509Certificate<'_>, now: UnixTime) -> bo
         .is_ok_and(|now_s| (valid.not_before.timestamp()..=valid.not_after.timestamp()).contains(&now_s))
 }
 
-/// What is inside the first sequence of these bytes.
+/// The content of the first DER sequence in these bytes.
 fn content(der: &[u8]) -> Option<&[u8]> {
     let (rest, _) = Sequence::from_der(der).ok()?;
     let whole = &der[..der.len() - rest.len()];
@@ -100,7 +100,7 @@ fn is_signed(
     algorithms.any(|algorithm| key.verify_signature(algorithm, message, signature).is_ok())
 }
 
-/// Checks that whoever shows a certificate of version 1 has its key.
+/// Checks that the side which shows a certificate of version 1 has its key.
 ///
 /// # Errors
 /// It has not.

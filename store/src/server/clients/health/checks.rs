@@ -9,7 +9,7 @@ use super::{HEALTH_TIMEOUT, Query};
 use crate::machine::AlarmKind;
 use crate::server::clients::api::ApiContext;
 
-/// Something that can be checked.
+/// One health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
     /// No member's state differs from the others'.
@@ -71,7 +71,7 @@ pub(super) struct PathChecks {
 }
 
 impl PathChecks {
-    /// What is checked at a path, if anything is.
+    /// The checks of a path; `None` if it is not a health endpoint.
     pub(super) fn at(path: &str) -> Option<PathChecks> {
         let found = [("livez", LIVEZ), ("readyz", READYZ)]
             .into_iter()
@@ -100,7 +100,7 @@ impl PathChecks {
     }
 }
 
-/// Tells what fails; what does not is only told if somebody wants to know, or if something else fails.
+/// Builds the response. Passed checks are listed only with `verbose`, or if another check has failed.
 fn report(results: &[(&str, Result<(), String>)], is_verbose: bool) -> (StatusCode, String) {
     let mut lines = String::new();
     for (name, result) in results {

@@ -126,7 +126,7 @@ fn decode(coded: &[u8]) -> Option<Vec<u8>> {
             None => (bits + 1, offset - characters.len()),
         };
     }
-    // What is left fills the last byte.
+    // The remaining bits are padding.
     (bits < 8).then_some(text)
 }
 

@@ -1,8 +1,8 @@
 //! Runs the requests of one connection in the connection's own task.
 //!
-//! With a task for each request, every answer would wake the connection, which would send it alone, and threads would contend for the
-//! connection's lock. Here all requests that can go on do so first, and their answers leave together. A request must hand long work
-//! to another thread, because the connection's other requests wait for it.
+//! With a task for each request, every response would wake the connection and be sent alone, and threads would contend for the
+//! connection's lock. Here all ready requests run first, and their responses are sent together. A request must move long work to
+//! another thread, because the connection's other requests wait for it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use futures_util::task::AtomicWaker;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 
-/// How often requests and connection take turns before other connections have theirs.
+/// How often the requests and the connection are polled before the task yields to other connections.
 const TURNS: usize = 8;
 
 /// Bit of [`Wakeups::state`]: the task is being polled, and looks at the other bits before it sleeps.

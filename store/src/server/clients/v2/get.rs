@@ -58,7 +58,7 @@ pub(in crate::server::clients) async fn encode_node(
     }
 }
 
-/// Reads the node and encodes the response on a blocking thread. The permit ends with that, also if nobody waits any more.
+/// Reads the node and encodes the response on a blocking thread. The permit is held until that ends, even if the client has gone.
 async fn make_apart(
     handle: MemberHandle,
     memory: ClientMemory,
@@ -71,7 +71,7 @@ async fn make_apart(
         let (index, node) = handle.read_node(&get)?;
         Ok(make((index, &node), v2::get_size(&node), handle.shared().leader_now_ns(), &memory, share))
     });
-    // It ends without a result only if this member does.
+    // The task is cancelled only when this member stops.
     making.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
 }
 

@@ -90,8 +90,7 @@ async fn peer_urls(
     Ok(asked.peer_urls)
 }
 
-/// What a client is told when the members were not changed. Go clients show the text of a 4xx and take a 5xx for a broken
-/// member.
+/// The response to a refused membership change. Go clients show the text of a 4xx, and take a 5xx for a broken member.
 fn refusal(why: &MembershipError, id: &str) -> Response<ResponseBody> {
     match why {
         MembershipError::NotCapable => message(StatusCode::PRECONDITION_FAILED, NOT_CAPABLE),

@@ -23,14 +23,14 @@ pub(in crate::server::clients) fn own(api: &ApiContext) -> Response<ResponseBody
     let shared = api.handle.shared();
     let mut answer = answer(|| {
         let mut body = self_body(shared, &api.peers.stats());
-        // For `cli health`, which cannot look at the peer port: whoever connects there and is no member is complained of.
+        // For `cli health`, which cannot connect to the peer port without causing warnings in the log.
         if let Some(certificate) = api.peer_certificate.as_deref().and_then(pem::shown_certificate) {
             body.truncate(body.len() - 1);
             let _ = write!(body, ",\"peerCertificate\":\"{certificate}\"}}");
         }
         Ok(body)
     });
-    // For `cli health` too, and beside the body, which is etcd's.
+    // For `cli health` too. It is a header, so that the body stays as in etcd.
     if let Some(time) = shared.log.save_time(now()) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         answer.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));

@@ -19,7 +19,7 @@ use crate::users::v2::{V2Role, V2User, V2UserRefusal, V2Users};
 use crate::wire::command::Command;
 use crate::wire::v2::ApiError;
 
-/// How often a change is tried anew because somebody else has made another one.
+/// How often a change is tried when it conflicts with a concurrent one.
 const TRIES: usize = 5;
 
 /// Answers `/v2/auth/PATH`.
@@ -71,7 +71,7 @@ fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
     read(V2Users(&api.handle.shared().machine.read().tree))
 }
 
-/// Makes a change out of the users as they are now, and carries it out; again if somebody else has changed them meanwhile.
+/// Computes a change from the current users and replicates it. Retries if they were changed meanwhile.
 async fn change<T>(
     api: &ApiContext,
     permit: Permit<'_>,
@@ -86,7 +86,7 @@ async fn change<T>(
         let (ops, changed) = read_users(api, &make)?;
         match carry_out(api, ops).await {
             Ok(()) => return Ok(changed),
-            // It was created, changed or removed.
+            // The entry was created, changed or removed meanwhile.
             Err(error) if matches!(error.code, 100 | 101 | 105) => {}
             Err(error) => return Err(failed(error.cause)),
         }

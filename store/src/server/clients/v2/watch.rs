@@ -37,8 +37,8 @@ impl Drop for WatchGuard {
     }
 }
 
-/// What a watcher wants of the history. It is read as the client takes it, a little ahead: all of it would be the
-/// client's to keep here for as long as it likes, when the history has long gone on.
+/// The events that a watcher wants from the history. They are fetched only a little ahead of the client. Fetching all at once would let
+/// a slow client keep them in memory long after the history has dropped them.
 struct PastEvents {
     path: String,
     recursive: bool,
@@ -169,7 +169,7 @@ impl V2Watch {
             None => ready!(self.queue.poll_front(cx)),
         };
         Poll::Ready(match next {
-            // The client may not see a file of that name. When it asks again, it is told so.
+            // The client may not read a file of that name. Its next request gets the error.
             NextEvent::Event(event)
                 if self.reach == Reach::Content && is_of_file(&event, &self.past.path) =>
             {
@@ -201,7 +201,7 @@ impl WatchBody for V2Watch {
                 self.share = ready!(waiting.as_mut().poll(cx));
                 self.waiting = None;
             }
-            // It stays in the queue until there is memory for its body: until then it is shared with other watchers.
+            // The event stays in the queue, where it is shared with other watchers, until there is memory for its body.
             let Some(event) = ready!(self.poll_event(cx)) else { return Poll::Ready(None) };
             match fit(&self.memory, std::mem::take(&mut self.share), &event, self.shared.leader_now_ns()) {
                 Ok(body) => {
@@ -225,7 +225,7 @@ impl WatchBody for V2Watch {
     }
 }
 
-/// Whether an event tells of a file at this path, as it is or as it was.
+/// Whether this path is a file before or after the event.
 fn is_of_file(event: &Event, path: &str) -> bool {
     *event.node.path == *path && (!event.node.dir || event.prev.as_ref().is_some_and(|before| !before.dir))
 }

@@ -78,7 +78,7 @@ pub(super) async fn status(
     Ok(AuthStatusResponse { header, enabled, auth_revision: revision })
 }
 
-/// Gives a token to whoever knows a user's password.
+/// Issues a token for a user's name and password.
 pub(super) async fn authenticate(
     caller: &Caller,
     request: AuthenticateRequest,
@@ -191,7 +191,7 @@ pub(super) async fn role_delete(
     Ok(AuthRoleDeleteResponse { header: change(caller, UserChangeKind::DeleteRole(request.role)).await? })
 }
 
-/// What a role permits, for root and for those who have it.
+/// A role's permissions. Root and the users with that role may ask.
 pub(super) async fn role_get(
     caller: &Caller,
     request: AuthRoleGetRequest,
@@ -208,7 +208,7 @@ pub(super) async fn role_get(
     Ok(AuthRoleGetResponse { header, perm })
 }
 
-/// What the role `root` permits, as etcd shows it.
+/// The permission of the role `root`, as etcd shows it.
 fn everything() -> etcd_proto::authpb::Permission {
     let all = bytes::Bytes::from_static(&[0]);
     let perm_type = etcd_proto::authpb::permission::Type::Readwrite as i32;

@@ -1,4 +1,4 @@
-//! Who makes a call, and what every service needs for it.
+//! The context of a call: its client, and the helpers that every service needs.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -31,20 +31,20 @@ use crate::server::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
 use crate::server::shared::SharedState;
 use crate::users::UserRefusal;
 
-/// Who makes a call.
+/// The client of a call.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) api: Arc<ApiContext>,
     pub(super) from: SocketAddr,
-    /// What it has shown of itself.
+    /// Its credentials.
     pub(super) shown: Credentials,
     /// As which user it acts; empty if it gives no name, or none is needed. Each watch asks anew: [`Caller::user_now`].
     pub(super) user: String,
     /// Who may make this call.
     pub(super) who: Who,
-    /// It wants to be told when this member knows of no leader.
+    /// The call fails when this member knows no leader.
     pub(super) needs_leader: bool,
-    /// It takes its answer as JSON: the kind of that.
+    /// The message type of the response, if that is sent as JSON.
     pub(super) json: Option<MessageDescriptor>,
 }
 
@@ -63,7 +63,7 @@ impl Caller {
         if shown.node().is_some() && !rpc.is_for_nodes {
             return Err(node_refusal(api, from, NodeRefusal::Request));
         }
-        // Whoever needs no name may show a token that has ended: it asks for another one.
+        // An expired token is ignored in calls that need no user, because the client may be asking for a new one.
         let is_open = matches!(rpc.who, Who::Anybody | Who::Watcher);
         let user =
             if is_open { String::new() } else { api.identities.v3_user(api.handle.shared(), &shown)? };
@@ -169,14 +169,14 @@ impl Caller {
             if self.api.v3.quota_bytes.is_none_or(|quota| self.shared().keyspace_usage().size <= quota) {
                 return Ok(());
             }
-            // In memory of its own, so that writes need not carry its state.
+            // Boxed, so that the futures of writes stay small.
             Box::pin(self.raise_quota_alarm()).await;
         }
         self.api.admission.log_limit(self.from, OVER_QUOTA);
         Err(GrpcStatus::no_space())
     }
 
-    /// Raises the alarm now, and not at the next measurement: whoever is refused lists the alarms next.
+    /// Raises the alarm at once, not at the next measurement, because a refused client lists the alarms next.
     async fn raise_quota_alarm(&self) {
         let shared = self.shared();
         shared.disk.set_over_quota(true);
@@ -196,9 +196,9 @@ impl Caller {
         if !shared.requires_users() && !shared.requires_v2_users() {
             return Ok(());
         }
-        // In memory of its own, so that a store without users need not carry its state.
+        // Boxed, so that the future stays small for a store without users.
         let checked = Box::pin(Permit { who, ..self.permit() }.check(&self.api, &self.user)).await;
-        // Our clients give their password only to whoever asks for it.
+        // Our clients send their password only when a member asks for it.
         if checked.is_err() && (!self.user.is_empty() || self.shown.has_password()) {
             self.api.admission.log_refused_user(self.from, &self.user);
         }
@@ -299,7 +299,7 @@ impl Caller {
             return self.write(message);
         }
         if self.json.is_some() && bytes > INLINE_GET_BYTES {
-            // Its keys and values are shared with this copy.
+            // The copy shares the keys and values.
             let (caller, message) = (self.clone(), message.clone());
             return Box::pin(make_apart(&self.api, self.from, bytes, move || caller.write(&message))).await;
         }

@@ -102,11 +102,11 @@ struct ObservedElection {
     followed: Option<WatchedKeys>,
 }
 
-/// The key of the leader, whose every change is told; or all keys below the name, while there is none.
+/// The watched keys: the leader's key, or all keys below the name while there is no leader.
 struct WatchedKeys {
     stream: WatchStream,
     has_leader: bool,
-    /// What has come together and is not told yet.
+    /// Events that have arrived together and are not sent yet.
     events: std::vec::IntoIter<Arc<WatchEvent>>,
 }
 
@@ -115,7 +115,7 @@ impl ObservedElection {
         ObservedElection { caller: caller.clone(), prefix: prefix(&request.name), followed: None }
     }
 
-    /// Waits until somebody else leads, or the leader proclaims something new.
+    /// Waits for another leader, or for a new value of the leader.
     async fn next(&mut self) -> Result<LeaderResponse, GrpcStatus> {
         loop {
             let Some(followed) = &mut self.followed else {
@@ -133,7 +133,7 @@ impl ObservedElection {
             };
             let (kv, has_leader) = (event.change.kv().clone(), followed.has_leader);
             if event.change.record.is_delete {
-                // Whoever comes next in the queue leads.
+                // The next candidate in the queue becomes leader.
                 self.followed = None;
                 continue;
             }

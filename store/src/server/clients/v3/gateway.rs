@@ -62,7 +62,7 @@ pub(in crate::server::clients) async fn answer(
     calls.started(found.path, found.is_stream, None);
     let answered = call(api, from, found, parts, body).await;
     match &answered {
-        // It has only begun.
+        // A stream is not finished yet.
         Ok(_) if found.is_stream => {}
         Ok(_) => calls.handled(found.path, false, begun, None),
         Err(status) => calls.handled(found.path, found.is_stream, begun, Some(status.code.name())),
@@ -85,7 +85,7 @@ async fn call(
     let mut requests = JsonRequests::new(method.input(), holding_memory(read, share), api.v3.max_txn_ops);
     if !rpc.is_stream {
         let request = requests.next().transpose()?.unwrap_or_default();
-        // There is no other one, but what follows must not be anything else.
+        // No further request is expected, but trailing garbage is an error.
         drop(requests.next().transpose()?);
         drop(requests);
         let caller = Caller { json: Some(output), ..caller };
@@ -112,7 +112,7 @@ async fn call(
     Ok(response)
 }
 
-/// How large a body may be that holds a request of so many bytes: base64 takes a third more, and there may be blanks.
+/// The largest body for a request of `max_request_bytes`: base64 adds a third, and there may be white space.
 fn json_bytes(max_request_bytes: usize) -> usize {
     2 * max_request_bytes + GRPC_OVERHEAD_BYTES
 }
@@ -123,7 +123,7 @@ async fn translate(kind: &MessageDescriptor, sent: Bytes) -> Result<String, Grpc
         return to_json(kind, &sent);
     }
     let kind = kind.clone();
-    // It ends without a result only if this member does.
+    // The task is cancelled only when this member stops.
     let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
     spawn_blocking(move || to_json(&kind, &sent)).await.map_err(stopped)?
 }

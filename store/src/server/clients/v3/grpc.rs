@@ -50,7 +50,7 @@ pub(in crate::server::clients) async fn answer(
         None => Err(services::unknown(parts.uri.path())),
     };
     match &answered {
-        // It has only begun.
+        // A stream is not finished yet.
         Ok(_) if is_stream => {}
         Ok(_) => calls.handled(label, is_stream, begun, None),
         Err(status) => calls.handled(label, is_stream, begun, Some(status.code.name())),
@@ -79,7 +79,7 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
     }
     let missing = || GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request");
     let request = frames.next().await?.ok_or_else(missing)?;
-    // What else may come is not kept while the call is served.
+    // Further data from the client is not buffered while the call is served.
     drop(frames);
     calls.received(path, request.len());
     let message = services::unary(caller, rpc, request).await?;

@@ -29,7 +29,7 @@ fn answer(serves: bool) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
 }
 
-/// What a watcher has been told.
+/// The last status sent to a watcher.
 #[derive(Clone, Copy)]
 enum ToldHealth {
     Serves(bool),

@@ -1,4 +1,4 @@
-//! Large answers. Each is made on a thread of its own, a few at one time, so that the threads that serve clients go on.
+//! Encodes large responses on blocking threads, a few at a time, so that the threads that serve clients stay free.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::memory::holding_memory;
 use crate::server::clock::{now, time_until};
 
-/// Makes an answer of about so many bytes. How much is read from disk, and how long it is as JSON, is known only then: if there is no
-/// memory for it, it is made again when there is. Who has a turn waits for nothing, as in the v2 API.
+/// Encodes a response whose size is estimated. The real size is known only afterwards; if there is no memory for it, it is encoded
+/// again once there is. As in the v2 API, the holder of a permit never waits.
 ///
 /// # Errors
 /// Those of `make`; there is no turn or no memory in time.
@@ -36,11 +36,11 @@ pub(super) async fn make_apart(
         let turn = timeout(time_until(by), turn).await.map_err(busy)?;
         let make = Arc::clone(&make);
         let making = spawn_blocking(move || {
-            // Kept also if nobody waits any more.
+            // Held until the work is done, even if the client has gone.
             let _turn = turn;
             make()
         });
-        // It ends without a result only if this member does.
+        // The task is cancelled only when this member stops.
         let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
         let made = making.await.map_err(stopped)??;
         if memory.grow(&mut share, made.len()) {

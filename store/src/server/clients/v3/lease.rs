@@ -79,7 +79,7 @@ async fn renew(
     caller.check_node(|node| node.check_lease(id))?;
     // From before the renewal: a client may not see a lease alive at a revision that has ended it.
     let header = caller.header_now();
-    // Writes have room beside them.
+    // Limited, so that renewals leave room for writes.
     let _turn = caller.api.admission.renewals.acquire().await;
     let V3Answer::Renewed(ttl) = caller.propose(V3Op::RenewLease(id)).await? else {
         return Err(unexpected_result());
@@ -87,7 +87,7 @@ async fn renew(
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
 
-/// What is left of a lease, and its keys on request.
+/// A lease's remaining time to live, and its keys on request.
 pub(super) async fn time_to_live(
     caller: &Caller,
     request: LeaseTimeToLiveRequest,

@@ -26,7 +26,7 @@ const LOOK: Duration = Duration::from_millis(50);
 /// How long a list of alarms waits for those that other members have raised.
 const NEWS_WAIT: Duration = Duration::from_millis(500);
 
-/// How this member is.
+/// The status of this member.
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
     let shared = caller.shared();
     let leadership = shared.leadership.borrow().0;
@@ -98,10 +98,10 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RaisedAlarm {
-    /// Whose it is in the state.
+    /// The member under which the state stores it.
     member: u64,
     kind: AlarmKind,
-    /// Whose it is for clients: 0 for nobody's.
+    /// The member that clients see; 0 if the alarm names none.
     shown: u64,
 }
 
@@ -137,8 +137,8 @@ fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     found.map(raised).collect()
 }
 
-/// Those that a client means by this member and kind. Member 0 stands for the alarm that is nobody's, and where there is none, or
-/// for no kind, for all members.
+/// The alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
+/// or no kind is given, it means all members.
 fn ended_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     let is_one = kind.is_some() && found.iter().any(|alarm| alarm.shown == member);
     found.into_iter().filter(|alarm| alarm.shown == member || member == 0 && !is_one).collect()

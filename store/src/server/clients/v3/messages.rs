@@ -1,4 +1,4 @@
-//! What a call of gRPC is answered with: messages with their length before them, and a status in trailers.
+//! The response of a gRPC call: length-prefixed messages, and a status in the trailers.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl MessageStream {
         MessageStream { messages, trailers: None, has_trailers: true, is_over: false, counted: None }
     }
 
-    /// Its messages say all that there is to be said.
+    /// A stream whose messages carry the status themselves.
     pub(super) fn without_trailers(messages: EncodedAnswers) -> MessageStream {
         MessageStream { has_trailers: false, ..MessageStream::new(messages) }
     }

@@ -1,5 +1,5 @@
-//! What locks and elections have in common: a queue of keys below a name, in the order of their creation. Whose key is the
-//! oldest has the lock, or leads. Each key belongs to a lease, so nobody waits for a client that is gone.
+//! The common part of locks and elections: a queue of keys below a name, in the order of their creation. The owner of the oldest key
+//! has the lock, or leads. Each key has a lease, so a client that is gone does not block the others.
 //!
 //! Keys and requests are those of etcd's Go client, so both can take part.
 
@@ -119,7 +119,7 @@ impl Drop for QueuedKey {
             return;
         }
         let (caller, key) = (self.caller.clone(), self.key.clone());
-        // There is none if this member stops.
+        // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             // If it fails, the key goes with its lease.
@@ -140,7 +140,7 @@ pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<Ran
     Ok(selection.load(request)?)
 }
 
-/// What all keys below a name begin with.
+/// The prefix of all keys below a name.
 pub(super) fn prefix(name: &Bytes) -> Bytes {
     [&name[..], b"/"].concat().into()
 }
@@ -148,7 +148,7 @@ pub(super) fn prefix(name: &Bytes) -> Bytes {
 /// Asks for the key below a prefix that was created first.
 pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     let mut range_end = prefix.to_vec();
-    // It ends with a slash.
+    // The prefix ends with a slash.
     if let Some(last) = range_end.last_mut() {
         *last += 1;
     }
@@ -175,7 +175,7 @@ pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request, or: Optio
     TxnRequest { compare: vec![compare], success: vec![op(then)], failure: or.map(op).into_iter().collect() }
 }
 
-/// An error of etcd's Go client, which serves these calls there. It has no code of its own.
+/// An error of etcd's Go client, which implements these calls in etcd. It has no gRPC code.
 pub(super) fn failed(text: &'static str) -> GrpcStatus {
     GrpcStatus::new(GrpcCode::Unknown, text)
 }

@@ -54,7 +54,7 @@ pub(super) fn decode<M: Message + Default>(request: Bytes) -> Result<M, GrpcStat
 /// Takes a body apart into messages.
 pub(super) struct RequestFrames {
     body: RequestBody,
-    /// What has been read and not been taken. A message that comes in one piece is not copied.
+    /// Bytes that are received and not consumed yet. A message that arrives in one piece is not copied.
     whole: Bytes,
     /// The beginning of one that comes in several.
     partial: BytesMut,
@@ -79,7 +79,7 @@ impl RequestFrames {
         let begun = now();
         loop {
             if let Some(message) = self.take()? {
-                // Its memory counts elsewhere from here on.
+                // From here on its memory is counted elsewhere.
                 self.share = Reservation::default();
                 if let Some(received) = &self.received {
                     received.add(message.len());
@@ -90,7 +90,7 @@ impl RequestFrames {
             let late =
                 |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
             let frame = if self.is_stream && read == 0 {
-                // It may say nothing for hours.
+                // No timeout: a stream may be idle for hours.
                 self.body.frame().await
             } else {
                 let limit = || time_until(begun + form_time(read));

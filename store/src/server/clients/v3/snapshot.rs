@@ -51,7 +51,7 @@ impl Sending {
         self.left = self.left.saturating_sub(self.piece.len() as u64);
         let blob = std::mem::take(&mut self.piece).into();
         let answer = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
-        // Nobody receives any more.
+        // Fails when the client has gone.
         self.sender.blocking_send(Ok(encode(&answer))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -66,7 +66,7 @@ impl Write for &mut Sending {
         Ok(taken)
     }
 
-    /// The database is complete: its checksum comes in an answer of its own, as etcd's clients expect.
+    /// Ends the database. Its checksum follows in a separate message, as etcd's clients expect.
     fn flush(&mut self) -> io::Result<()> {
         if self.piece.is_empty() { Ok(()) } else { self.send() }
     }

@@ -1,7 +1,7 @@
 //! The service `Watch`: one stream, any number of watches.
 //!
-//! The [watch thread](crate::server::threads::watching) decides what each watch is told. Here it is encoded and sent, while requests are
-//! read: no more of them than the client takes answers.
+//! The [watch thread](crate::server::threads::watching) decides which notices each watch gets. This module encodes and sends them. It
+//! reads the client's requests only as fast as the client reads the responses.
 
 use std::future::poll_fn;
 

@@ -62,7 +62,7 @@ impl KeyspaceWriter {
         let changes = loop {
             let mut machine = shared.machine.write();
             let begun = now();
-            // Until nothing is left: once a compaction is told of on disk, so is all that it has removed.
+            // Prunes to the end: a batch that records a compaction must list all that it has removed.
             if let Some(removed) = machine.keyspace.prune(PRUNED_KEYS) {
                 if let Some(compaction) = &mut compaction {
                     compaction.step(begun, removed);

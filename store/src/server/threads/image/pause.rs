@@ -33,7 +33,7 @@ impl Pause {
         self.0 = None;
     }
 
-    /// Something has changed: an attempt is due at once, and the pauses begin anew.
+    /// Makes the next attempt due at once, and resets the back-off.
     pub(super) fn hurry(&mut self, now: Instant) {
         if self.0.is_some() {
             self.0 = Some((now, MIN_PAUSE / 2));

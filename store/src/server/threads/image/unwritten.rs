@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-/// Bytes of paths that are remembered. Beyond that everything is written anew once there is room.
+/// The most bytes of paths to remember. Beyond that, a whole new image is written once there is space.
 const MAX_BYTES: usize = 32 << 20;
-/// What a path takes beside its bytes.
+/// The memory of a path, without its bytes.
 const PATH_BYTES: usize = 48;
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl UnwrittenPaths {
         std::mem::take(&mut self.paths)
     }
 
-    /// Everything is written.
+    /// Forgets all paths, because they are written.
     pub(super) fn clear(&mut self) {
         *self = UnwrittenPaths::default();
     }
