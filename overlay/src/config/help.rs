@@ -9,7 +9,7 @@ const EXAMPLES: &[&str] = &[
     "overlayd --ip-masq",
     "# With a store on other hosts, over TLS",
     "overlayd --ip-masq --etcd-endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \\",
-    "  --etcd-cafile ca.pem --etcd-certfile overlay.pem --etcd-keyfile overlay-key.pem",
+    "--etcd-cafile ca.pem --etcd-certfile overlay.pem --etcd-keyfile overlay-key.pem",
 ];
 
 const GROUPS: &[Group] = &[

@@ -20,7 +20,7 @@ pub struct Help<'a> {
     pub usage: &'a [&'a str],
     /// The prefix of the variables that stand in for flags.
     pub env_prefix: &'a str,
-    /// Shell commands and comments, a line each.
+    /// Shell commands and comments, a line each. Do not indent continuation lines: help2man would take them for flags.
     pub examples: &'a [&'a str],
     pub flags: &'a [Flag],
     /// A flag stands in the first group that names it. Those that none names come last.

@@ -16,9 +16,9 @@ const EXAMPLES: &[&str] = &[
     "store --name n1 --data-dir /var/lib/store",
     "# The first of three members, without TLS",
     "store --name n1 --data-dir /var/lib/store \\",
-    "  --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\",
-    "  --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\",
-    "  --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380",
+    "--listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\",
+    "--listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\",
+    "--initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380",
 ];
 
 #[rustfmt::skip]
