@@ -16,26 +16,13 @@ use crate::{
 
 /// Weft's operator tool.
 #[derive(Debug, Parser)]
-#[command(
-    name = "cli",
-    version,
-    about,
-    max_term_width = 100,
-    after_help = "\
-Options can come before or after the command. `cli get --help` lists those for the store (--endpoints, --ca-file, \
---output, ...).
-
-Examples:
-  cli --endpoints https://192.168.31.63:2379 --ca-file ca.pem health
-  cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"Datapath\":\"rust\"}}'
-  cli ping-mesh
-  cli demo"
-)]
+#[command(name = "cli", version, about, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
+// `help.rs` gives the visible commands their order. Only units and `cli cluster` run the hidden ones.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     #[command(visible_alias = "cluster-health")]
@@ -56,17 +43,20 @@ pub(crate) enum Command {
     /// The network `weft` of this host, which Compose projects and podman's containers join
     #[command(subcommand)]
     Network(crate::on_host::network::NetworkCommand),
+    #[command(hide = true)]
     EnvFile(env_file::EnvFileArgs),
+    #[command(hide = true)]
     GiveKeys(give_keys::GiveKeysArgs),
+    #[command(hide = true)]
     CniList(cni_list::CniListArgs),
     Overlay(datapath::OverlayCommandArgs),
     Store(store::StoreCommandArgs),
     Backup(backup::BackupArgs),
     Migrate(migrate::MigrateArgs),
-    /// Makes and shows certificates: a whole set in one command, or one by one from cfssl's files
+    /// Makes and shows certificates: a whole set, or one by one from cfssl's files
     #[command(subcommand)]
     Pki(pki::PkiCommand),
-    /// Runs a whole cluster on this machine: three hosts, three stores, the overlay and containers
+    /// Runs a cluster of three hosts on this machine, with store, overlay and containers
     Demo(demo::DemoArgs),
     /// Prints the completion script of a shell
     #[command(after_help = "\

@@ -15,18 +15,21 @@ pub(crate) enum CompletionShell {
     Fish,
 }
 
-/// Writes the script that completes `command`.
+/// Writes the script that completes `command`, without its hidden subcommands.
 ///
 /// # Errors
 /// Those of `out`.
-pub(crate) fn print(shell: CompletionShell, command: &mut Command, out: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn print(shell: CompletionShell, command: &Command, out: &mut dyn Write) -> io::Result<()> {
     let generator = match shell {
         CompletionShell::Bash => clap_complete::Shell::Bash,
         CompletionShell::Zsh => clap_complete::Shell::Zsh,
         CompletionShell::Fish => clap_complete::Shell::Fish,
     };
+    // The generator would offer hidden subcommands too.
+    let visible = command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned();
+    let mut offered = Command::new("cli").version(env!("CARGO_PKG_VERSION")).subcommands(visible);
     // Into memory first: the generator panics if its writer fails, and a closed pipe must not print anything.
     let mut script = Vec::new();
-    clap_complete::generate(generator, command, "cli", &mut script);
+    clap_complete::generate(generator, &mut offered, "cli", &mut script);
     out.write_all(&script)
 }

@@ -21,6 +21,7 @@ mod data;
 mod demo;
 mod diagnose;
 mod etcdctl;
+mod help;
 mod hosts;
 mod on_host;
 mod pki;
@@ -86,7 +87,7 @@ fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
     if command == "member" && v3::names_format(&words) {
         return v3::etcdctl(&words);
     }
-    let matches = Cli::command().version(version).try_get_matches_from(&words);
+    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(&words);
     let done = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(mut cli) => {
             if let Command::Health(args) = &mut cli.command {
@@ -186,7 +187,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::Pki(command) => return pki::run(command),
         Command::Demo(args) => return demo::run(args),
         Command::Completions { shell } => {
-            complete::print(shell, &mut Cli::command(), &mut out)?;
+            complete::print(shell, &Cli::command(), &mut out)?;
             Exit::Success
         }
     };

@@ -381,6 +381,7 @@ fn completions_are_scripts_of_their_shell() {
         let outcome = run(&cli(), &nobody, &["completions", shell]);
         assert_eq!(outcome.code, 0);
         assert!(outcome.stdout.contains(sign) && outcome.stdout.contains("ping-mesh"), "{shell}");
+        assert!(!outcome.stdout.contains("give-keys"), "{shell} offers a hidden command");
     }
     // bash accepts the syntax of its script.
     let script = run(&cli(), &nobody, &["completions", "bash"]).stdout;

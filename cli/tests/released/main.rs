@@ -107,6 +107,9 @@ fn cli_has_every_released_subcommand_and_flag() {
 fn the_programs_answer_to_their_released_names() {
     for (program, api, line, answer) in [
         ("cli", "", "cli --help", "ping-mesh"),
+        ("cli", "", "cli env-file --help", "UTF-8"),
+        ("cli", "", "cli give-keys --help", "private keys"),
+        ("cli", "", "cli cni-list --help", "container runtimes"),
         ("cli", "", "etcdctl --help", "mkdir"),
         ("cli", "", "etcdctl role grant --help", "--readwrite"),
         ("cli", "2", "cli role grant --help", "--readwrite"),
