@@ -35,6 +35,10 @@ impl Fingerprints {
         lines.flat_map(|line| [line, "\n"]).collect()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn add(&mut self, keys: impl IntoIterator<Item = KeyHash>) {
         self.0.extend(keys.into_iter().map(fingerprint));
     }

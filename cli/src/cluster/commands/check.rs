@@ -23,7 +23,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let mut found = layout.findings.clone();
     found.extend(checks::versions(&layout.machines(), VERSION, false));
     found.extend(obstacles::lost_data(&layout));
-    found.extend(obstacles::no_cluster(&layout));
+    found.extend(obstacles::no_cluster(&layout, !session.fingerprints().is_empty()));
     match layout.status {
         Status::Stopped if !layout.survey.machines.is_empty() => found.push(obstacles::stopped(&layout)),
         Status::Stopped | Status::Missing => {}

@@ -201,10 +201,15 @@ fn a_backup_that_has_revoked_all_founders_stops_no_store() {
 #[test]
 fn a_list_that_outlives_its_cluster_is_noticed() {
     let mut scene = cluster("@1 @2");
+    let by_hand = fs::read(scene.admins[1].path("weft.hosts")).unwrap();
+    share_list(&scene);
     scene.world().is_ending = true;
     scene.expect(0, "down", Success, "");
     scene.world().store = Store::default();
     scene.expect(1, "check", Failure, "there is no cluster on the hosts of your list");
+    // A list without fingerprints may have been written for a cluster that is still to be made.
+    fs::write(scene.admins[1].path("weft.hosts"), by_hand).unwrap();
+    scene.expect(1, "check", Success, "there is no cluster on the hosts of your list");
     scene.expect(0, "up @2", Success, "make a new cluster");
     scene.expect(1, "down", Unchanged, "this may be another cluster than your list means");
 }

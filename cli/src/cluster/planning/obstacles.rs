@@ -99,13 +99,14 @@ pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
     is_lost.then(|| Finding::problem("store", "all hosts", text))
 }
 
-/// Says that the hosts to which `weft.hosts` gives a store are in no cluster.
-pub(crate) fn no_cluster(layout: &Layout) -> Option<Finding> {
+/// Reports that `weft.hosts` lists store members, but its hosts are in no cluster. That is a problem only if the list has belonged to a
+/// cluster (`had_cluster`): a list may also be written by hand, before the first `up`.
+pub(crate) fn no_cluster(layout: &Layout, had_cluster: bool) -> Option<Finding> {
     let Survey { listed, named, machines, .. } = &layout.survey;
     let is_expected = named.is_empty() && !machines.is_empty() && listed.iter().any(|host| host.is_store);
     let text = "there is no cluster on the hosts of your list: it has ended, or is not made yet. `cli cluster up` makes one";
     (is_expected && layout.status == Status::Missing && !layout.has_worked())
-        .then(|| Finding::problem("store", "all hosts", text))
+        .then(|| Finding { is_problem: had_cluster, ..Finding::problem("store", "all hosts", text) })
 }
 
 /// Warns if the cluster that was found has none of the hosts to which `weft.hosts` gives a store. The others may have joined another since.
