@@ -267,7 +267,10 @@ impl Plan<'_> {
         );
         cluster.roster = roster;
         // Hosts that have joined since may use the subnets of those that have left.
-        cluster.dismiss().await?;
+        let mut finished = cluster.dismiss().await?;
+        // Of a host that was removed after the backup only the leases came back. `up` need not remove it again.
+        finished.retain(|leaver| self.journal.has_removed(&leaver.entry));
+        cluster.update_roster(|roster| roster.leaving.retain(|leaver| !finished.contains(leaver))).await?;
         Ok(revocations)
     }
 }

@@ -124,6 +124,7 @@ fn a_restore_brings_back_keys_and_no_removed_host() {
     scene.world().computers[2].has_ssh = true;
     let (exit, said) = scene.run(0, &restore);
     assert!(exit == Success && !said.contains("--new-ca"));
+    assert!(!said.contains("web4"), "its removal is not repeated");
     assert_restored(&scene, &removed, &["web1", "web2", "web3", "web5"]);
 }
 
@@ -293,6 +294,10 @@ fn a_leaving_host_that_uses_another_store_is_left_alone() {
     disk.files
         .insert(files::OVERLAYD_ENV.to_owned(), format!("{}=https://10.92.0.1:2379\n", files::ENDPOINTS));
     scene.world().computers[4].disk = disk.clone();
+    // Without a member that knows of the removal, the restore repeats it.
+    for computer in &mut scene.world().computers[..3] {
+        (computer.disk.data, computer.disk.store) = (None, None);
+    }
     scene.expect(0, &format!("restore {with_host}"), Success, "web5: the cluster forgets it");
     assert_eq!(scene.world().computers[4].disk.files, disk.files);
 }

@@ -139,6 +139,13 @@ impl Journal {
         Self { roster, ..journal }
     }
 
+    /// Whether the removal of this host was finished before the restore began.
+    pub(crate) fn has_removed(&self, entry: &Entry) -> bool {
+        self.is_complete
+            && self.revocations.contains(&Revocation::Host(entry.id))
+            && self.roster.leaving.iter().all(|leaver| leaver.entry.id != entry.id)
+    }
+
     /// The roster for the restored store, which has `saved` from `revision`. A host that only the backup knows has been removed since.
     pub(crate) fn merge(&self, mut saved: Roster, revision: i64) -> Roster {
         if !self.is_complete && (1..revision).contains(&self.roster_revision) {
