@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use overlay::types::Subnet;
 
 use super::{
-    planning::checks::{self, Finding},
+    planning::finding::{self, Finding},
     protocol::files,
 };
 use crate::{
@@ -170,7 +170,7 @@ pub(crate) struct HostsArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Vec<PathBuf>,
     /// Pass over the problems that this check finds. Repeatable
-    #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(checks::NAMES))]
+    #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
     pub(crate) ignore: Vec<String>,
     /// How to print the result: simple, or json for scripts, which are not asked anything
     #[arg(long, short, value_enum, default_value_t, value_name = "FORMAT")]
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
         for page in ["README.md", "README.zh.md"] {
             let page = std::fs::read_to_string(format!("../docs/install/{page}")).unwrap();
-            assert!(checks::NAMES.iter().all(|name| page.contains(&format!("\n| `{name}` |"))));
+            assert!(finding::NAMES.iter().all(|name| page.contains(&format!("\n| `{name}` |"))));
         }
     }
 }

@@ -7,7 +7,7 @@ use overlay::types::Subnet;
 use pki::identity::Revocation;
 
 use super::{
-    planning::{checks::InspectedHost, docker, names, ports::Sent},
+    planning::{docker, inspected::InspectedHost, names, ports::Sent},
     protocol::{
         store_wire::{StoreChange, StoreState},
         wire::{Firewall, Output},

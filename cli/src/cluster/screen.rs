@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 use store_client::Printable;
 
-use super::planning::checks::Finding;
+use super::planning::finding::Finding;
 use crate::common::output::{OutputFormat, print_json};
 
 pub(crate) struct Screen {

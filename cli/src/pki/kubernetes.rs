@@ -16,7 +16,7 @@ use pki::key::KeySpec;
 use pki::kubernetes::{self, API_NAMES, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node};
 use time::OffsetDateTime;
 
-use super::init::InitArgs;
+use super::init_options::InitOptions;
 use super::print;
 
 #[derive(Debug, clap::Args)]
@@ -62,8 +62,8 @@ impl ApiServer {
     }
 
     /// The one that is given; or that of an earlier run, if the hosts are those of that run too; or the first host.
-    fn choose(args: &InitArgs, first: &Host) -> anyhow::Result<ApiServer> {
-        if let Some(given) = &args.kubernetes.api_server {
+    fn choose(args: &InitOptions, given: &KubernetesArgs, first: &Host) -> anyhow::Result<ApiServer> {
+        if let Some(given) = &given.api_server {
             return Ok(given.clone());
         }
         let path = args.out.join("admin.kubeconfig");
@@ -108,7 +108,8 @@ fn first_service(networks: &str) -> Result<IpAddr, String> {
 }
 
 pub(super) fn run(
-    args: &InitArgs,
+    args: &InitOptions,
+    given: &KubernetesArgs,
     mut servers: ClusterSpec,
     now: OffsetDateTime,
 ) -> anyhow::Result<ExitCode> {
@@ -116,8 +117,7 @@ pub(super) fn run(
         servers.key != KeySpec::Ed25519,
         "--key-algo: Kubernetes signs the tokens of service accounts with rsa or ecdsa only"
     );
-    let given = &args.kubernetes;
-    let ApiServer { url: api_url, host } = ApiServer::choose(args, &servers.hosts[0])?;
+    let ApiServer { url: api_url, host } = ApiServer::choose(args, given, &servers.hosts[0])?;
     let has_control_plane = args.hosts.is_some() || !args.reuse_ca || given.nodes.is_empty();
     let name = host.to_string();
     if !servers.hosts.contains(&host) && !API_NAMES.contains(&name.as_str()) && name != "127.0.0.1" {
@@ -158,7 +158,7 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-fn read_authorities(args: &InitArgs, now: OffsetDateTime) -> anyhow::Result<Authorities> {
+fn read_authorities(args: &InitOptions, now: OffsetDateTime) -> anyhow::Result<Authorities> {
     let [cluster, front_proxy] = AUTHORITIES.map(|name| args.read_ca(name, now));
     let pem = disk::read(&args.out.join(&file_names(AUTHORITIES[0])[0]))?;
     let cluster_pem = String::from_utf8(pem).context("--reuse-ca: ca.pem")?;

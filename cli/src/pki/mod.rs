@@ -8,6 +8,7 @@ mod gencert;
 mod gencrl;
 mod genkey;
 mod init;
+mod init_options;
 mod inspect;
 mod json;
 mod kubernetes;

@@ -9,13 +9,8 @@ use overlay::types::Subnet;
 use crate::{
     cluster::{
         planning::{
-            checks::{Finding, InspectedHost},
-            layout::Layout,
-            names,
-            plan::newest_crl,
-            ports,
-            target::Target,
-            tunnel,
+            finding::Finding, inspected::InspectedHost, layout::Layout, names, plan::newest_crl, ports,
+            target::Target, tunnel,
         },
         protocol::{
             files,
@@ -329,7 +324,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         for target @ Target { work, machine, .. } in &self.targets {
             let configure = async {
                 target.apply(self.remote, Operation::Docker(&work.docker)).await?;
-                if work.names.is_due() || work.docker.restart && names::present(machine).is_some() {
+                if work.names.is_due() || work.docker.restart && machine.network_settings().is_some() {
                     target.apply(self.remote, Operation::Names(&work.names)).await?;
                 }
                 anyhow::Ok(())

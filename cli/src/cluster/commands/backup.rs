@@ -12,7 +12,7 @@ use super::{session::Session, survey};
 use crate::{
     cluster::{
         planning::{
-            checks::Finding,
+            finding::Finding,
             obstacles,
             recognize::{Machine, is_at},
         },

@@ -34,7 +34,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
             }));
             found.extend(obstacles::leftovers(&layout));
             if !session.args.ignores("names") {
-                found.extend(names::missing(&layout.targets));
+                found.extend(names::missing(&layout.machines()));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::{
         apply::steps::on_hosts,
         args::ConsentArgs,
         planning::{
-            checks::Finding,
+            finding::Finding,
             layout::{Layout, NOT_IN_CLUSTER, Wishes},
             obstacles, plan,
             recognize::{Machine, is_at},

@@ -16,7 +16,7 @@ use crate::{
         apply::{certificates, members, steps},
         args::PackArgs,
         authority::{Authority, Folders},
-        planning::{checks::InspectedHost, credentials::Credentials, target::Target},
+        planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
         protocol::{
             files,
             store_wire::StoreChange,

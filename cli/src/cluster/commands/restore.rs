@@ -17,7 +17,7 @@ use crate::{
         apply::{members, steps::Cluster},
         args::ChangeArgs,
         planning::{
-            checks::Finding,
+            finding::Finding,
             journal::{self, Journal},
             layout::{Layout, Wishes},
             obstacles,

@@ -8,7 +8,7 @@ use crate::{
     cluster::{
         args::{ConsentArgs, HostsArgs},
         authority::Folders,
-        planning::{checks::Finding, target::Target},
+        planning::{finding::Finding, target::Target},
         protocol::files,
         screen::Screen,
     },

@@ -9,8 +9,10 @@ use super::session::Session;
 use crate::{
     cluster::{
         planning::{
-            checks::{self, Finding, InspectedHost},
+            checks,
             credentials::{Credentials, Trusted},
+            finding::Finding,
+            inspected::InspectedHost,
             journal::Journal,
             layout::{Layout, Wishes},
             obstacles, ports,

@@ -11,7 +11,8 @@ use crate::{
         args::{ChangeArgs, ConsentArgs, NetworkArgs},
         authority::Authority,
         planning::{
-            checks::{self, Finding},
+            checks,
+            finding::Finding,
             layout::{Departure, Layout, Status, Wishes},
             names::{self, Scope},
             obstacles,
@@ -100,7 +101,7 @@ async fn plan<R: Remote>(
 ) -> Result<Result<Plan, Exit>> {
     plan::assign_work(&mut layout, offers);
     let mut found = std::mem::take(&mut layout.findings);
-    found.extend(names::postponed(&layout.targets, offers.scope));
+    found.extend(names::postponed(&layout.machines(), offers.scope));
     let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
     if !session.has_problems(&mut found) {
         found.extend(unable(&layout, asked));

@@ -10,7 +10,8 @@ use crate::{
         args::ConsentArgs,
         authority::Authority,
         planning::{
-            checks::{self, Finding},
+            checks,
+            finding::Finding,
             layout::{Layout, Status, Wishes},
             obstacles,
             plan::{self, VERSION},

@@ -7,6 +7,7 @@ mod names;
 mod reach;
 pub(crate) mod run;
 mod store;
+mod system;
 mod unpack;
 
 use std::{
@@ -187,7 +188,7 @@ async fn answer(
             json(docker::configure(restart, settings.as_deref()).await?)
         }
         Request::StartNames { services } => json(names::start(&services).await?),
-        Request::SetUpNames => json(names::set_up().await?),
+        Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
         Request::ReleaseDocker => {
             names::release().await?;
             json(docker::release().await?)

@@ -7,19 +7,20 @@ use overlay::{containers, net::netlink::Netlink, runtimes::slices::PODMAN_BRIDGE
 use tokio::net::UdpSocket;
 
 use super::{
-    docker, inspect,
+    docker,
     run::{LIMIT, said, stdout},
+    system,
 };
 use crate::{
     cluster::{
         planning::{
-            checks::InspectedHost,
             dockerd,
+            inspected::InspectedHost,
             names::{READER, SERVE, SERVICES, Scope, Work, notes},
         },
         protocol::{
             files,
-            wire::{Names, Port},
+            wire::{Facts, Names, Port},
         },
     },
     common::replace::replace,
@@ -39,13 +40,13 @@ fn server() -> Option<Ipv4Addr> {
 }
 
 async fn is_served() -> bool {
-    let value = inspect::overlayd_variable(SERVE).await;
+    let value = system::overlayd_variable(SERVE).await;
     value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
 }
 
 pub(super) async fn inspect() -> Names {
     let addresses: Vec<Ipv4Addr> = [Ipv4Addr::UNSPECIFIED].into_iter().chain(server()).collect();
-    let holders = [Port::Udp(DNS_PORT), Port::Tcp(DNS_PORT)].map(|port| inspect::holder(port, &addresses));
+    let holders = [Port::Udp(DNS_PORT), Port::Tcp(DNS_PORT)].map(|port| system::holder(port, &addresses));
     let backend = said(&["podman", "info", "--format={{.Host.NetworkBackend}}"]).await;
     let mut podman_containers = Vec::new();
     if nix::net::if_::if_nametoindex(PODMAN_BRIDGE).is_ok() {
@@ -54,7 +55,7 @@ pub(super) async fn inspect() -> Names {
     }
     Names {
         is_served: is_served().await,
-        services: inspect::active(&SERVICES).await,
+        services: system::active(&SERVICES).await,
         port_holder: holders.into_iter().flatten().find(|program| program != "overlayd"),
         has_netavark: backend.is_some_and(|backend| backend.trim() == "netavark"),
         podman_containers,
@@ -112,8 +113,8 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
 }
 
 /// Sets up a host of `cli cluster pack`, of which nothing was known beforehand. overlayd and Docker take it up when they start.
-pub(super) async fn set_up() -> Result<()> {
-    let seen = InspectedHost { facts: inspect::facts().await?, ..InspectedHost::default() };
+pub(super) async fn set_up(facts: Facts) -> Result<()> {
+    let seen = InspectedHost { facts, ..InspectedHost::default() };
     notes(&seen).iter().for_each(crate::common::output::say);
     let work = Work::new(&seen, Scope::Everywhere);
     if work.serve {
@@ -134,7 +135,7 @@ pub(super) async fn release() -> Result<()> {
         // Earlier releases have no such units.
         said(&["systemctl", "disable", "--now", service]).await;
     }
-    let left = inspect::active(&SERVICES).await;
+    let left = system::active(&SERVICES).await;
     ensure!(left.is_empty(), "{} does not stop", left.join(" and "));
     network::remove().await?;
     docker::remove(settings::FILE)

@@ -11,7 +11,7 @@ use tokio::{
 use super::{answer, inspect::facts, reach::Answering, store::Backup};
 use crate::{
     cluster::{
-        planning::checks::{self, InspectedHost},
+        planning::{checks, inspected::InspectedHost},
         protocol::wire::{Output, Request},
         screen::Screen,
     },

@@ -24,7 +24,7 @@ use crate::{
         authority::Folders,
         commands::session::Session,
         dispatch,
-        planning::{checks::InspectedHost, ports::Sent},
+        planning::{inspected::InspectedHost, ports::Sent},
         protocol::{
             store_wire::{StoreChange, StoreState},
             wire::Output,

@@ -27,7 +27,7 @@ use self::{
 };
 use super::{
     apply::{members, steps},
-    planning::{checks::InspectedHost, credentials::Credentials, dockerd, target::Target},
+    planning::{credentials::Credentials, dockerd, inspected::InspectedHost, target::Target},
     protocol::files,
 };
 use crate::{

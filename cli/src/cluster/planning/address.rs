@@ -13,7 +13,7 @@ use std::net::Ipv4Addr;
 
 use overlay::types::{Subnet, not_of_a_host};
 
-use super::checks::{self, Finding, InspectedHost};
+use super::{checks, finding::Finding, inspected::InspectedHost};
 use crate::{
     cluster::protocol::wire::{Address, Facts},
     hosts::Host,

@@ -1,18 +1,12 @@
 //! What could keep hosts from becoming a cluster: each finding says what is wrong, what follows, and the command that mends it. Pure.
 
-use std::{cmp::Ordering, net::Ipv4Addr, time::Duration};
+use std::{cmp::Ordering, time::Duration};
 
 use overlay::{netconf::NetworkConfig, types::Subnet};
-use pki::inspect::{self, Item};
-use serde::Serialize;
-use time::OffsetDateTime;
 
-use super::{dockerd, names, tunnel};
+use super::{dockerd, finding::Finding, inspected::InspectedHost, names, tunnel};
 use crate::{
-    cluster::protocol::{
-        files,
-        wire::{Facts, Firewall, Installed},
-    },
+    cluster::protocol::{files, wire::Facts},
     hosts::Host,
 };
 
@@ -27,107 +21,6 @@ const LATE_CLOCK_MS: i64 = 10_000;
 const SLOW_ROOT: Duration = Duration::from_secs(5);
 /// Networks for the containers, the first one that no host uses.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
-
-/// The checks that find problems, for `--ignore`.
-pub(crate) const NAMES: [&str; 19] = [
-    "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names",
-];
-
-/// What a check has found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Finding {
-    /// The check. That of a problem is one of [`NAMES`].
-    pub(crate) check: &'static str,
-    /// The host, as people call it.
-    pub(crate) host: String,
-    /// Whether nothing is done because of it.
-    pub(crate) is_problem: bool,
-    pub(crate) text: String,
-}
-
-impl Finding {
-    pub(crate) fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
-        debug_assert!(NAMES.contains(&check), "{check}");
-        Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
-    }
-
-    pub(crate) fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
-        Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
-    }
-}
-
-/// A host that was looked at.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct InspectedHost {
-    /// What `ssh` was given.
-    pub(crate) ssh: String,
-    pub(crate) facts: Facts,
-    /// How far its clock is ahead of this machine's.
-    pub(crate) ahead_ms: i64,
-    /// How long it took until something ran there as root.
-    pub(crate) root_after: Duration,
-    /// It was in this cluster before, and has files from then.
-    pub(crate) is_former: bool,
-    /// The firewall in which its ports are to be opened.
-    pub(crate) opens: Option<Firewall>,
-    /// The address that was typed for it, if the others reach it by none of its own.
-    pub(crate) nat: Option<Ipv4Addr>,
-}
-
-impl InspectedHost {
-    /// Whether it gets the programs: it lacks some, or they are from another time, and no package's.
-    pub(crate) fn lacks_programs(&self) -> bool {
-        let Installed { version, files, package, .. } = &self.facts.weft;
-        version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
-    }
-
-    /// In how many days the first of its certificates ends.
-    pub(crate) fn certificates_end_in(&self) -> Option<i64> {
-        let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
-        let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
-        let pems = names.iter().filter_map(|name| self.facts.weft.files.get(name));
-        pems.filter_map(|pem| Some(certificate(pem, now)?.days_left)).min()
-    }
-
-    pub(crate) fn file(&self, path: &str) -> Option<&str> {
-        self.facts.weft.files.get(path).map(String::as_str)
-    }
-
-    pub(crate) fn runs(&self, service: &str) -> bool {
-        self.facts.weft.running.iter().any(|running| running == service)
-    }
-
-    /// Whether it has a member's data, or keeps that where it is not seen.
-    pub(crate) fn has_data(&self) -> bool {
-        let folder =
-            self.file(files::STORE_ENV).and_then(|settings| files::variable(settings, "ETCD_DATA_DIR"));
-        self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
-    }
-
-    /// Takes it for a host without a cluster, whatever it has from another time.
-    pub(crate) fn forget_cluster(&mut self) {
-        self.is_former = true;
-        self.facts.taken.clear();
-        self.facts.names.services.clear();
-        let Installed { version, sums, package, has_names, .. } = std::mem::take(&mut self.facts.weft);
-        self.facts.weft = Installed { version, sums, package, has_names, ..Installed::default() };
-    }
-}
-
-/// The first certificate in a file.
-fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
-    certificates(pem, now).into_iter().next()
-}
-
-pub(crate) fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
-    let items = inspect::parse("", pem.as_bytes(), now).unwrap_or_default();
-    let certificate = |item| match item {
-        Item::Certificate(certificate) => Some(*certificate),
-        Item::PrivateKey(_) | Item::Request(_) => None,
-    };
-    items.into_iter().filter_map(certificate).collect()
-}
 
 /// Checks that a host has the address by which the others are to reach it.
 pub(crate) fn has_address(host: &Host, seen: &InspectedHost) -> Option<Finding> {
@@ -402,8 +295,10 @@ pub(crate) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
-    use crate::cluster::protocol::wire::{Address, Docker, Port};
+    use crate::cluster::protocol::wire::{Address, Docker, Installed, Port};
 
     fn seen(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
         let address = |(interface, cidr): &(&str, &str)| {

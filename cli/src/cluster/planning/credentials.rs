@@ -8,7 +8,7 @@ use pki::{
 };
 use time::OffsetDateTime;
 
-use super::checks::{self, InspectedHost};
+use super::inspected::{self, InspectedHost};
 use crate::{cluster::protocol::files, hosts::Entry};
 
 /// The CAs that a cluster trusts: one, or two while it changes to another.
@@ -43,7 +43,7 @@ impl Trusted {
 
 /// The certificates in a file. Whether they are valid now does not matter for whose they are.
 pub(crate) fn certificates(pem: &str) -> Vec<Certificate> {
-    checks::certificates(pem, OffsetDateTime::UNIX_EPOCH)
+    inspected::certificates(pem, OffsetDateTime::UNIX_EPOCH)
 }
 
 /// A certificate of a machine.

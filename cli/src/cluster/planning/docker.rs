@@ -4,9 +4,8 @@
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use super::{
-    checks::InspectedHost,
     dockerd::{self, DROP_IN, Setup},
-    names,
+    inspected::InspectedHost,
 };
 use crate::{
     cluster::protocol::{files, wire::Docker},
@@ -36,7 +35,7 @@ impl Work {
         };
         let (configure, in_force) = match Setup::of(docker, subnet_env) {
             Setup::DropIns(second) => {
-                let in_force = settings.or(names::present(seen));
+                let in_force = settings.or(seen.network_settings());
                 let is_enough =
                     in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
                 (!is_linked || second != docker.command_drop_in && !is_enough, in_force)

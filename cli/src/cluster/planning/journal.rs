@@ -7,7 +7,7 @@ use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    checks::Finding,
+    finding::Finding,
     layout::Layout,
     recognize::{Machine, Survey},
 };

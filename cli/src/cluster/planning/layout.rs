@@ -6,8 +6,9 @@ use pki::identity::HostId;
 
 use super::{
     address,
-    checks::{Finding, InspectedHost},
     credentials::{Credentials, Trusted},
+    finding::Finding,
+    inspected::InspectedHost,
     recognize::{Machine, Match, Past, Survey, is_at, member_on},
     target::Target,
 };

@@ -2,9 +2,9 @@
 //!
 //! | question | modules |
 //! |---|---|
-//! | which machine is which host | [`recognize`], [`credentials`] |
+//! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
 //! | what the cluster is to become | [`layout`], [`address`], [`journal`] |
-//! | what is in the way | [`checks`], [`obstacles`], [`ports`], [`dockerd`] |
+//! | what is in the way | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
 //! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`] |
 
 pub(super) mod address;
@@ -12,6 +12,8 @@ pub(super) mod checks;
 pub(super) mod credentials;
 pub(super) mod docker;
 pub(super) mod dockerd;
+pub(super) mod finding;
+pub(super) mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
 pub(super) mod names;

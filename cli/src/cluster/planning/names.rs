@@ -3,12 +3,13 @@
 use overlay::runtimes::slices::Runtimes;
 
 use super::{
-    checks::{Finding, InspectedHost},
     dockerd::{self, Setup},
-    target::Target,
+    finding::Finding,
+    inspected::InspectedHost,
 };
 use crate::{
     cluster::protocol::{files, wire::Docker},
+    hosts::Host,
     on_host::network::{
         self,
         settings::{self, Layout, Settings},
@@ -61,10 +62,11 @@ impl Work {
         if is_left_out || is_declined(seen) || !has_runtime(seen) || !is_supported(seen) {
             return Self::default();
         }
-        let settings = wanted(seen).filter(|wanted| Some(*wanted) != present(seen));
+        let settings = wanted(seen).filter(|wanted| Some(*wanted) != seen.network_settings());
         let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(seen));
         let names = &seen.facts.names;
-        let needed = [(READER, serves(seen)), (network::UNIT, settings.or(present(seen)).is_some())];
+        let needed =
+            [(READER, serves(seen)), (network::UNIT, settings.or(seen.network_settings()).is_some())];
         let missing = needed
             .into_iter()
             .filter(|(service, is_needed)| *is_needed && !names.services.iter().any(|runs| runs == service));
@@ -116,11 +118,6 @@ fn serves(seen: &InspectedHost) -> bool {
     chosen(seen).unwrap_or(seen.facts.names.port_holder.is_none())
 }
 
-/// The settings that the host has.
-pub(crate) fn present(seen: &InspectedHost) -> Option<Settings> {
-    Settings::parse(seen.file(settings::FILE)?).ok()
-}
-
 fn wanted(seen: &InspectedHost) -> Option<Settings> {
     let network = runtimes(seen).ok()?;
     let docker =
@@ -168,7 +165,7 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
             files::OVERLAYD_ENV
         ));
     }
-    let is_chosen = present(seen).is_some_and(|settings| settings.names.docker);
+    let is_chosen = seen.network_settings().is_some_and(|settings| settings.names.docker);
     let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
     Some(format!(
         "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not sent there, {LACK}: give those their own \
@@ -212,15 +209,15 @@ fn is_postponed(seen: &InspectedHost, scope: Scope) -> bool {
 }
 
 /// Names the hosts whose Docker is left as it is in this scope.
-pub(crate) fn postponed(targets: &[Target], scope: Scope) -> Vec<Finding> {
+pub(crate) fn postponed(hosts: &[(&Host, &InspectedHost)], scope: Scope) -> Vec<Finding> {
     let text = "Docker gets names and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
-    let left = targets.iter().filter(|target| is_postponed(&target.machine, scope));
-    left.map(|target| Finding::note("names", &target.host.name, text)).collect()
+    let left = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
+    left.map(|(host, _)| Finding::note("names", &host.name, text)).collect()
 }
 
 /// Names the hosts of a cluster that lack what they could have.
-pub(crate) fn missing(targets: &[Target]) -> Vec<Finding> {
-    let lack = |Target { host, machine, .. }: &Target| {
+pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let lack = |(host, machine): &(&Host, &InspectedHost)| {
         let work = Some(Work::new(machine, Scope::Everywhere))
             .filter(|work| work.is_due() && !machine.lacks_programs())?;
         Some(Finding::note(
@@ -229,7 +226,7 @@ pub(crate) fn missing(targets: &[Target]) -> Vec<Finding> {
             format!("it lacks {}: run `cli cluster up`", work.in_words()),
         ))
     };
-    targets.iter().filter_map(lack).collect()
+    hosts.iter().filter_map(lack).collect()
 }
 
 /// The line in the plan for podman's containers on a host that leaves.

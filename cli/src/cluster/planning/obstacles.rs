@@ -1,7 +1,8 @@
 //! What is wrong with the cluster as a whole, or in the way of changing it. [`super::checks`] has what is wrong with single hosts. Pure.
 
 use super::{
-    checks::{Finding, InspectedHost},
+    finding::Finding,
+    inspected::InspectedHost,
     layout::{Layout, Status},
     recognize::{Survey, is_at},
     target::Target,

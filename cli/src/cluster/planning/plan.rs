@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::{
-    checks::InspectedHost,
     docker,
+    inspected::InspectedHost,
     layout::{Layout, Status},
     names::{self, Scope},
     ports,

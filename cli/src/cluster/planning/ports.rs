@@ -7,7 +7,7 @@ use std::{
 
 use overlay::types::Subnet;
 
-use super::checks::{Finding, InspectedHost};
+use super::{finding::Finding, inspected::InspectedHost};
 use crate::{
     cluster::protocol::wire::{Firewall, Port, Reached},
     hosts::Host,

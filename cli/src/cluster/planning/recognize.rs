@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 use pki::identity::{HostId, KeyHash};
 
 use super::{
-    checks::InspectedHost,
     credentials::{Credentials, Trusted},
+    inspected::InspectedHost,
 };
 use crate::{
     cluster::protocol::{

@@ -2,7 +2,7 @@
 
 use pki::identity::HostId;
 
-use super::{checks::InspectedHost, credentials::Credentials, docker, names};
+use super::{credentials::Credentials, docker, inspected::InspectedHost, names};
 use crate::{
     cluster::protocol::wire::Firewall,
     hosts::{Entry, Host},

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use super::{connection::Connection, probes, programs::Release};
 use crate::{
     cluster::{
-        planning::{checks::InspectedHost, names, ports},
+        planning::{inspected::InspectedHost, names, ports},
         protocol::{
             checked::last_line,
             files,

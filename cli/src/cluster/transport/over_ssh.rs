@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     cluster::{
-        planning::{checks::InspectedHost, ports::Sent},
+        planning::{inspected::InspectedHost, ports::Sent},
         protocol::{
             files,
             store_wire::{StoreChange, StoreState},

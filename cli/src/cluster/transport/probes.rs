@@ -10,7 +10,7 @@ use crate::{
     cluster::{
         planning::{
             address::{outward, own, typed},
-            checks::InspectedHost,
+            inspected::InspectedHost,
             ports::{self, Sent},
             tunnel,
         },

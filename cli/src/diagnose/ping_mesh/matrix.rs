@@ -18,8 +18,8 @@ use crate::{common::output, diagnose::host_names::HostNames, hosts::Host};
 use super::{
     Reports,
     cure::Needs,
+    silence::{EARLIER_RELEASE, NO_REPORT, end_in_words},
     way::{PathFault, PathSide, first_fault},
-    words::{EARLIER_RELEASE, NO_REPORT, end_in_words},
 };
 
 /// A node: the holder of a lease.

@@ -14,6 +14,7 @@ mod matrix;
 mod notes;
 mod problems;
 mod show;
+mod silence;
 mod way;
 mod words;
 
@@ -32,13 +33,13 @@ use overlay::{
 };
 use store_client::{ClientError, Printable};
 
-pub(crate) use self::words::{NOT_ENCRYPTED, end_in_words};
 use self::{
     ask::{Awaited, last_reports, request_reports},
     config::StoredConfig,
     cure::Needs,
     matrix::Mesh,
 };
+pub(crate) use self::{silence::end_in_words, words::NOT_ENCRYPTED};
 use crate::{
     common::{
         exit::Exit,

@@ -1,36 +1,18 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
-use overlay::{
-    mesh::Unprobed,
-    mesh::node_report::{ENDED, NodeReport, STOPPED},
-    runtimes::Runtime,
-    types::Wrapping,
-};
+use overlay::{mesh::Unprobed, runtimes::Runtime, types::Wrapping};
 
 use super::{
     cure::{self, Needs},
     matrix::MeshNode,
+    silence::EARLIER_RELEASE,
     way::PathFault,
 };
 use crate::common::output::{self, quoted};
 
-/// What there is to say of a node that does not answer, unless it has said itself why.
-pub(super) const NO_REPORT: &str =
-    "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
-
 /// What is said wherever "encrypted" is.
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
-
-/// Why a host's overlayd has ended, if its last report says so.
-pub(crate) fn end_in_words(report: &NodeReport) -> Option<String> {
-    let why = report.complaints.first()?;
-    let error = why.strip_prefix(ENDED).map(|error| format!("{ENDED}{}", quoted(error)));
-    error.or_else(|| (why == STOPPED).then(|| why.clone()))
-}
-
-/// Why no container's packets were probed at a node that does not say why.
-pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
 
 /// The first few names, and how many more there are.
 pub(super) fn some(names: &[&str]) -> String {

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand};
 use super::{
     member_args::{IdArgs, MemberCommand},
     options::ClientOptions,
+    range_args::RangeArgs,
     refused::RefusedCommand,
     user_args::{AuthCommand, RoleCommand, UserCommand},
 };
@@ -269,21 +270,6 @@ Examples:
     /// Deletes the history before a revision
     #[command(visible_alias = "compaction")]
     Compact(CompactArgs),
-}
-
-/// One key or several, in the same words for all commands.
-#[derive(Debug, Default, Args)]
-pub(crate) struct RangeArgs {
-    /// The key
-    pub(super) key: Option<OsString>,
-    /// Every key from KEY up to this one, which is left out
-    pub(super) range_end: Option<OsString>,
-    /// Every key that begins with KEY
-    #[arg(long)]
-    pub(super) prefix: bool,
-    /// KEY and every key after it
-    #[arg(long)]
-    pub(super) from_key: bool,
 }
 
 #[derive(Debug, Default, Args)]

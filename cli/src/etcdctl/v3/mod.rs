@@ -3,7 +3,7 @@
 //!
 //! | module | does |
 //! |---|---|
-//! | [`args`], [`member_args`], [`user_args`], [`options`], [`refused`] | the command line |
+//! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`refused`] | the command line |
 //! | [`requests`], [`txn`], [`quoted`] | from arguments to requests, without a store |
 //! | [`print`] | the formats of the answers |
 //! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | carry out the commands |
@@ -23,6 +23,7 @@ mod options;
 mod print;
 mod queue;
 mod quoted;
+mod range_args;
 mod refused;
 mod replace;
 mod requests;

@@ -9,8 +9,9 @@ use etcd_proto::etcdserverpb::{
 use store_client::v3::end_of_prefix;
 
 use super::{
-    args::{KvDelArgs, KvGetArgs, KvPutArgs, KvWatchArgs, RangeArgs},
+    args::{KvDelArgs, KvGetArgs, KvPutArgs, KvWatchArgs},
     error::V3CommandError,
+    range_args::RangeArgs,
 };
 
 /// The end of a range that has none, and its beginning at the first key.

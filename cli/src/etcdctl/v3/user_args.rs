@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::args::RangeArgs;
+use super::range_args::RangeArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {

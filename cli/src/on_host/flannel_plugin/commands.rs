@@ -54,7 +54,7 @@ impl Network {
         prepare_bridge(&delegate, true)?;
         let is_new = !self.state.has(attachment);
         if is_new {
-            self.state.keep(attachment, &delegate, None)?;
+            self.state.keep(attachment, &delegate, None::<&Note>)?;
         }
         drop(lock);
         let was_there = container_has(&attachment.interface);

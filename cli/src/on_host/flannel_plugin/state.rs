@@ -2,7 +2,7 @@
 //!
 //! | file below `dataDir` | holds |
 //! |---|---|
-//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, the boot in which it was used, and a [`Note`] of the container |
+//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, the boot in which it was used, and a note of the container |
 //! | `CONTAINER` | that configuration alone, from flannel's plugin or an earlier release. It is read and removed, never written |
 
 use std::collections::BTreeSet;
@@ -16,7 +16,6 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::containers::Note;
 use super::failure::Failure;
 
 /// No container's name begins like this.
@@ -83,7 +82,7 @@ impl State {
         &self,
         attachment: &Attachment,
         delegate: &Value,
-        note: Option<&Note>,
+        note: Option<&impl Serialize>,
     ) -> Result<(), Failure> {
         let path = self.file(attachment);
         let kept = json!({"bootId": self.boot, "delegate": delegate, "note": note});

@@ -1,0 +1,32 @@
+//! The result of a check: a problem, which stops the command, or a note.
+
+use serde::Serialize;
+
+/// The checks that find problems, for `--ignore`.
+pub(crate) const NAMES: [&str; 19] = [
+    "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names",
+];
+
+/// What a check has found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Finding {
+    /// The check. That of a problem is one of [`NAMES`].
+    pub(crate) check: &'static str,
+    /// The host, as people call it.
+    pub(crate) host: String,
+    /// Whether nothing is done because of it.
+    pub(crate) is_problem: bool,
+    pub(crate) text: String,
+}
+
+impl Finding {
+    pub(crate) fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+        debug_assert!(NAMES.contains(&check), "{check}");
+        Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
+    }
+
+    pub(crate) fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+        Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
+    }
+}

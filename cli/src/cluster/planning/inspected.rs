@@ -1,0 +1,90 @@
+//! What a command knows about one machine after it has logged in and inspected it. Pure.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use pki::inspect::{self, Item};
+use time::OffsetDateTime;
+
+use crate::{
+    cluster::protocol::{
+        files,
+        wire::{Facts, Firewall, Installed},
+    },
+    on_host::network::settings::{self, Settings},
+};
+
+/// A host that was looked at.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct InspectedHost {
+    /// What `ssh` was given.
+    pub(crate) ssh: String,
+    pub(crate) facts: Facts,
+    /// How far its clock is ahead of this machine's.
+    pub(crate) ahead_ms: i64,
+    /// How long it took until something ran there as root.
+    pub(crate) root_after: Duration,
+    /// It was in this cluster before, and has files from then.
+    pub(crate) is_former: bool,
+    /// The firewall in which its ports are to be opened.
+    pub(crate) opens: Option<Firewall>,
+    /// The address that was typed for it, if the others reach it by none of its own.
+    pub(crate) nat: Option<Ipv4Addr>,
+}
+
+impl InspectedHost {
+    /// Whether it gets the programs: it lacks some, or they are from another time, and no package's.
+    pub(crate) fn lacks_programs(&self) -> bool {
+        let Installed { version, files, package, .. } = &self.facts.weft;
+        version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
+    }
+
+    /// In how many days the first of its certificates ends.
+    pub(crate) fn certificates_end_in(&self) -> Option<i64> {
+        let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
+        let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
+        let pems = names.iter().filter_map(|name| self.facts.weft.files.get(name));
+        pems.filter_map(|pem| Some(certificate(pem, now)?.days_left)).min()
+    }
+
+    pub(crate) fn file(&self, path: &str) -> Option<&str> {
+        self.facts.weft.files.get(path).map(String::as_str)
+    }
+
+    /// The host's present settings for names and the network `weft`.
+    pub(crate) fn network_settings(&self) -> Option<Settings> {
+        Settings::parse(self.file(settings::FILE)?).ok()
+    }
+
+    pub(crate) fn runs(&self, service: &str) -> bool {
+        self.facts.weft.running.iter().any(|running| running == service)
+    }
+
+    /// Whether it has a member's data, or keeps that where it is not seen.
+    pub(crate) fn has_data(&self) -> bool {
+        let folder = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
+        self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
+    }
+
+    /// Takes it for a host without a cluster, whatever it has from another time.
+    pub(crate) fn forget_cluster(&mut self) {
+        self.is_former = true;
+        self.facts.taken.clear();
+        self.facts.names.services.clear();
+        let Installed { version, sums, package, has_names, .. } = std::mem::take(&mut self.facts.weft);
+        self.facts.weft = Installed { version, sums, package, has_names, ..Installed::default() };
+    }
+}
+
+/// The first certificate in a file.
+fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
+    certificates(pem, now).into_iter().next()
+}
+
+pub(crate) fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
+    let items = inspect::parse("", pem.as_bytes(), now).unwrap_or_default();
+    let certificate = |item| match item {
+        Item::Certificate(certificate) => Some(*certificate),
+        Item::PrivateKey(_) | Item::Request(_) => None,
+    };
+    items.into_iter().filter_map(certificate).collect()
+}
