@@ -47,7 +47,7 @@ use diagnose::{containers, datapath, health, ping_mesh};
 use etcdctl::{v2, v3};
 use on_host::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
 
-/// The whole program: the process's arguments in, its exit code out. `--version` prints `version`.
+/// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
 pub fn main(version: &'static str) -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let api = std::env::var("ETCDCTL_API").unwrap_or_default();
@@ -64,8 +64,8 @@ pub fn main(version: &'static str) -> ExitCode {
     }
 }
 
-/// The definitions of all command lines, each with a name. Unlike `--help` they show hidden commands, flags and aliases, so a test can
-/// check that none of a release is gone.
+/// The named definitions of all command lines. Unlike `--help` they include hidden commands, flags and aliases, so a test can check that
+/// nothing released has been removed.
 pub fn definitions() -> [(&'static str, clap::Command); 5] {
     [
         ("cli", Cli::command()),
@@ -76,8 +76,8 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
     ]
 }
 
-/// Runs a command line of `cli`, or of another program that its commands stand in for. Both APIs have users, with commands of the same
-/// names: `users` says which are meant.
+/// Runs a command line of `cli`, or of a program that `cli` replaces. Both APIs have `user`, `role` and `auth`: `users` selects whose are
+/// meant.
 fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
     let words = command_line::for_clap(words, &Cli::command());
     let command = command_name(&words).unwrap_or_default();
@@ -106,7 +106,7 @@ fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
     })
 }
 
-/// Prints help, or what is wrong with the command line and what to do. Commands that stand in for another program have its exit codes.
+/// Prints help or a usage error, and returns the exit code. A command that replaces another program uses that program's codes.
 fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
@@ -114,7 +114,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
     }
     let hint = hint(words);
     if hint.is_some() {
-        // What is spelled like it is not what was meant.
+        // The hint is more useful than clap's guess by spelling.
         error.remove(ContextKind::SuggestedSubcommand);
     }
     let _ = error.print();
@@ -131,7 +131,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
     }
 }
 
-/// What to run instead of a wrong command line, if it is right for another program or API.
+/// Suggests the right command if this command line is valid for another program or API.
 fn hint(words: &[OsString]) -> Option<String> {
     match command_name(words)? {
         name @ ("put" | "del" | "txn") => Some(format!(

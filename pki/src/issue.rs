@@ -1,5 +1,5 @@
-//! Makes certificates: from a request, a profile, an issuer, a time and a serial number. Reads no clock and no
-//! file. What can go wrong is in `error`.
+//! Issues a certificate from a request, a profile, an issuer, a time and a serial number. Reads no clock and no file. The errors are in
+//! `error`.
 //!
 //! The contents follow cfssl's `signer` package: not-before is the time rounded to the minute and backdated,
 //! there is always a subject key identifier, basic constraints and key usage are critical, and the names are in
@@ -48,7 +48,7 @@ pub struct Authority {
     pub(crate) not_before: OffsetDateTime,
     pub(crate) not_after: OffsetDateTime,
     path_len: Option<u32>,
-    /// Whether its own usages leave certificates of servers valid.
+    /// Whether the CA's own extended key usages allow server certificates.
     is_for_servers: bool,
 }
 
@@ -73,7 +73,7 @@ impl Authority {
         Ok(authority)
     }
 
-    /// As [`Authority::new`], at any time.
+    /// Like [`Authority::new`], without checking the period of validity.
     pub(crate) fn read(
         file: &str,
         cert_pem: &[u8],
@@ -149,8 +149,8 @@ impl Authority {
         Ok(Issued { cert_pem, csr_pem: request.pem.clone(), warnings })
     }
 
-    /// Makes a certificate for the key of a signing request, with the subject and hosts of `request`: whoever has the key does not
-    /// choose its name.
+    /// Makes a certificate for the key of a signing request, with the subject and hosts of `request`. The key's owner does not get to
+    /// choose those.
     ///
     /// # Errors
     /// As [`Authority::issue`].
@@ -195,7 +195,7 @@ impl Authority {
     }
 }
 
-/// Makes a certificate that its own key signs, for a server to be tried out with. [`self_signed`] makes a CA's.
+/// Makes a self-signed server certificate, for tests. [`self_signed`] makes a CA's.
 ///
 /// # Errors
 /// When the profile grants nothing, or the new certificate is wrong.
@@ -250,7 +250,7 @@ fn params(subject: DistinguishedName, serial: Serial) -> CertificateParams {
     params
 }
 
-/// A certificate with what the profile grants.
+/// The parameters of a certificate with what the profile grants.
 fn granted(
     subject: DistinguishedName,
     hosts: &[Host],

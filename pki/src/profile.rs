@@ -1,8 +1,8 @@
 //! Reads cfssl's `ca-config.json`, which says what a CA grants to the certificates that it signs.
 //!
-//! Source: cfssl's `config` package. Two things are errors here that cfssl accepts: a profile that does not exist (cfssl uses the
-//! default profile), and settings that would give another certificate than cfssl does. What else has no effect, such as an unknown
-//! usage, is noted.
+//! The format is that of cfssl's `config` package. Two things that cfssl accepts are errors here: an unknown profile, for which cfssl uses
+//! the default one, and settings that would give a different certificate than cfssl does. Other settings without effect, such as an unknown
+//! usage, only produce a note.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::host::{Host, HostError, HostProblem};
 use crate::input::{self, InputError, InputObject, KnownFields, Notes, Problem};
 use crate::usage::{self, Usages};
 
-/// The default time by which a certificate is valid before it was signed, because clocks differ.
+/// How far a certificate is backdated by default, because clocks differ.
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// How long a certificate is valid without a configuration: a year, as in cfssl.
 const DEFAULT_EXPIRY: Duration = Duration::from_secs(8_760 * 3_600);
@@ -97,8 +97,8 @@ impl Config {
         input::strictly(Self::parse_with_notes(file, json)?)
     }
 
-    /// As [`Config::parse`], but takes what cfssl takes: also returns what has no effect, such as unknown fields and usages. The caller
-    /// should print that.
+    /// Like [`Config::parse`], but as lenient as cfssl. Also returns notes about settings without effect, such as unknown fields and
+    /// usages, which the caller should print.
     ///
     /// # Errors
     /// When a field is wrong, or would give another certificate than cfssl does; the error names the file and the field.
@@ -192,8 +192,7 @@ fn ca_constraint(object: &InputObject<'_>) -> Result<Option<CaConstraint>, Input
     Ok(object.bool("is_ca")?.then_some(CaConstraint { max_path_len }))
 }
 
-/// Reads a path length from two fields. In Go an absent number is 0, so cfssl has a second field that says that
-/// 0 is meant.
+/// Reads a path length from two fields. In Go an absent number is 0, so cfssl has a second field for an intended 0.
 pub(crate) fn path_length(
     object: &InputObject<'_>,
     length: &str,

@@ -14,7 +14,7 @@ use crate::{
     hosts::{self, Host},
 };
 
-/// Makes a cluster out of bare hosts, and takes care of it
+/// Installs a cluster on bare hosts over SSH, upgrades it, and replaces hosts
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
@@ -141,7 +141,7 @@ Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 no
 }
 
 impl ClusterCommand {
-    /// Which hosts it logs in to.
+    /// The options that select the hosts. `None` for `pack`, which logs in nowhere.
     pub(crate) fn hosts(&self) -> Option<&HostsArgs> {
         match self {
             Self::Up(UpArgs { change, .. })
@@ -157,7 +157,7 @@ impl ClusterCommand {
     }
 }
 
-/// Which hosts.
+/// The options that select the hosts.
 #[derive(Debug, Args)]
 pub(crate) struct HostsArgs {
     /// Hosts, as ssh takes them, beside those of the list
@@ -169,7 +169,7 @@ pub(crate) struct HostsArgs {
     /// Directory with store, overlayd and cli for the hosts, one for each kind of processor. Repeatable [default: that of this program]
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Vec<PathBuf>,
-    /// Pass over the problems that this check finds. Repeatable
+    /// Ignore the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
     pub(crate) ignore: Vec<String>,
     /// How to print the result: simple, or json for scripts, which are not asked anything
@@ -188,7 +188,7 @@ impl HostsArgs {
     }
 }
 
-/// What is decided without asking.
+/// The options that answer the command's questions in advance.
 #[derive(Debug, Args)]
 pub(crate) struct ConsentArgs {
     /// Directory with ca-key.pem; for a new cluster also with ca.pem [default: below ~/.config/weft]
@@ -210,7 +210,7 @@ pub(crate) struct UpArgs {
     pub(crate) network: NetworkArgs,
 }
 
-/// What a change of the cluster's hosts needs to know.
+/// The options of commands that change the cluster's hosts.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_problems_that_there_are_can_be_passed_over() {
+    fn only_known_checks_can_be_ignored() {
         let args = |name| {
             let command = HostsArgs::augment_args(clap::Command::new("cli"));
             HostsArgs::from_arg_matches(&command.try_get_matches_from(["cli", "--ignore", name])?)

@@ -1,5 +1,5 @@
-//! The cluster's CA. Its key stays on the operator's machine, and is all that is needed there: the hosts have its certificate, and make their own
-//! keys.
+//! The cluster's CA. The operator's machine needs only its key, which never leaves it. The hosts have its certificate, and generate their
+//! own keys.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -33,9 +33,9 @@ const END: &str = "-----END CERTIFICATE-----\n";
 const FIRST_HOST: &str = "first-host";
 
 /// The directory that has this user's CAs, each in a directory of its own. `None` if the user has no home.
-pub(crate) struct Folders(pub(crate) Option<PathBuf>);
+pub(crate) struct CaFolders(pub(crate) Option<PathBuf>);
 
-impl Folders {
+impl CaFolders {
     pub(crate) fn of_user() -> Self {
         Self(hosts::config_dir())
     }
@@ -81,12 +81,13 @@ impl Folders {
         Authority::read(given.to_owned())
     }
 
-    /// A new CA, in a new directory that is called like the cluster's first host. Any other may be another cluster's, or have a stolen key.
+    /// Creates a CA in a new directory, named after the cluster's first host. An existing CA is never reused: it may be another cluster's,
+    /// or its key may be stolen.
     pub(crate) fn create(&self, first: &Host) -> Result<Authority> {
         let folder = self.numbered(&first.name)?.find(|folder| !folder.exists()).context("a free name")?;
         disk::create_dir(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-        // To the second: two CAs that count at once need different names.
+        // The name includes the second, because two CAs that are trusted together need different names.
         let (date, (hour, minute, second)) = (now().date(), now().time().as_hms());
         let name = format!("Weft CA of {date} {hour:02}:{minute:02}:{second:02}");
         let (identity, _) = cluster::make_ca_called(&name, &spec(Vec::new()), now())?;
@@ -99,7 +100,7 @@ impl Folders {
         Authority::read(folder)
     }
 
-    /// The newest CA of a cluster with the same first host, so that the files of `pack` fit those of an earlier time.
+    /// The newest CA of a cluster with this first host. `pack` reuses it, so that its files match those of an earlier run.
     pub(crate) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
         let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
         Ok(newest.filter(|folder| {
@@ -112,7 +113,7 @@ impl Folders {
         }))
     }
 
-    /// Where the CAs are that belong to clusters with this first host.
+    /// The directories for clusters with this first host: `NAME`, `NAME-2`, `NAME-3` and so on.
     fn numbered(&self, first: &str) -> Result<impl Iterator<Item = PathBuf>> {
         ensure!(hosts::is_name(first), "{first:?} is no name of a host");
         let root = self.root()?;
@@ -125,13 +126,13 @@ impl Folders {
 /// A CA that can sign.
 pub(crate) struct Authority {
     signer: issue::Authority,
-    /// What hosts trust: its certificate, and that of the CA whose place it is taking.
+    /// The certificates that hosts trust: this CA's, and during a change that of the CA it replaces.
     pub(crate) pem: String,
     folder: PathBuf,
 }
 
 impl Authority {
-    /// The first of these CAs, whose key is in this directory.
+    /// Opens the first CA in `trusted`, whose key is in `folder`.
     pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
         let key = &files_of(&folder)[1];
         let (secret, key_name) = (disk::read(key)?, key.display().to_string());
@@ -147,7 +148,7 @@ impl Authority {
         Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, folder })
     }
 
-    /// The same CA with the same key, valid for another ten years, also if it has ended. What it has signed stays valid.
+    /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that it signed stay valid.
     pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
         let [certificate, key] = files_of(&folder);
         let (secret, key_name) = (disk::read(&key)?, key.display().to_string());
@@ -160,7 +161,7 @@ impl Authority {
         self.pem.split_inclusive(END).next().unwrap_or_default()
     }
 
-    /// The same CA, while hosts also trust those whose place it takes. It is first, as the one by which the key is found.
+    /// Adds the CAs that this one replaces to what hosts trust. This one stays first, because the key is found by the first certificate.
     pub(crate) fn beside(self, others: &str) -> Self {
         let pem = if others.contains(&self.pem) { others.to_owned() } else { self.pem + others };
         Self { pem, ..self }
@@ -171,12 +172,12 @@ impl Authority {
         files_of(&self.folder)[1].clone()
     }
 
-    /// Whether an earlier release has signed with it, whose certificates name no host.
+    /// Whether an earlier release signed with this CA. Such certificates have no host id.
     pub(crate) fn is_of_earlier_release(&self) -> bool {
         self.folder.join("issued").exists()
     }
 
-    /// The certificate of this name for the key of a request. What stands in it is decided here.
+    /// Issues the certificate `name` for the key in a signing request. Only the key is taken from the request.
     pub(crate) fn sign(
         &self,
         name: &str,
@@ -187,7 +188,7 @@ impl Authority {
         self.sign_with(host, request, |spec| cluster::leaf_of_host(name, spec, identity))
     }
 
-    /// The same as earlier releases made it.
+    /// Issues a certificate as earlier releases did.
     #[cfg(test)]
     pub(crate) fn sign_without_id(&self, name: &str, host: &Host, request: &str) -> Result<String> {
         self.sign_with(host, request, |spec| cluster::leaf(name, spec))
@@ -211,7 +212,7 @@ fn files_of(folder: &Path) -> [PathBuf; 2] {
     file_names("ca").map(|file| folder.join(file))
 }
 
-/// Whether the key in this directory belongs to a CA's certificate, which may be an earlier or a later one of the same CA.
+/// Whether the key in this directory matches a CA certificate, even one that is expired or not yet valid.
 fn has_key_of(folder: &Path, certificate: &str) -> bool {
     let Ok(key) = disk::read(&files_of(folder)[1]) else { return false };
     let read = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn a_ca_is_found_by_its_key_alone_and_never_given_to_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let folders = Folders(Some(dir.path().to_owned()));
+        let folders = CaFolders(Some(dir.path().to_owned()));
         let [web1, other] = ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::readable(line).remove(0));
         let first = folders.create(&web1).unwrap();
         assert_eq!(folders.with_first_host(&web1).unwrap(), Some(first.folder.clone()));

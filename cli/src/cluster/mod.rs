@@ -1,4 +1,4 @@
-//! `cli cluster`: makes a cluster out of bare hosts, over SSH, and takes care of it.
+//! `cli cluster`: installs a cluster on bare hosts over SSH, and maintains it.
 //!
 //! | folder | job | uses |
 //! |---|---|---|
@@ -6,13 +6,14 @@
 //! | [`apply`] | the steps that change hosts and store | `planning`, [`remote`] |
 //! | [`transport`] | reaches the hosts by `ssh` | `planning`, [`remote`] |
 //! | [`host`] | runs as root on each host, and answers requests | `planning` |
-//! | [`planning`] | what is in the way, and what is left to do; pure | `protocol` |
+//! | [`planning`] | finds problems, and computes the remaining work; pure | `protocol` |
 //! | [`protocol`] | requests, answers, and the files of a host | |
 //!
-//! The commands reach hosts and store only through the trait [`remote::Remote`]: really by [`transport`], and in tests by a seeded model.
+//! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements it, and so does a seeded
+//! model in the tests.
 //!
-//! The store has the list of hosts ([`crate::hosts::Roster`]), which is changed before they are. Only the hosts know how far they are. So a
-//! command that was cut off is run again, by any admin, and does what is missing.
+//! A command first updates the list of hosts in the store ([`crate::hosts::Roster`]), and then changes the hosts. It records no progress,
+//! but inspects the hosts on every run. So any admin can repeat an interrupted command, which then does what is missing.
 
 mod apply;
 mod args;
@@ -32,7 +33,7 @@ use anyhow::Result;
 pub(crate) use self::args::ClusterArgs;
 use self::{
     args::ClusterCommand,
-    authority::Folders,
+    authority::CaFolders,
     commands::{backup, check, down, pack, restore, session::Session, up, upkeep},
     planning::layout::Departure,
     remote::Remote,
@@ -53,7 +54,7 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
     }
     let screen = Screen::new(hosts.output);
     let remote = OverSsh::new(Programs::find(&hosts.programs)?, &screen)?;
-    let done = dispatch(&args.command, &Session::new(&remote, &screen, hosts, Folders::of_user())).await;
+    let done = dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::of_user())).await;
     remote.close().await;
     screen.end()?;
     done

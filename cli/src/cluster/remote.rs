@@ -1,4 +1,4 @@
-//! All that the commands can do to hosts and to the store. They do nothing else there, so a model can stand in for both.
+//! Everything that the commands can do to hosts and to the store. They use nothing else, so tests can replace both with a model.
 
 use std::{fmt, net::Ipv4Addr, path::Path};
 
@@ -7,13 +7,16 @@ use overlay::types::Subnet;
 use pki::identity::Revocation;
 
 use super::{
-    planning::{docker, inspected::InspectedHost, names, ports::Sent},
+    planning::{docker, inspected::InspectedHost, names, ports::ProbeResult},
     protocol::{
         store_wire::{StoreChange, StoreState},
-        wire::{Firewall, Output},
+        wire::Firewall,
     },
 };
-use crate::hosts::{Host, Roster};
+use crate::{
+    common::run::Output,
+    hosts::{Host, Roster},
+};
 
 /// One of Weft's services on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +34,12 @@ impl Service {
     }
 }
 
-/// A change of one host. Each can be made again.
+/// An idempotent change to one host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operation<'a> {
-    /// Opens its ports, and lets these networks of containers pass.
+    /// Opens the host's ports, and lets traffic from these container networks pass.
     OpenPorts(Firewall, &'a [Subnet]),
-    /// Installs the programs, and what belongs to them.
+    /// Installs the programs, units and users.
     Install,
     Write {
         path: &'a str,
@@ -46,41 +49,41 @@ pub(crate) enum Operation<'a> {
     Delete {
         path: &'a str,
     },
-    /// Starts the member, and does not wait for it: it may need others.
+    /// Starts the member without waiting, because it may need other members for a majority.
     StartStore,
-    /// Starts a service anew, and waits until it works: the store serves, or the host has a subnet.
+    /// Restarts a service, and waits until the store serves or the host has a subnet.
     Restart(Service),
-    /// Sees that overlayd uses the host's address.
+    /// Verifies that overlayd uses the host's address.
     VerifyTunnel,
     Docker(&'a docker::Work),
-    /// Starts the services for names and the network `weft`, and sees that both work.
+    /// Starts the services for names and the network `weft`, and verifies both.
     Names(&'a names::Work),
-    /// Stops the member, and gives its data another name.
+    /// Stops the member, and renames its data directory.
     PutDataAside,
-    /// Makes the data of a store's only member from a backup on this machine, beside the present data. `bump` raises its revision.
+    /// Restores a backup from this machine into a staging directory, as the data of a single member. `bump` raises its revision.
     StageBackup {
         file: &'a Path,
         token: &'a str,
         bump: i64,
     },
-    /// Moves that to where the member's data was put aside from.
+    /// Moves the staging directory into the place of the member's data.
     UseBackup,
-    /// Stops the services, undoes the network, and gives data, settings and certificates other names.
+    /// Stops the services, removes the network, and renames data, settings and certificates.
     PutAllAside,
 }
 
-/// What a host can tell about the cluster, for people.
+/// A report that a host can produce for the operator.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Diagnosis<'a> {
     /// What `cli health` says in this format.
     Health(&'a str),
     /// What `cli ping-mesh` says in this format.
     Mesh(&'a str),
-    /// The last that its member has logged.
+    /// The last log line of the host's member.
     StoreLog,
 }
 
-/// What a backup has.
+/// A summary of a backup's contents.
 #[derive(Debug, Clone)]
 pub(crate) struct BackupSummary {
     /// The keys of the v3 API.
@@ -103,21 +106,21 @@ impl fmt::Display for BackupSummary {
     }
 }
 
-/// The hosts, and the store through them. All but [`Self::inspect`] take hosts that were inspected.
+/// Access to the hosts, and through them to the store. All methods except [`Self::inspect`] take hosts that have been inspected.
 pub(crate) trait Remote {
-    /// Logs in to these hosts, unless that is done, and looks at them. An error is the reason in words.
+    /// Logs in to these hosts if necessary, and inspects them. An error is a message for the operator.
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>>;
 
     /// Finds out which of these machines are behind NAT.
     async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()>;
 
-    /// Finds out which ports these hosts reach of each other.
-    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>>;
+    /// Tests which of each other's ports these hosts reach.
+    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>>;
 
-    /// Whether anything at this address answers a host.
+    /// Whether the host `from` gets an answer from this address.
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool>;
 
-    /// Whether a host has other programs than it would get.
+    /// Whether a host's programs differ from those that would be installed.
     fn has_other_programs(&self, machine: &InspectedHost) -> bool;
 
     async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()>;
@@ -128,7 +131,7 @@ pub(crate) trait Remote {
     /// Reads the store at these client URLs, with the `admin.pem` of a host.
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
 
-    /// Returns `false` if the change's condition does not hold. After an error it may have been made.
+    /// Returns `false` if the change's condition does not hold. After an error, the change may still have been made.
     async fn change_store(
         &self,
         through: &InspectedHost,
@@ -139,10 +142,10 @@ pub(crate) trait Remote {
     /// Saves the store's keys in a new file on that host, and returns its path.
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String>;
 
-    /// Saves them in a file of this machine, which exists. Returns whether a majority has confirmed that they are up to date.
+    /// Saves the store's keys in an existing file on this machine. Returns whether a majority confirmed that they are current.
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
 
-    /// Reads a backup on this machine to its end, and compares its checksum.
+    /// Reads a whole backup on this machine, and verifies its checksum.
     fn check_backup(&self, file: &Path) -> Result<BackupSummary>;
 
     async fn diagnose(

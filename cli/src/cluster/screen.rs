@@ -1,5 +1,5 @@
-//! What the operator reads: findings, the plan, and a line for each step with the time since the command began. A script gets all of it at the
-//! end, as one JSON object.
+//! The command's output: findings, the plan, and a line for each step with the elapsed time. With `-o json`, all of it is printed at the
+//! end as one object.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -22,7 +22,7 @@ use crate::common::output::{OutputFormat, print_json};
 
 pub(crate) struct Screen {
     started: Instant,
-    /// What a script gets. `None` for people.
+    /// The JSON report so far. `None` for text output.
     report: Option<Mutex<Report>>,
     /// Whether the last line of the terminal is to be overwritten.
     is_waiting: AtomicBool,
@@ -33,7 +33,7 @@ pub(crate) struct Screen {
 struct Report {
     hosts_reached: usize,
     findings: Vec<Finding>,
-    /// What is left to do on the hosts, or was.
+    /// The lines of the plan.
     to_do: Vec<String>,
     steps: Vec<Step>,
     notes: Vec<String>,
@@ -54,12 +54,12 @@ impl Screen {
         Self { started: Instant::now(), report, is_waiting: AtomicBool::new(false) }
     }
 
-    /// How the programs that are asked about the cluster are to answer.
+    /// The `-o` value for `cli health` and `cli ping-mesh` on a host.
     pub(crate) fn format(&self) -> &'static str {
         if self.report.is_some() { "json" } else { "simple" }
     }
 
-    /// Keeps something for a script, or prints these lines.
+    /// Prints `text`, or for JSON output lets `keep` add it to the report.
     fn tell(&self, text: &str, keep: impl FnOnce(&mut Report)) {
         if let Some(report) = &self.report {
             return keep(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
@@ -68,7 +68,7 @@ impl Screen {
         if self.is_waiting.swap(false, Ordering::Relaxed) {
             let _ = write!(out, "\r\x1b[K");
         }
-        // Work on hosts goes on if nobody reads this any more. Names and errors of hosts are among it.
+        // A closed pipe must not stop the work on the hosts. The text includes names and errors from hosts, so it is sanitized.
         let _ = writeln!(Printable::text(out), "{text}");
     }
 
@@ -77,20 +77,20 @@ impl Screen {
         self.tell(text, |report| report.notes.push(text.to_owned()));
     }
 
-    /// Tells what is going to be done, a line for each thing.
+    /// Prints the plan.
     pub(crate) fn to_do(&self, text: &str) {
         let lines = text.lines().map(|line| line.trim().to_owned());
         self.tell(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
     }
 
-    /// Tells that a step is done.
+    /// Prints that a step is done.
     pub(crate) fn step(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs_f64();
         let step = Step { seconds: (seconds * 10.0).round() / 10.0, text: text.to_owned() };
         self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
-    /// Says on a terminal what is waited for, until the next line.
+    /// On a terminal, shows what the command is waiting for. The next line overwrites it.
     pub(crate) fn wait(&self, text: &str) {
         let mut out = io::stdout();
         if self.report.is_none() && out.is_terminal() {
@@ -109,7 +109,7 @@ impl Screen {
         });
     }
 
-    /// Prints how many hosts were looked at, and what was found.
+    /// Prints how many hosts were inspected, and the findings.
     pub(crate) fn findings(&self, hosts: usize, found: &[Finding]) {
         let seconds = self.started.elapsed().as_secs_f64();
         let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
@@ -147,7 +147,7 @@ impl Screen {
         Ok(Some(["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
     }
 
-    /// What a script would get, as far as that is new since the last call.
+    /// Takes the lines that the report has gained since the last call.
     #[cfg(test)]
     pub(crate) fn take_lines(&self) -> Vec<String> {
         let Some(report) = &self.report else { return Vec::new() };
@@ -157,7 +157,7 @@ impl Screen {
         findings.chain(to_do).chain(steps.into_iter().map(|step| step.text)).chain(notes).collect()
     }
 
-    /// Prints what a script is waiting for.
+    /// Prints the JSON report, if there is one.
     pub(crate) fn end(&self) -> io::Result<()> {
         let Some(report) = &self.report else { return Ok(()) };
         print_json(&mut io::stdout(), &*report.lock().unwrap_or_else(PoisonError::into_inner))

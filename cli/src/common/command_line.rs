@@ -1,19 +1,19 @@
-//! Puts a command line into the form that clap takes. etcdctl, cfssl and other programs that `cli` stands in for read more, and
-//! guides use it:
+//! Rewrites a command line into the form that clap parses. etcdctl, cfssl and the other programs that `cli` replaces accept more forms, and
+//! existing guides use them:
 //!
 //! | written | for clap |
 //! |---|---|
 //! | `cfssl gencert`, through a link of that name | `cli pki gencert` |
 //! | `--endpoints URL get /a` | `get --endpoints URL /a` |
 //! | `-initca`, `-profile=www` | `--initca`, `--profile=www` |
-//! | `--prefix=true`, `--prefix=false` | `--prefix`, and no word |
+//! | `--prefix=true`, `--prefix=false` | `--prefix`, or nothing |
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::{Arg, ArgAction, Command, Parser};
 
-/// The commands that stand in for other programs, by the names of these. etcdctl's commands have the same names here.
+/// The command that runs when `cli` is called by another program's name. etcdctl needs no entry: its commands have the same names here.
 const LINKS: [(&str, &[&str]); 4] = [
     ("mk-docker-opts.sh", &["cli", "docker-opts"]),
     ("cfssl", &["cli", "pki"]),
@@ -22,10 +22,10 @@ const LINKS: [(&str, &[&str]); 4] = [
     ("cfssl-certinfo", &["cli", "pki", "certinfo"]),
 ];
 
-/// Parses the command line of `P`, written as above.
+/// Rewrites a command line and parses it as `P`.
 ///
 /// # Errors
-/// Help that was asked for, or what is wrong.
+/// A request for help, or a usage error.
 pub(crate) fn parse<P: Parser>(words: &[OsString]) -> Result<P, clap::Error> {
     P::try_parse_from(for_clap(words, &P::command()))
 }
@@ -35,20 +35,19 @@ pub(crate) fn program_name(words: &[OsString]) -> Option<&str> {
     Path::new(words.first()?).file_name()?.to_str()
 }
 
-/// The name of the command in words that are [for clap](for_clap).
+/// The command's name in a line that [`for_clap`] has rewritten.
 pub(crate) fn command_name(words: &[OsString]) -> Option<&str> {
     words.iter().skip(1).find_map(|word| word.to_str().filter(|word| !word.starts_with('-')))
 }
 
-/// The words in the order and the spelling that clap takes. Where no command is found they stay as they are, and clap says what is
-/// wrong.
+/// Reorders and respells the words for clap. If they name no command they stay unchanged, and clap reports the error.
 pub(crate) fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
     let link = LINKS.iter().find(|(name, _)| program_name(words) == Some(name));
     let words = match link {
         Some((_, command)) => command.iter().map(OsString::from).chain(words[1..].iter().cloned()).collect(),
         None => words.to_vec(),
     };
-    // Options before the command, with their values: those that clap takes there, and others.
+    // Options before the command, with their values: `first` may stay there, and `moved` must go after the command.
     let (mut first, mut moved) = (Vec::new(), Vec::new());
     let mut at = 1;
     while let Some(word) = words.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
@@ -80,7 +79,7 @@ pub(crate) fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
     words[..1].iter().cloned().chain(arguments).collect()
 }
 
-/// Whether the next word is the value of an option, which may be one of any command.
+/// Whether the next word is this option's value. The command is not known yet, so the options of all commands count.
 fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
     let is_long = option.starts_with("--");
     let Some(next) = next.filter(|_| !option.contains('=') && (is_long || option.len() == 2)) else {
@@ -91,12 +90,12 @@ fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
     match (found.contains(&true), found.contains(&false)) {
         (true, false) => true,
         (false, true) => false,
-        // Some commands have a switch of that name, or it is one of the program `store`.
+        // The option is a switch in some commands, or belongs to the program `store`, so guess from the next word.
         _ => root.find_subcommand(next).is_none() && !next.as_encoded_bytes().starts_with(b"-"),
     }
 }
 
-/// Whether an option takes a value, for each command that has it.
+/// Records, for each command that has this option, whether it takes a value there.
 fn collect(command: &Command, option: &str, found: &mut Vec<bool>) {
     let args = command.get_arguments().filter(|arg| is_named(arg, option));
     found.extend(args.map(|arg| {
@@ -105,7 +104,7 @@ fn collect(command: &Command, option: &str, found: &mut Vec<bool>) {
     command.get_subcommands().for_each(|command| collect(command, option, found));
 }
 
-/// Whether an option, maybe with a value behind it, is this one.
+/// Whether `option`, with or without a value attached, names `arg`.
 fn is_named(arg: &Arg, option: &str) -> bool {
     if let Some(long) = option.strip_prefix("--") {
         let name = long.split('=').next().unwrap_or(long);
@@ -116,7 +115,7 @@ fn is_named(arg: &Arg, option: &str) -> bool {
     short.is_some() && (arg.get_short() == short || aliases.into_iter().any(|alias| Some(alias) == short))
 }
 
-/// The command that a word names. As in etcdctl, the beginning of its name is enough if no other one begins so.
+/// The command that a word names. As in etcdctl, an unambiguous prefix is enough.
 fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
         let beginning = word.to_str().filter(|text| !text.is_empty())?;
@@ -125,7 +124,7 @@ fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     })
 }
 
-/// An option as clap takes it; `None` for a switch that is turned off. Other words stay as they are.
+/// Respells an option for clap. `None` for a switch that is turned off. Other words stay unchanged.
 fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
     let as_is = || Some(word.clone());
     let Some(text) = word.to_str().filter(|text| text.len() > 1 && text.starts_with('-')) else {

@@ -159,6 +159,16 @@ pub(crate) fn is_closed_pipe(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
 
+/// One line of bounded length, without control characters.
+pub(crate) fn to_line(text: &str) -> String {
+    short(&printable(text)).into_owned()
+}
+
+/// The last line that is not empty.
+pub(crate) fn last_line(text: &str) -> String {
+    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
+}
+
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;

@@ -1,4 +1,4 @@
-//! The options that say how to reach the store, and the client that is made from them and the environment.
+//! The options for reaching the store, and the client that is built from them and the environment.
 
 pub(crate) mod login;
 pub(crate) mod own_cluster;
@@ -69,7 +69,7 @@ fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// There is no client for the store.
+/// Why no client for the store could be made.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     /// An option or a file is wrong; the text names it.
@@ -80,7 +80,7 @@ pub(crate) enum ConnectError {
     Sync(#[from] ClientError),
 }
 
-/// What to do about an error of the client, as a line below its text: that is etcdctl's, and says only what went wrong.
+/// A line of advice to print below a client's error. The error's own text is etcdctl's, and names no fix.
 pub(crate) fn cure(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
         if own_cluster::needs_root() {
@@ -132,7 +132,7 @@ pub(crate) fn settings(
             )));
         }
     };
-    // A file for etcdctl 3, as kubespray's, has other names for them.
+    // Environment files for etcdctl 3, such as kubespray's, use other names for these variables.
     let file = |flag, name, newer| flag_or(flag, name).or_else(|| var(&[newer])).map(Into::into);
     Ok(Config {
         endpoints,
@@ -148,7 +148,7 @@ pub(crate) fn settings(
     })
 }
 
-/// The same for this process, on this host.
+/// [`settings`] with this process's environment, completed from the files of `cli cluster`.
 pub(crate) fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
     let has_files = args.ca_file.is_some() && args.cert_file.is_some();
     settings(args, &own_cluster::environment(&args.endpoints, has_files))
@@ -161,7 +161,7 @@ pub(crate) const PASSWORD: &str = "Password: ";
 /// timeout starts.
 ///
 /// # Errors
-/// It cannot be read.
+/// The password cannot be read.
 pub(crate) fn ask_password(prompt: &str) -> io::Result<Option<String>> {
     if !io::stdin().is_terminal() {
         return Ok(None);
@@ -173,7 +173,7 @@ pub(crate) fn ask_password(prompt: &str) -> io::Result<Option<String>> {
 /// Completes the options with a password that is [asked for](ask_password), if one is missing.
 ///
 /// # Errors
-/// It cannot be read.
+/// The password cannot be read.
 pub(crate) fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Result<()> {
     let login = GivenLogin::new(args.username.as_ref(), None, Api::V2, &|name| std::env::var(name).ok());
     if let GivenLogin::WithoutPassword(name) = login
@@ -199,7 +199,7 @@ pub(crate) fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
     })
 }
 
-/// A client of the v2 API, as [`synced_store`] is one of both.
+/// The v2 client of [`synced_store`].
 pub(crate) async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
     Ok(synced_store(args).await?.v2().clone())
 }
@@ -239,7 +239,7 @@ pub(crate) fn is_socket(url: &str) -> bool {
 
 /// Why a URL that a member advertises is not used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unused {
+pub(crate) enum UnusableUrl {
     /// It has no TLS, and all endpoints that the user has given have it.
     Plain,
     /// It is a Unix socket, and the user has given none. The member may be on another host, and the path may lead to another program here.
@@ -247,11 +247,11 @@ pub(crate) enum Unused {
 }
 
 /// Why a URL that a member advertises must not be used; `None` if it may.
-pub(crate) fn why_not_used(url: &str, given: &[String]) -> Option<Unused> {
+pub(crate) fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
     if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
-        return Some(Unused::Socket);
+        return Some(UnusableUrl::Socket);
     }
-    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(Unused::Plain)
+    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plain)
 }
 
 /// How long the whole command may take.
@@ -282,10 +282,10 @@ mod tests {
     #[test]
     fn an_advertised_socket_is_used_only_beside_a_given_one() {
         for (url, given, why) in [
-            ("unix:///a", "http://h:1", Some(Unused::Socket)),
-            ("unixs:///a", "https://h:1", Some(Unused::Socket)),
+            ("unix:///a", "http://h:1", Some(UnusableUrl::Socket)),
+            ("unixs:///a", "https://h:1", Some(UnusableUrl::Socket)),
             ("unix:///a", "unix:///b", None),
-            ("http://h:1", "unixs:///b", Some(Unused::Plain)),
+            ("http://h:1", "unixs:///b", Some(UnusableUrl::Plain)),
         ] {
             assert_eq!(why_not_used(url, &[given.to_owned()]), why, "{url} {given}");
         }

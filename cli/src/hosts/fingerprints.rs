@@ -1,14 +1,14 @@
-//! Which cluster `weft.hosts` was written for, as a comment that earlier releases pass over. Pure.
+//! Records which cluster `weft.hosts` was written for, in a comment that earlier releases ignore. Pure.
 //!
-//! Addresses do not tell: another cluster may have them by now. The public keys of the CA and of the members do. The CA outlives replaced
-//! hosts, and the members' keys outlive `renew --new-ca`, so one of them in common is enough.
+//! Addresses cannot identify a cluster, because another one may have them by now. The public keys of the CA and of the members can. The CA
+//! outlives replaced hosts, and the members' keys outlive `renew --new-ca`, so one matching key is enough.
 
 use std::collections::BTreeSet;
 
 use pki::identity::{CertificateIdentity, KeyHash};
 
 const PREFIX: &str = "# Fingerprints of the cluster's CA and members:";
-/// So many digits of a key's hash guard against mistakes. TLS and ssh guard against forgery.
+/// Hex digits of a key's hash. They only guard against mistakes: TLS and SSH guard against forgery.
 const DIGITS: usize = 16;
 
 /// Some public keys of one cluster.
@@ -16,7 +16,7 @@ const DIGITS: usize = 16;
 pub(crate) struct Fingerprints(BTreeSet<String>);
 
 impl Fingerprints {
-    /// Those in a list of hosts. A list without hosts stands for no cluster.
+    /// Reads the fingerprints in a list of hosts. A list without hosts belongs to no cluster.
     pub(crate) fn read(list: &str) -> Self {
         if super::readable(list).is_empty() {
             return Self::default();
@@ -25,12 +25,12 @@ impl Fingerprints {
         Self(lines.flat_map(str::split_whitespace).map(str::to_owned).collect())
     }
 
-    /// This list of hosts with these in place of its own.
+    /// Returns `list` with its fingerprints replaced by these.
     pub(crate) fn written_into(&self, list: &str) -> String {
         let words: Vec<&str> = self.0.iter().map(String::as_str).collect();
         let own = format!("{PREFIX} {}", words.join(" "));
         let others = list.lines().filter(|line| !line.trim().starts_with(PREFIX));
-        // Not last, where people add hosts.
+        // The comment goes first, because people add hosts at the end.
         let lines = (!words.is_empty()).then_some(own.as_str()).into_iter().chain(others);
         lines.flat_map(|line| [line, "\n"]).collect()
     }
@@ -43,7 +43,7 @@ impl Fingerprints {
         self.0.extend(keys.into_iter().map(fingerprint));
     }
 
-    /// Whether a cluster with these keys is another one. Without keys on either side that is not known.
+    /// Whether a cluster with these keys is certainly a different one. False if either side has no keys.
     pub(crate) fn exclude(&self, keys: &[KeyHash]) -> bool {
         !self.0.is_empty() && !keys.is_empty() && !keys.iter().any(|key| self.0.contains(&fingerprint(*key)))
     }

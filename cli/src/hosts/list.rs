@@ -1,17 +1,17 @@
-//! Lists of hosts as text, in `weft.hosts` and `/etc/weft/hosts`: a line for each, such as `web1 192.168.31.63 store ssh=root@web1`. They are
-//! copies, which say where to ask for the [`super::Roster`]. Pure.
+//! The text format of `weft.hosts` and `/etc/weft/hosts`: a line for each host, such as `web1 192.168.31.63 store ssh=root@web1`. These
+//! files are only copies, which say where to read the [`super::Roster`]. Pure.
 
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-/// Stores of a cluster that is large enough.
+/// The number of members, if the cluster has enough hosts.
 const STORES: usize = 3;
 
 /// A host of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Host {
-    /// Its own name.
+    /// The machine's host name.
     pub(crate) name: String,
     /// The address of its interface to the other hosts.
     pub(crate) address: Ipv4Addr,
@@ -20,35 +20,35 @@ pub(crate) struct Host {
     pub(crate) public: Option<Ipv4Addr>,
     /// Whether it has a member of the store.
     pub(crate) is_store: bool,
-    /// What `ssh` is given.
+    /// The SSH destination.
     pub(crate) ssh: String,
 }
 
 impl Host {
-    /// Where the other hosts reach it. Unlike `address`, no two hosts have the same.
+    /// The address at which the other hosts reach it. Unlike `address`, it is unique in the cluster.
     pub(crate) fn reached_at(&self) -> Ipv4Addr {
         self.public.unwrap_or(self.address)
     }
 
-    /// Whether somebody who says `name` means this host.
+    /// Whether `name` on a command line refers to this host.
     pub(crate) fn is_called(&self, name: &str) -> bool {
         self.name == name || self.ssh == name || self.reached_at().to_string() == name
     }
 
-    /// The one with the same name or address.
+    /// Finds the host that has the same name or address.
     pub(crate) fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
         hosts.iter().find(|other| other.name == self.name || other.reached_at() == self.reached_at())
     }
 }
 
-/// Whether a host may be called so. Names stand in settings, certificates and commands that people copy.
+/// Whether this is a valid host name. Names go into settings, certificates, and commands that people copy.
 pub(crate) fn is_name(name: &str) -> bool {
     name.len() <= 253
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
 }
 
-/// Whether this may be given to `ssh`. Lists come from hosts, too, and must give it no option, and a shell nothing to run.
+/// Whether this is safe to pass to `ssh`. Lists also come from hosts, so a destination must contain neither an option nor shell syntax.
 pub(crate) fn is_destination(destination: &str) -> bool {
     !destination.is_empty()
         && !destination.starts_with('-')
@@ -108,7 +108,7 @@ fn host(line: &str) -> Result<Host, String> {
     Ok(host)
 }
 
-/// The hosts in a list that may be damaged. Of two lines for one host the first counts.
+/// Reads the valid lines of a list that may be damaged. If a host repeats, the first line wins.
 pub(crate) fn readable(text: &str) -> Vec<Host> {
     let mut hosts = Vec::new();
     for host in text.lines().filter_map(|line| host(line).ok()) {
@@ -119,7 +119,7 @@ pub(crate) fn readable(text: &str) -> Vec<Host> {
     hosts
 }
 
-/// What to say if none of these hosts has this name.
+/// The error message for a name that none of these hosts has.
 pub(crate) fn unknown(name: &str, hosts: &[Host]) -> String {
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     format!("no host of the cluster is called {name}. Its hosts: {}", names.join(", "))
@@ -138,8 +138,8 @@ pub(crate) fn line(Host { name, address, public, is_store, ssh }: &Host) -> Stri
     format!("{name} {address}{public}{store} ssh={ssh}\n")
 }
 
-/// Chooses where the store runs: on the first host, and on three if there are as many. A host that has one keeps it, and only those that
-/// `can` have one get it.
+/// Chooses the hosts with a member: three if there are that many, otherwise the first. Existing members stay, and only hosts that pass
+/// `can` get a new one.
 pub(crate) fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
     let wanted = if hosts.len() < STORES { 1 } else { STORES };
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());

@@ -1,4 +1,4 @@
-//! The hosts of a cluster that `cli cluster` has made. The store has the [`Roster`], and files have copies of its names and addresses.
+//! The hosts of a cluster that `cli cluster` made. The store holds the [`Roster`]; files hold copies of its names and addresses.
 
 mod fingerprints;
 mod list;
@@ -28,7 +28,7 @@ pub(crate) const LIST: &str = "weft.hosts";
 pub(crate) const KEY: &str = "/weft/hosts";
 /// Where the network of such a cluster is in the store.
 pub(crate) const NETWORK_PREFIX: &str = "/coreos.com/network";
-/// Names are not worth a longer wait.
+/// The timeout for reading the roster, which only supplies host names for the output.
 const LIMIT: Duration = Duration::from_secs(2);
 
 /// Where clients reach the member at this address.
@@ -43,13 +43,14 @@ pub(crate) fn config_dir() -> Option<PathBuf> {
     dir.map(|dir| dir.join("weft"))
 }
 
-/// The directories in which the key of a CA may be: those in the [`config_dir`], and that itself.
+/// The directories that may hold a CA's key: the [`config_dir`] and its subdirectories.
 pub(crate) fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
     folders.chain([root.to_owned()])
 }
 
-/// The hosts of the cluster that has this store, if `prefix` has its network. A cluster that was made by hand has none. Needs no majority.
+/// The hosts of the cluster that this store belongs to. Empty if `prefix` is not that cluster's network, or if the cluster was made by
+/// hand. Works without a majority.
 pub(crate) async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
     if prefix.trim_end_matches('/') != NETWORK_PREFIX {
         return Vec::new();

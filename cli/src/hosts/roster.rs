@@ -1,4 +1,4 @@
-//! The list of hosts as the store has it: who belongs to the cluster, with which keys, and whose removal is not finished. Pure.
+//! The roster, which is the list of hosts in the store: who belongs to the cluster, with which keys, and whose removal is unfinished. Pure.
 
 use std::collections::BTreeSet;
 
@@ -11,25 +11,25 @@ use super::list::{Host, is_destination, is_name};
 /// The format of the roster. A release that does not know it must not write it.
 const FORMAT: u32 = 1;
 
-/// The hosts of a cluster. It is changed by compare-and-swap, before the hosts are.
+/// The hosts of a cluster. A command updates it by compare-and-swap before it changes any host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Roster {
     pub(crate) hosts: Vec<Entry>,
-    /// Those that are out, until every member has been seen to refuse them.
+    /// Removed hosts. Each stays here until every member has been seen to refuse its certificates.
     pub(crate) leaving: Vec<Leaver>,
-    /// Names of removed hosts with certificates that nobody knows, which count until there is another CA.
+    /// Removed hosts whose certificates are not all known. Those stay valid until the CA is replaced.
     pub(crate) unrevoked: BTreeSet<String>,
 }
 
 /// A host with its identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
-    /// Stands in its certificates.
+    /// The id in the host's certificates.
     pub(crate) id: HostId,
     pub(crate) host: Host,
-    /// The keys that were seen in its certificates. Those of earlier releases have no id.
+    /// The keys that were seen in its certificates. They identify certificates of earlier releases, which have no id.
     pub(crate) keys: BTreeSet<KeyHash>,
-    /// It may have certificates without its id, and was not reached since there is a roster.
+    /// The host may have certificates without its id, and has not been reached since the roster was created.
     pub(crate) has_unknown_keys: bool,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leaver {
     pub(crate) entry: Entry,
-    /// Its member of the store. Another one may come to have the same address.
+    /// The id of its member. The address would not do, because a new member may get the same one.
     pub(crate) member: Option<u64>,
 }
 
@@ -49,21 +49,22 @@ struct Stored<T> {
 }
 
 impl Entry {
-    /// A host that has no certificates yet. Its id follows from `seed` and its address.
+    /// An entry for a host that has no certificates yet. Its id derives from `seed` and its address.
     pub(crate) fn new(host: Host, seed: &[u8]) -> Self {
         let sum = digest::digest(&digest::SHA256, &[seed, &host.reached_at().octets()].concat());
         let id = HostId::from_bytes(std::array::from_fn(|at| sum.as_ref()[at]));
         Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false }
     }
 
-    /// A host that is in the cluster before there is a roster. Whoever writes the first one gives it the same id, also without reaching it.
+    /// An entry for a host that joined before there was a roster. Its id derives from its address alone, so every admin computes the same
+    /// one.
     pub(crate) fn founding(host: Host) -> Self {
         Self::new(host, b"founding")
     }
 }
 
 impl Roster {
-    /// Reads what the store has. Whoever can write there may have written it.
+    /// Parses and validates the stored roster. Anyone with write access to the store may have written it.
     ///
     /// # Errors
     /// What is wrong with it.
@@ -86,7 +87,7 @@ impl Roster {
         serde_json::to_string(&Stored { format: FORMAT, roster: self }).unwrap_or_default()
     }
 
-    /// Checks that it can be read again, also as a file.
+    /// Checks that the roster can be read back, both from the store and as a list in a file.
     ///
     /// # Errors
     /// The host that is at fault, and why.
@@ -129,18 +130,18 @@ impl Roster {
         self.hosts.iter_mut().find(|entry| entry.id == id)
     }
 
-    /// Whether another host than this one has the key too, as a copy of a machine does.
+    /// Whether a host other than `of` has this key too, as a cloned machine does.
     pub(crate) fn is_shared(&self, key: &KeyHash, of: HostId) -> bool {
         self.hosts.iter().any(|other| other.id != of && other.keys.contains(key))
     }
 
-    /// What shuts this host out, and none that stays.
+    /// The revocations that lock this host out without affecting a host that stays.
     pub(crate) fn revocations_of(&self, entry: &Entry) -> Vec<Revocation> {
         let keys = entry.keys.iter().filter(|key| !self.is_shared(key, entry.id));
         keys.copied().map(Revocation::Key).chain([Revocation::Host(entry.id)]).collect()
     }
 
-    /// Whether those are all of its certificates.
+    /// Whether [`Self::revocations_of`] covers all of this host's certificates.
     pub(crate) fn can_revoke(&self, entry: &Entry) -> bool {
         !entry.has_unknown_keys && !entry.keys.iter().any(|key| self.is_shared(key, entry.id))
     }

@@ -80,8 +80,8 @@ impl LogArgs {
         }
     }
 
-    /// Says what cfssl says of each certificate that it signs, in the same columns: scripts take the serial number with
-    /// `awk '{ print $9 }'`. The time is in UTC.
+    /// Logs a signed certificate as cfssl does, in the same columns, because scripts take the serial number with `awk '{ print $9 }'`. The
+    /// time is in UTC.
     fn signed(&self, serial: Serial) {
         if self.loglevel <= 1 {
             let form = format_description!("[year]/[month]/[day] [hour]:[minute]:[second]");
@@ -93,7 +93,7 @@ impl LogArgs {
         }
     }
 
-    /// Says what has no effect in a file of cfssl's.
+    /// Warns of settings in a cfssl file that have no effect.
     fn without_effect(&self, notes: &[InputError]) {
         for note in notes {
             self.warn(format_args!("{note}; it has no effect"));
@@ -143,7 +143,7 @@ fn read_input(path: &Path) -> Result<(String, Vec<u8>), DiskError> {
     Ok((path.display().to_string(), disk::read(path)?))
 }
 
-/// Prints a line for the operator to standard error. It may quote a file of others.
+/// Prints a line to standard error. It is sanitized, because it may quote an untrusted file.
 fn complain(line: impl Display) {
     let _ = writeln!(Printable::lines(io::stderr()), "{line}");
 }

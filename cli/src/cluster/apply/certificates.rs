@@ -1,4 +1,4 @@
-//! Gives hosts their certificates, for keys that they make themselves, and the CAs that they trust.
+//! Issues certificates for keys that the hosts generate themselves, and distributes the trusted CAs.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::{
     cluster::{
         authority::Authority,
         planning::{
-            credentials::{Credentials, Trusted},
+            credentials::{Credentials, TrustedCas},
             plan::newest_crl,
             target::Target,
         },
@@ -21,7 +21,7 @@ use crate::{
     hosts::{self, Host, Roster},
 };
 
-/// What a host's certificates say about it.
+/// The identity to put into a host's certificates.
 pub(crate) fn identity(
     Target { id, host, machine, credentials, work, .. }: &Target,
     all: &[Host],
@@ -51,16 +51,16 @@ pub(crate) fn identity(
 }
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Gives those of these hosts that lack certificates theirs.
+    /// Issues the missing certificates of the chosen hosts.
     pub(crate) async fn certify(
         &mut self,
         authority: &Authority,
         is_chosen: impl Fn(&Target) -> bool,
     ) -> Result<()> {
-        let (remote, all, trusted) = (self.remote, self.roster.list(), Trusted::new(&authority.pem));
+        let (remote, all, trusted) = (self.remote, self.roster.list(), TrustedCas::new(&authority.pem));
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
         let certify = async |target: &mut Target| {
-            // First of all, so that the next command knows whose work it finds. A host that is not finished lists no others.
+            // An empty list comes first. It marks the files as `cli cluster`'s if this command is interrupted.
             if target.machine.file(files::HOSTS).is_none() {
                 target.write(remote, files::HOSTS, 0o644, &hosts::print(&[])).await?;
             }
@@ -72,7 +72,7 @@ impl<R: Remote> Cluster<'_, R> {
             for name in std::mem::take(&mut target.work.certificates) {
                 let [certificate, key] = files::certificate(name);
                 if target.work.limit {
-                    // The old key has certificates with all rights.
+                    // The old key has certificates with full rights, so it cannot be reused.
                     target.apply(remote, Operation::Delete { path: &key }).await?;
                 }
                 let request = remote.signing_request(&target.machine, &key).await?;

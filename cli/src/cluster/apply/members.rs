@@ -1,4 +1,4 @@
-//! The store's members: founds the store, starts members, adds and removes them, and puts aside the data of those that are none any more.
+//! Manages the store's members: founds the store, starts, adds and removes members, and puts aside the data of removed ones.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
@@ -15,7 +15,7 @@ use crate::{
     hosts,
 };
 
-/// What the store may take until all its members are healthy, in seconds.
+/// How long all members may take to become healthy, in seconds.
 const START_S: u64 = 60;
 
 /// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
@@ -28,14 +28,15 @@ pub(crate) fn settings(
     let present = machine.file(files::STORE_ENV).unwrap_or(include_str!("../../../../packaging/store.env"));
     let mut variables = files::store_settings(host, name, cluster, is_new);
     if machine.file(files::CRL).is_some() {
-        // What an earlier release has revoked is only there.
+        // Only the CRL has what an earlier release revoked.
         variables
             .extend(["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].map(|name| (name, files::CRL.to_owned())));
     }
     files::with_variables(present, "", &variables)
 }
 
-/// The name of the new member with this URL, and all members as its settings name them. A member keeps its name when its host is renamed.
+/// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its
+/// name when its host is renamed.
 fn joining(host: &str, url: &str, members: &[Member]) -> Result<(String, String)> {
     let is_it = |member: &Member| member.peer_urls.iter().any(|own| own == url);
     let id = members.iter().find(|member| is_it(member)).context("the store has not added its member")?.id;
@@ -58,7 +59,7 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn found_store(&mut self) -> Result<()> {
         let (remote, all) = (self.remote, self.roster.list());
         let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
-        // If this is cut off, the settings tell a founder that has yet to start from a host that has lost its data.
+        // Write all settings first. After an interruption they distinguish a founder that has yet to start from a host that lost its data.
         let configure = async |target: &mut Target| {
             let settings = settings(target, &target.host.name, &cluster, true);
             target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
@@ -108,12 +109,13 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Gives a host a member with a new id. One that the store has at its address has no data, and must not come back with its old id.
+    /// Adds a member with a new id for this host. An existing member at its address has lost its data, and is removed: it must not return
+    /// with its old id.
     async fn join(&self, target: &mut Target) -> Result<()> {
         let url = files::peer_url(target.host.reached_at());
         if let Some(member) = self.read_store().await?.member_at(&url) {
             if member.is_serving {
-                // An earlier command had started it just before this one looked.
+                // An earlier command started it just before this one inspected the host.
                 return Ok(());
             }
             self.remove_member(member.id).await?;
@@ -127,7 +129,7 @@ impl<R: Remote> Cluster<'_, R> {
         target.apply(self.remote, Operation::StartStore).await
     }
 
-    /// Removes a member, and waits until the store has let it go.
+    /// Removes a member, and waits until the store no longer lists it.
     pub(crate) async fn remove_member(&self, id: u64) -> Result<()> {
         let end = self.remote.elapsed_s() + START_S;
         loop {
@@ -141,7 +143,7 @@ impl<R: Remote> Cluster<'_, R> {
         }
     }
 
-    /// Lets a majority confirm that a host's data is no member's, before it is put aside.
+    /// Confirms with a majority that a host's data belongs to no member. Called before that data is put aside.
     pub(crate) async fn ensure_no_member(&self, target: &Target) -> Result<()> {
         if let Some(member) = member_on(&target.machine, Some(&target.host), &self.read_store().await?) {
             bail!("its files are left as they are, because it has the member {:x} of the store", member.id);
@@ -149,8 +151,8 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Waits until the members on all hosts that are worked on are healthy, and so are most members. Returns how many are. Hosts whose member
-    /// does not come up are unfinished.
+    /// Waits until a majority is healthy, including the members on all targets. Returns a line that says how many are. Marks a host as
+    /// unfinished if its member does not come up.
     pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
         let end = self.remote.elapsed_s() + START_S;
         loop {

@@ -1,4 +1,4 @@
-//! The steps that change a cluster. Each can be done again, and ends by looking at its effect.
+//! The steps that change a cluster. Each is idempotent, and ends by verifying its effect.
 
 pub(super) mod certificates;
 pub(super) mod members;

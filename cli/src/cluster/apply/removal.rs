@@ -1,4 +1,4 @@
-//! Takes hosts and keys out of the cluster. A certificate is called revoked when every member has been seen to refuse it.
+//! Removes hosts and keys from the cluster. A certificate is reported as revoked only when every member has been seen to refuse it.
 
 use anyhow::Result;
 use pki::identity::{KeyHash, Revocation};
@@ -22,20 +22,20 @@ const SPREAD_S: u64 = 5;
 
 impl<R: Remote> Cluster<'_, R> {
     /// Removes the members, files, certificates and leases of the hosts that leave. Returns those whose member is gone.
-    pub(crate) async fn dismiss(&mut self) -> Result<Vec<Leaver>> {
+    pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<Leaver>> {
         let mut leavers = self.roster.leaving.clone();
         if leavers.is_empty() {
             return Ok(leavers);
         }
-        // Those that still work are needed for a majority until the others are gone.
+        // Remove working members last: the majority needs them until the dead ones are gone.
         let store = self.read_store().await?;
         leavers.sort_by_key(|leaver| {
             store.members.iter().any(|member| Some(member.id) == leaver.member && member.is_serving)
         });
-        let mut dismissed = Vec::new();
+        let mut removed = Vec::new();
         for leaver in leavers {
-            match self.dismiss_one(&leaver).await {
-                Ok(()) => dismissed.push(leaver),
+            match self.remove_leaver(&leaver).await {
+                Ok(()) => removed.push(leaver),
                 Err(error) => self.fail(&format!(
                     "{} is not out of the cluster yet: {}. When that is fixed, run `cli cluster up`",
                     leaver.entry.host.name,
@@ -43,10 +43,10 @@ impl<R: Remote> Cluster<'_, R> {
                 )),
             }
         }
-        Ok(dismissed)
+        Ok(removed)
     }
 
-    async fn dismiss_one(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
+    async fn remove_leaver(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
         if let Some(id) = member {
             self.remove_member(*id).await?;
         }
@@ -56,7 +56,7 @@ impl<R: Remote> Cluster<'_, R> {
             self.ensure_no_member(target).await?;
             target.take_down(self.remote).await?;
         }
-        // A host that has its address now takes over its subnet.
+        // If another host has this address now, it takes over the subnet.
         let address = entry.host.reached_at();
         if self.roster.hosts.iter().all(|other| other.host.reached_at() != address) {
             self.change_store(StoreChange::DeleteLeases {
@@ -68,7 +68,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Tells the store, if a member's release can listen. Otherwise [`Self::doubts`] says why it has not.
+    /// Writes the revocations to the store, if any member's release supports them. Otherwise [`Self::unconfirmed_revocations`] reports why.
     pub(crate) async fn revoke(&self, revocations: Vec<Revocation>) -> Result<()> {
         let members = self.read_store().await?.members;
         if members
@@ -80,7 +80,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Puts aside what hosts that join have from an earlier time.
+    /// Puts aside the files that joining hosts have from an earlier cluster.
     pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
         for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
         {
@@ -97,20 +97,20 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Asks every member whether it refuses these certificates. Returns for each that does not why, and what to do.
-    pub(crate) async fn doubts(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
+    /// Asks every member whether it refuses these certificates. Returns the reason and the fix for each member that does not.
+    pub(crate) async fn unconfirmed_revocations(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
         let end = self.remote.elapsed_s() + SPREAD_S;
         loop {
             let mut members = self.read_store().await?.members;
             members.retain(|member| !revocations.iter().all(|one| member.refuses(one)));
             if members.is_empty() || self.remote.elapsed_s() >= end {
-                return Ok(members.iter().map(|member| self.doubt(member)).collect());
+                return Ok(members.iter().map(|member| self.why_unconfirmed(member)).collect());
             }
             self.remote.pause().await;
         }
     }
 
-    fn doubt(&self, member: &Member) -> String {
+    fn why_unconfirmed(&self, member: &Member) -> String {
         let is_its = |entry: &&Entry| member.peer_urls.contains(&files::peer_url(entry.host.reached_at()));
         let host = self.roster.hosts.iter().find(is_its);
         let name =
@@ -130,17 +130,18 @@ impl<R: Remote> Cluster<'_, R> {
         }
     }
 
-    /// Tells which of these hosts every member refuses, and takes those out of the roster.
-    pub(crate) async fn verify_removals(&mut self, dismissed: &[Leaver]) -> Result<()> {
-        for Leaver { entry, .. } in dismissed {
+    /// Reports whether every member refuses these hosts, and drops the refused ones from the roster.
+    pub(crate) async fn verify_removals(&mut self, removed: &[Leaver]) -> Result<()> {
+        for Leaver { entry, .. } in removed {
             let name = &entry.host.name;
-            let has_heir =
+            let is_address_reused =
                 self.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
-            let who = if has_heir { format!("the earlier installation of {name}") } else { name.clone() };
-            let doubts = self.doubts(&self.roster.revocations_of(entry)).await?;
-            if !doubts.is_empty() {
-                let doubts = doubts.join("\n  ");
-                self.fail(&format!("{who} is no longer in the cluster, but its certificates may still be accepted:\n  {doubts}"));
+            let who =
+                if is_address_reused { format!("the earlier installation of {name}") } else { name.clone() };
+            let unconfirmed = self.unconfirmed_revocations(&self.roster.revocations_of(entry)).await?;
+            if !unconfirmed.is_empty() {
+                let unconfirmed = unconfirmed.join("\n  ");
+                self.fail(&format!("{who} is no longer in the cluster, but its certificates may still be accepted:\n  {unconfirmed}"));
                 continue;
             }
             let is_complete = self.roster.can_revoke(entry);
@@ -160,7 +161,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Revokes the keys that nodes had before, whose overlayd has been restarted with the new one.
+    /// Revokes the previous keys of nodes whose overlayd has been restarted with a new key.
     pub(crate) async fn revoke_old_keys(&mut self) -> Result<()> {
         for Target { id, host, credentials, .. } in
             self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
@@ -170,12 +171,12 @@ impl<R: Remote> Cluster<'_, R> {
             let own = old.iter().filter(|key| !self.roster.is_shared(key, id));
             let revocations: Vec<Revocation> = own.copied().map(Revocation::Key).collect();
             self.revoke(revocations.clone()).await?;
-            let doubts = self.doubts(&revocations).await?;
+            let unconfirmed = self.unconfirmed_revocations(&revocations).await?;
             let name = &host.name;
-            if !doubts.is_empty() {
+            if !unconfirmed.is_empty() {
                 self.fail(&format!(
                     "{name} has a new key, but the old one may still be accepted:\n  {}",
-                    doubts.join("\n  ")
+                    unconfirmed.join("\n  ")
                 ));
                 continue;
             }

@@ -1,4 +1,4 @@
-//! The cluster while it is changed, and the steps that its hosts have in common. Each can be done again, and does nothing where it is done.
+//! The cluster during a change, and the steps that all hosts share. Each step is idempotent.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,18 @@ use crate::{
         protocol::{
             files,
             store_wire::{StoreChange, StoreState},
-            wire::Output,
         },
         remote::{Diagnosis, Operation, Remote, Service},
         screen::Screen,
     },
-    common::{exit::Exit, output::with_causes},
+    common::{exit::Exit, output::with_causes, run::Output},
     hosts::{self, Host, Roster},
 };
 
-/// How long the store is asked again while it may be electing a leader, in seconds.
+/// How long requests to the store are retried while it may be electing a leader, in seconds.
 const RETRY_S: u64 = 15;
 
-/// All that the steps know.
+/// The state that the steps share.
 pub(crate) struct Cluster<'a, R> {
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
@@ -39,11 +38,11 @@ pub(crate) struct Cluster<'a, R> {
     pub(crate) targets: Vec<Target>,
     /// The hosts that leave, and still have their files.
     pub(crate) departures: Vec<Target>,
-    /// Where the store is asked while it does not listen at its usual URLs.
+    /// The store's URL while it does not listen at its usual ones, during a restore.
     pub(crate) only_endpoint: Option<String>,
     /// The hosts on which a step has failed.
     pub(crate) unfinished: BTreeSet<String>,
-    /// Something else was not achieved, which has been told.
+    /// Whether another failure has been printed, which makes the exit code 1.
     pub(crate) has_failed: bool,
 }
 
@@ -62,7 +61,7 @@ impl Target {
         inspected.context("it was not inspected")?.map_err(|why| anyhow!(why))
     }
 
-    /// Takes the cluster off the host, and sees that it is gone.
+    /// Removes the cluster's services and files from the host, and verifies that.
     pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
         self.apply(remote, Operation::PutAllAside).await?;
         let machine = self.inspect_again(remote).await?;
@@ -104,10 +103,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
-    /// Does something on all hosts that have such work, at once. One that fails is told, and left out from then on. Returns how many did it.
+    /// Runs `step` concurrently on all hosts that have work. A host that fails is reported and dropped from the targets. Returns how many
+    /// succeeded.
     ///
     /// # Errors
-    /// No host is left.
+    /// All hosts have failed.
     pub(crate) async fn each(
         &mut self,
         has_work: impl Fn(&Target) -> bool,
@@ -138,7 +138,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(count)
     }
 
-    /// Tells what was not achieved. The command goes on, and ends with exit code 1.
+    /// Prints a failure. The command continues, and ends with exit code 1.
     pub(crate) fn fail(&mut self, text: &str) {
         self.screen.step(text);
         self.has_failed = true;
@@ -175,8 +175,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Err(failure)
     }
 
-    /// The same, again and again for a while.
-    async fn insist<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+    /// Like [`Self::ask`], but retries for [`RETRY_S`] seconds.
+    async fn ask_with_retries<T>(
+        &self,
+        question: impl AsyncFn(&Target, &[String]) -> Result<T>,
+    ) -> Result<T> {
         let end = self.remote.elapsed_s() + RETRY_S;
         loop {
             match self.ask(&question).await {
@@ -186,9 +189,9 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
-    /// The store as a majority confirms it.
+    /// Reads the store's state from a majority.
     pub(crate) async fn read_store(&self) -> Result<StoreState> {
-        self.insist(async |through, endpoints| {
+        self.ask_with_retries(async |through, endpoints| {
             let store = self.remote.read_store(&through.machine, endpoints).await?;
             ensure!(store.has_majority, "no majority of the store's members answers");
             Ok(store)
@@ -197,18 +200,18 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     pub(crate) async fn change_store(&self, change: StoreChange) -> Result<bool> {
-        self.insist(async |through, endpoints| {
+        self.ask_with_retries(async |through, endpoints| {
             self.remote.change_store(&through.machine, endpoints, &change).await
         })
         .await
     }
 
-    /// Writes the roster of the plan, unless somebody has changed the one from which that was made.
+    /// Writes the planned roster, unless the stored one has changed since the plan was made.
     pub(crate) async fn record_roster(&self) -> Result<()> {
         self.roster.check().map_err(|why| anyhow!("the list of hosts is left as it is: {why}"))?;
         let json = self.roster.to_json();
         let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
-        // Only the answer to an earlier attempt may have been lost.
+        // The comparison also fails if an earlier attempt succeeded and its answer was lost.
         if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
             bail!(
                 "somebody else has changed the list of hosts meanwhile. Run the same command again, which plans anew"
@@ -217,7 +220,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Records what has been achieved, in whichever roster the store has by now.
+    /// Applies `update` to the store's present roster, and retries on a conflict.
     pub(crate) async fn update_roster(&mut self, update: impl Fn(&mut Roster)) -> Result<()> {
         const ATTEMPTS: usize = 10;
         let before = self.roster.clone();
@@ -238,7 +241,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         bail!("somebody else keeps changing the list of hosts. Run the same command again")
     }
 
-    /// Opens ports in the hosts' firewalls, and tests them again. Returns what that finds, and updates the longest packet between hosts.
+    /// Opens ports in the hosts' firewalls and tests them again. Returns the findings, and updates `path_mtu`.
     pub(crate) async fn open_ports(
         &mut self,
         networks: &[Subnet],
@@ -263,7 +266,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
         let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
         let mut found = ports::findings(&machines, &sent);
-        // The same length was told before.
+        // Do not repeat a warning about the same MTU.
         found.retain(|finding| finding.is_problem || known != *path_mtu);
         Ok(found)
     }
@@ -283,7 +286,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Writes where the store is, and which hosts there are.
+    /// Writes the store's endpoints and the list of hosts to each host.
     pub(crate) async fn write_settings(&mut self) -> Result<()> {
         let (remote, all) = (self.remote, self.roster.list());
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
@@ -319,7 +322,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Gives the runtimes the host's subnet and names, on one host after the other. A host on which that fails can still reach the store.
+    /// Configures the container runtimes for the subnet and names, one host at a time. A host where that fails stays a target, because it
+    /// can still reach the store.
     pub(crate) async fn configure_runtimes(&mut self) {
         for target @ Target { work, machine, .. } in &self.targets {
             let configure = async {
@@ -369,7 +373,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Ends a command that has nothing more to do on the hosts that were reached, and names the others.
+    /// Ends the command: names the hosts that were not reached, and returns the exit code.
     pub(crate) fn end(&self) -> Exit {
         let is_away = |entry: &&hosts::Entry| {
             !self.targets.iter().any(|target| target.id == entry.id)
@@ -391,7 +395,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 }
 
-/// The files that say where the store is, and which hosts there are, with their modes. What operators have set there stays.
+/// The files with the store's endpoints and the list of hosts, as path, mode and contents. The operator's own settings in them are kept.
 pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
     all: &[Host],

@@ -45,7 +45,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
         return Ok(Exit::Failure);
     };
     let file = file.map_or_else(|| dated_name(first.inspected.facts.unix_ms), Path::to_owned);
-    // Only its owner can read it, and it gets its name when it has been checked.
+    // The temporary file is private, and gets its final name only after the check.
     let part =
         tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;
     for machine in admins {

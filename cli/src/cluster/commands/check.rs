@@ -8,7 +8,7 @@ use crate::{
         apply::steps::Cluster,
         planning::{
             checks,
-            layout::{Status, Wishes},
+            layout::{DesiredChange, Status},
             names, obstacles,
             plan::{self, VERSION},
         },
@@ -18,8 +18,8 @@ use crate::{
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
-    let wishes = Wishes { may_add: true, ..Wishes::default() };
-    let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+    let desired = DesiredChange { may_add: true, ..DesiredChange::default() };
+    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut found = layout.findings.clone();
     found.extend(checks::versions(&layout.machines(), VERSION, false));
     found.extend(obstacles::lost_data(&layout));
@@ -42,7 +42,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     cluster.has_failed = session.has_problems(&mut found);
     session.screen.findings(layout.survey.machines.len(), &found);
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
-        // Not the hosts that `up` would add.
+        // Test only the present hosts, without those that `up` would add.
         cluster.roster = layout.survey.present_roster();
         cluster.show_health().await?;
         cluster.test_paths().await?;

@@ -1,4 +1,4 @@
-//! `cli cluster down`: ends the cluster on all hosts. That needs no store, so it can be repeated when most members are gone.
+//! `cli cluster down`: ends the cluster on all hosts. It does not need the store, so it can be repeated when most members are gone.
 
 use std::fmt::Write as _;
 
@@ -12,7 +12,7 @@ use crate::{
         args::ConsentArgs,
         planning::{
             finding::Finding,
-            layout::{Layout, NOT_IN_CLUSTER, Wishes},
+            layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
             obstacles, plan,
             recognize::{Machine, is_at},
             target::Target,
@@ -25,8 +25,8 @@ use crate::{
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
-    let wishes = Wishes { stops_store: true, ..Wishes::default() };
-    let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+    let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
+    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut left: Vec<Host> = layout.local_list();
     left.retain(|host| !layout.is_reached(host));
     let mut found = findings(&layout, &left);
@@ -41,10 +41,10 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
         if let Some(exit) = session.confirm(consent, &in_words(&targets), stops_containers)? {
             return Ok(exit);
         }
-        // The hosts lose their own lists.
+        // Save the list here, because the hosts are about to lose their copies.
         session.write_list(&layout.local_list())?;
     }
-    // overlayd has the store as long as it runs.
+    // Members go last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
         let results = join_all(group.iter().map(|target| target.take_down(session.remote))).await;
@@ -83,7 +83,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     Ok(Exit::Failure)
 }
 
-/// Only failed logins matter: what else is wrong with a host does not keep it from leaving.
+/// Only failed logins matter: no other problem keeps a host from leaving.
 fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
     let matters = |finding: &&Finding| {
         finding.check == "login" && (finding.is_problem || away.iter().any(|host| host.name == finding.host))
@@ -103,7 +103,7 @@ fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
     layout.findings.iter().filter(matters).map(reworded).chain(problems).chain(other).collect()
 }
 
-/// The machines that have something of this cluster, also those that were joining or leaving it.
+/// The machines that have files of this cluster, including those that were joining or leaving.
 fn targets(layout: &Layout) -> Vec<Target> {
     let mut all: Vec<Target> = layout.targets.iter().chain(&layout.departures).cloned().collect();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {

@@ -1,4 +1,4 @@
-//! The commands. All but [`pack`] have a [`session`], and begin with a [`survey`].
+//! One module for each command. All except [`pack`] run in a [`session`], and begin with a [`survey`].
 
 pub(super) mod backup;
 pub(super) mod check;

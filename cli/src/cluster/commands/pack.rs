@@ -1,5 +1,5 @@
-//! `cli cluster pack`: the same for hosts that `ssh` does not reach. Each gets a file with programs, settings and keys, which does there what
-//! `up` does from here.
+//! `cli cluster pack`: sets up hosts that SSH does not reach. Each gets a self-extracting file with programs, settings and keys, which does
+//! locally what `up` does remotely.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,7 +15,7 @@ use crate::{
     cluster::{
         apply::{certificates, members, steps},
         args::PackArgs,
-        authority::{Authority, Folders},
+        authority::{Authority, CaFolders},
         planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
         protocol::{
             files,
@@ -36,7 +36,7 @@ use crate::{
 
 /// How long a host waits for the others.
 const OTHERS: Duration = Duration::from_secs(24 * 3600);
-/// The first lines of a file. Behind them come `cli`, and then the requests.
+/// The shell script at the start of a file. The program `cli` follows it, and then the requests.
 const HEAD: &str = "#!/bin/sh
 # Makes this machine a host of a Weft cluster. It has a private key: delete it afterwards.
 [ \"$(id -u)\" = 0 ] || exec sudo sh \"$0\"
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     let mut roster =
         Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
     roster.check().map_err(|why| anyhow!(why))?;
-    let folders = Folders::of_user();
+    let folders = CaFolders::of_user();
     let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
     let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;
     for entry in &mut roster.hosts {
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Makes the file of a host, up to its requests.
+/// Creates a host's file, and writes everything that comes before the requests.
 fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
     // It has a key, so nobody else may read it.
     let _ = fs::remove_file(path);
@@ -122,7 +122,7 @@ async fn pack(
 ) -> Result<()> {
     let (host, all) = (&entry.host, roster.list());
     let to = &mut Connection::File(begin(host, programs, path)?);
-    // Newer systems only: what the host has is seen when it is too late for another choice.
+    // Assume a recent systemd: the units must be chosen before the host can be inspected.
     let machine = InspectedHost {
         facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
         ..InspectedHost::default()
@@ -163,7 +163,7 @@ async fn pack(
             format!(". {}; until {} health >/dev/null 2>&1; do sleep 1; done", files::CLI_ENV, files::CLI);
         to.shell(&script, OTHERS).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
-        // Neither replaces what the store has.
+        // Neither change overwrites a value that the store already has.
         for change in
             [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
         {
@@ -203,7 +203,7 @@ mod tests {
             out: folder.path().to_owned(),
             ca: None,
         };
-        let authority = Folders(Some(folder.path().join("ca"))).create(&args.hosts[0]).unwrap();
+        let authority = CaFolders(Some(folder.path().join("ca"))).create(&args.hosts[0]).unwrap();
         let roster =
             Roster { hosts: args.hosts.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
         let path = folder.path().join("web1.weft");

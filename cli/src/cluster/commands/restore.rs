@@ -1,8 +1,8 @@
-//! `cli cluster restore`: gives the store the keys of a backup. The cluster keeps the hosts and the revocations that it has now.
+//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its present hosts and revocations.
 //!
-//! 1. One host makes a member's data from the file, beside its own, and gets the [`Journal`].
+//! 1. One host restores the file into a new data directory, beside its own, and saves the [`Journal`].
 //! 2. All members are stopped, and their data is put aside.
-//! 3. That host starts a store of one member, which only it can reach, until the store has all that the journal says.
+//! 3. That host starts a store of one member. It listens on loopback until the journal has been applied to it.
 //! 4. [`up`] gives the other hosts new members, and finishes the removals.
 
 use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
@@ -19,7 +19,7 @@ use crate::{
         planning::{
             finding::Finding,
             journal::{self, Journal},
-            layout::{Layout, Wishes},
+            layout::{DesiredChange, Layout},
             obstacles,
             target::Target,
         },
@@ -30,7 +30,7 @@ use crate::{
     hosts::Roster,
 };
 
-/// By so much the revision is raised, so that clients never see it go back, and read all keys again.
+/// How much the revision is raised, so that clients never see it go back, and reread all keys.
 const BUMP: i64 = 1_000_000_000;
 
 const INCOMPLETE: &str = "no majority of the members could be asked, so revocations from after the backup may be missing. If hosts \
@@ -59,12 +59,12 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
         ));
         return Ok(Exit::Usage);
     }
-    let wishes = Wishes { stops_store: true, ..Wishes::default() };
-    let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
+    let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
+    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
     found.extend(journal::foreign(&layout, backup.roster.as_ref()));
     session.args.drop_ignored(&mut found);
-    found.extend(impossible(&layout, &backup.revoked));
+    found.extend(fatal_problems(&layout, &backup.revoked));
     session.screen.findings(layout.survey.machines.len(), &found);
     let Some(first) =
         first_host(&layout, &backup.revoked).filter(|_| !found.iter().any(|finding| finding.is_problem))
@@ -90,7 +90,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     rest.map(|_| Exit::Failure)
 }
 
-/// The host for the first member: one that the operator has named, or that of an earlier attempt. Its own member must not refuse it.
+/// Chooses the host for the first member. Prefers one that the operator named, then the host of an earlier attempt. The backup must not
+/// have revoked its certificates.
 fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Target> {
     let is_accepted = |target: &&Target| !target.credentials.revocations().any(|one| revoked.contains(&one));
     let is_able = |Target { host, machine, credentials, .. }: &&Target| {
@@ -107,11 +108,11 @@ fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
     all.filter(|target| target.host.is_store || target.machine.has_data())
 }
 
-/// The problems that no `--ignore` passes over.
-fn impossible(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
+/// The problems that `--ignore` cannot override.
+fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     let mut found = Vec::new();
     if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
-        // The first hosts of a cluster with several members have ids that follow from their addresses.
+        // The ids of a cluster's founders derive from their addresses, so an earlier cluster may have revoked them.
         let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
                     (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and add the others then";
         found.push(Finding::problem("store", "all hosts", text));
@@ -132,7 +133,7 @@ fn impossible(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     found
 }
 
-/// Asks the others about the members that seem to be lost. One that runs cannot be stopped without a login.
+/// Asks the other hosts whether they reach the members that seem lost. A running member cannot be stopped without a login.
 async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
     for entry in journal::lost(layout) {
@@ -176,11 +177,11 @@ impl Plan<'_> {
         text + "  restart overlayd on every host. Then look again what else is to do\n"
     }
 
-    /// Ends with a store of one member. Returns whether that was seen to refuse all that is revoked.
+    /// Leaves a store of one member. Returns whether that member was seen to refuse all revoked certificates.
     async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
         let (remote, name) = (session.remote, &self.first.host.name);
         let bump = self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(BUMP);
-        // With another token, no old member is taken for one of the new store.
+        // A new cluster token keeps the old members out of the new store.
         let token = HostId::from_bytes(session.seed).to_string();
         session.screen.wait(&format!("{name}: copying the backup"));
         let staged =
@@ -199,12 +200,12 @@ impl Plan<'_> {
         cluster.targets.clone_from(&self.layout.targets);
         let restart =
             async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
-        // Each failure is told, and `up` tries again with new settings.
+        // `each` prints the failures, and `up` retries with new settings.
         let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
         Ok(is_verified)
     }
 
-    /// All that is done while there is a journal. Returns whether the backup has a network for containers.
+    /// The steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
     async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
         let (remote, name, mut first) = (cluster.remote, &self.first.host.name, self.first.clone());
         first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
@@ -237,9 +238,9 @@ impl Plan<'_> {
             store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
         ensure!(is_restored, "the store that answers is not the restored one");
         cluster.screen.step(&format!("{name} serves the keys of {}", self.file.display()));
-        let doubts = cluster.doubts(&revocations).await?;
-        if !doubts.is_empty() {
-            cluster.fail(&format!("revoked certificates may be accepted:\n  {}", doubts.join("\n  ")));
+        let unconfirmed = cluster.unconfirmed_revocations(&revocations).await?;
+        if !unconfirmed.is_empty() {
+            cluster.fail(&format!("revoked certificates may be accepted:\n  {}", unconfirmed.join("\n  ")));
         } else if !revocations.is_empty() {
             cluster.screen.step(&format!("{name} refuses all certificates that are known to be revoked"));
         }
@@ -250,7 +251,7 @@ impl Plan<'_> {
         Ok(store.network.is_some())
     }
 
-    /// Gives the restored store the present hosts and revocations. Returns the latter.
+    /// Writes the present roster and revocations to the restored store. Returns the revocations.
     async fn carry_over<R: Remote>(&self, cluster: &mut Cluster<'_, R>) -> Result<Vec<Revocation>> {
         let store = cluster.read_store().await?;
         let saved = store.roster.and_then(|json| Roster::parse(&json).ok()).unwrap_or_default();
@@ -266,16 +267,16 @@ impl Plan<'_> {
             "the store has not taken the list of hosts"
         );
         cluster.roster = roster;
-        // Hosts that have joined since may use the subnets of those that have left.
-        let mut finished = cluster.dismiss().await?;
-        // Of a host that was removed after the backup only the leases came back. `up` need not remove it again.
+        // Delete the leases of departed hosts: newer hosts may have their subnets by now.
+        let mut finished = cluster.remove_leavers().await?;
+        // A removal that was finished after the backup needs nothing more, so `up` must not repeat it.
         finished.retain(|leaver| self.journal.has_removed(&leaver.entry));
         cluster.update_roster(|roster| roster.leaving.retain(|leaver| !finished.contains(leaver))).await?;
         Ok(revocations)
     }
 }
 
-/// Stops a member for good. Without its data it must not found a store with others, as it would at the next boot.
+/// Stops a member permanently. Its state becomes `existing`, so that it does not found a new store at the next boot.
 async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
     if let Some(settings) = target.machine.file(files::STORE_ENV) {
         let state = [("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned())];

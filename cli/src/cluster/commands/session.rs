@@ -1,4 +1,4 @@
-//! What every phase of one command needs: the way to the hosts, the operator, and the operator's own files.
+//! What every phase of a command needs: access to the hosts, the terminal, and the operator's files.
 
 use std::{cell::Cell, fs, io};
 
@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow};
 use crate::{
     cluster::{
         args::{ConsentArgs, HostsArgs},
-        authority::Folders,
+        authority::CaFolders,
         planning::{finding::Finding, target::Target},
         protocol::files,
         screen::Screen,
@@ -21,15 +21,20 @@ pub(crate) struct Session<'a, R> {
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
     pub(crate) args: &'a HostsArgs,
-    pub(crate) authorities: Folders,
-    /// Makes the ids of new hosts differ from all earlier ones.
+    pub(crate) authorities: CaFolders,
+    /// Random, so that the ids of new hosts differ from all earlier ones.
     pub(crate) seed: [u8; 16],
     /// Whether the operator has agreed to a plan.
     has_begun: Cell<bool>,
 }
 
 impl<'a, R> Session<'a, R> {
-    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, authorities: Folders) -> Self {
+    pub(crate) fn new(
+        remote: &'a R,
+        screen: &'a Screen,
+        args: &'a HostsArgs,
+        authorities: CaFolders,
+    ) -> Self {
         Self { remote, screen, args, authorities, seed: rand::random(), has_begun: Cell::new(false) }
     }
 
@@ -43,12 +48,12 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// The cluster that `weft.hosts` was written for.
+    /// The fingerprints in `weft.hosts`, which identify the cluster that the file was written for.
     pub(crate) fn fingerprints(&self) -> Fingerprints {
         Fingerprints::read(&fs::read_to_string(&self.args.list).unwrap_or_default())
     }
 
-    /// Changes them in `weft.hosts`, if there is one.
+    /// Replaces the fingerprints in `weft.hosts`, if the file exists.
     pub(crate) fn set_fingerprints(&self, new: &Fingerprints) -> Result<()> {
         let path = &self.args.list;
         match fs::read_to_string(path) {
@@ -60,7 +65,7 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// Ties `weft.hosts` to the cluster of these hosts. The earlier fingerprints stay: their members may only be away.
+    /// Adds these hosts' fingerprints to `weft.hosts`. Earlier ones are kept, because their members may only be unreachable.
     pub(crate) fn add_fingerprints(&self, targets: &[Target]) {
         let mut known = self.fingerprints();
         let [server, _] = files::certificate("server");
@@ -72,7 +77,7 @@ impl<'a, R> Session<'a, R> {
                     .flat_map(hosts::keys_in),
             );
         }
-        // A list that cannot be written has been good enough so far.
+        // A read-only `weft.hosts` worked with earlier releases, so this is not an error.
         if let Err(error) = self.set_fingerprints(&known) {
             self.screen.print(&format!("Note: the cluster's fingerprints are not saved: {error:#}"));
         }
@@ -93,13 +98,13 @@ impl<'a, R> Session<'a, R> {
         written.with_context(|| path.display().to_string())
     }
 
-    /// Drops the problems that are to be ignored. Returns whether there are others.
+    /// Drops the problems that `--ignore` names. Returns whether any remain.
     pub(crate) fn has_problems(&self, found: &mut Vec<Finding>) -> bool {
         self.args.drop_ignored(found);
         found.iter().any(|finding| finding.is_problem)
     }
 
-    /// Ends the command before its plan is carried out. `rest` ends the sentence that says so.
+    /// Ends the command before its plan is carried out. Prints "Nothing was changed", followed by `rest`.
     pub(crate) fn give_up(&self, rest: &str) -> Exit {
         let (nothing, exit) =
             if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
@@ -107,12 +112,12 @@ impl<'a, R> Session<'a, R> {
         exit
     }
 
-    /// Ends the command because of problems that have been told.
+    /// Ends the command because of problems that have already been printed.
     pub(crate) fn refuse(&self) -> Exit {
         self.give_up(" on any host. Run the same command again when this is fixed.")
     }
 
-    /// Shows a plan, and asks whether to go on. Returns how the command ends if not.
+    /// Shows a plan and asks for confirmation. Returns the exit code if the command must stop.
     pub(crate) fn confirm(
         &self,
         consent: &ConsentArgs,

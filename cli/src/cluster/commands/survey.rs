@@ -1,4 +1,4 @@
-//! The first phase of every command: logs in to the hosts, looks at them, and asks the store who belongs to the cluster. Nothing is changed.
+//! The first phase of every command: logs in to the hosts, inspects them, and reads the roster from the store. It changes nothing.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use crate::{
     cluster::{
         planning::{
             checks,
-            credentials::{Credentials, Trusted},
+            credentials::{Credentials, TrustedCas},
             finding::Finding,
             inspected::InspectedHost,
             journal::Journal,
-            layout::{Layout, Wishes},
+            layout::{DesiredChange, Layout},
             obstacles, ports,
-            recognize::{Machine, Survey, is_at, is_way_to},
+            recognize::{Machine, Survey, is_at, leads_to},
             target::Target,
         },
         protocol::{files, store_wire::StoreState},
@@ -26,16 +26,17 @@ use crate::{
     hosts::{self, Host, Roster},
 };
 
-/// How long members that run are given to elect a leader, in seconds.
+/// How long running members get to elect a leader, in seconds.
 const ELECTION_S: u64 = 4;
 
-/// Inspects the cluster, and checks its hosts as they are to be. `None` if it is not clear which hosts are meant, which is told.
+/// Surveys the cluster, computes its new layout, and checks the hosts against that. If it is unclear which hosts are meant, prints why and
+/// returns `None`.
 pub(crate) async fn inspect<R: Remote>(
     session: &Session<'_, R>,
-    wishes: Wishes<'_>,
+    desired: DesiredChange<'_>,
 ) -> Result<Option<Layout>> {
-    let Some(survey) = survey(session, wishes.stops_store).await? else { return Ok(None) };
-    let mut layout = match Layout::new(survey, wishes, &session.seed) {
+    let Some(survey) = survey(session, desired.stops_store).await? else { return Ok(None) };
+    let mut layout = match Layout::new(survey, desired, &session.seed) {
         Ok(layout) => layout,
         Err(why) => {
             crate::common::output::say(why);
@@ -45,7 +46,7 @@ pub(crate) async fn inspect<R: Remote>(
     let found = obstacles::identities(&layout);
     layout.findings.extend(found);
     layout.findings.extend(obstacles::other_cluster(&layout.survey));
-    if !wishes.stops_store && Journal::find(&layout.survey).is_some() {
+    if !desired.stops_store && Journal::find(&layout.survey).is_some() {
         let text = "a restore is not finished: run `cli cluster restore FILE` again";
         layout.findings.push(Finding::problem("store", "all hosts", text));
     }
@@ -54,8 +55,8 @@ pub(crate) async fn inspect<R: Remote>(
     }
     let mut sent = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
-        let is_shut = |sent: &ports::Sent| sent.is_lost_at(host);
-        machine.opens = machine.facts.firewall.filter(|_| wishes.may_open && sent.iter().any(is_shut));
+        let is_shut = |sent: &ports::ProbeResult| sent.is_lost_at(host);
+        machine.opens = machine.facts.firewall.filter(|_| desired.may_open && sent.iter().any(is_shut));
         sent.retain(|sent| machine.opens.is_none() || !is_shut(sent));
     }
     layout.path_mtu = ports::path_mtu(&sent);
@@ -64,8 +65,9 @@ pub(crate) async fn inspect<R: Remote>(
     Ok(Some(layout))
 }
 
-/// Logs in to the hosts and asks the store, without any checks. `None` if no host is known, or `weft.hosts` is another cluster's, which is told.
-/// With `uses_journal`, a restore that was cut off says who belongs to the cluster: the store may have the hosts of the backup.
+/// Logs in to the hosts and reads the store, without any checks. If no host is known, or `weft.hosts` belongs to another cluster, prints
+/// that and returns `None`. With `uses_journal`, the roster comes from the journal of an interrupted restore, because the store may hold
+/// the backup's roster.
 pub(crate) async fn survey<R: Remote>(
     session: &Session<'_, R>,
     uses_journal: bool,
@@ -79,8 +81,8 @@ pub(crate) async fn survey<R: Remote>(
         ));
         return Ok(None);
     }
-    // A host is logged in to once, because its lock lets only one login work.
-    let mut destination = |name: &String| match listed.iter_mut().find(|host| is_way_to(name, host)) {
+    // Use one destination for each host: a second login would wait for the first one's lock.
+    let mut destination = |name: &String| match listed.iter_mut().find(|host| leads_to(name, host)) {
         Some(host) if host.is_called(name) => host.ssh.clone(),
         Some(host) => {
             host.ssh.clone_from(name);
@@ -156,8 +158,8 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
     survey.machines = all.into_iter().map(machine).collect();
 }
 
-/// The CAs of the cluster that is meant: that of most hosts in the list, or of most that are named. Some may be in another cluster by now.
-fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> Trusted {
+/// The cluster's CAs, by a vote of the listed hosts, or else of the named ones. Some of them may have joined another cluster.
+fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> TrustedCas {
     let is_managed =
         |machine: &&InspectedHost| machine.file(files::HOSTS).is_some() && machine.file(files::CA).is_some();
     let is_new = |machine: &&InspectedHost| {
@@ -171,9 +173,9 @@ fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) ->
         candidates.entry(pem).or_insert(at);
     }
     let ranked = candidates.into_iter().map(|(pem, at)| {
-        let trusted = Trusted::new(pem);
+        let trusted = TrustedCas::new(pem);
         let votes = voters.iter().filter(|machine| trusted.covers(machine)).count();
-        // Two CAs are those of a change that was cut off.
+        // Prefer a file with two CAs: it comes from an interrupted change of the CA.
         ((votes, trusted.count(), std::cmp::Reverse(at)), trusted)
     });
     ranked.max_by_key(|(rank, _)| *rank).map(|(_, trusted)| trusted).unwrap_or_default()
@@ -221,7 +223,8 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     Ok(())
 }
 
-/// The destinations of the cluster's hosts that have not been tried. Without the store's word, the hosts' own lists say where else to ask.
+/// The SSH destinations of the cluster's hosts that have not been tried yet. If the store has no majority, the hosts' own lists supply
+/// more.
 fn unvisited(survey: &Survey) -> Vec<String> {
     let is_tried = |destination: &String| {
         survey.failures.contains_key(destination)

@@ -13,10 +13,10 @@ use crate::{
         planning::{
             checks,
             finding::Finding,
-            layout::{Departure, Layout, Status, Wishes},
+            layout::{Departure, DesiredChange, Layout, Status},
             names::{self, Scope},
             obstacles,
-            plan::{self, Offers, VERSION},
+            plan::{self, OptionalFeatures, VERSION},
             recognize::is_at,
             target::Target,
         },
@@ -30,13 +30,14 @@ use crate::{
 /// What is going to be done.
 struct Plan {
     layout: Layout,
-    /// The addresses of the containers.
+    /// The containers' network.
     network: Subnet,
     /// The cluster's CA, if it has one and something is to be signed.
     authority: Option<Authority>,
 }
 
-/// Does what is missing, and takes a host out of the cluster. Only `up` itself has `network` options, and [`Offers`] for all hosts.
+/// Does the missing work, and removes the host in `departure`. Only `up` itself passes `network`, and applies the [`OptionalFeatures`] to
+/// all hosts.
 pub(crate) async fn run<R: Remote>(
     session: &Session<'_, R>,
     args: &ChangeArgs,
@@ -45,7 +46,7 @@ pub(crate) async fn run<R: Remote>(
 ) -> Result<Exit> {
     let nothing = NetworkArgs::default();
     let asked = network.unwrap_or(&nothing);
-    let wishes = Wishes {
+    let desired = DesiredChange {
         may_add: true,
         departure,
         stores: &args.store,
@@ -57,16 +58,17 @@ pub(crate) async fn run<R: Remote>(
     } else if departure.is_some() {
         Scope::NewHosts
     } else if args.consent.yes && !args.consent.restart_docker {
-        // Scripts that add a host go on working.
+        // A script that adds a host with `--yes` must not fail because other hosts would need a restart of Docker.
         Scope::WithoutStops
     } else {
         Scope::Everywhere
     };
-    let offers = Offers { limits: !session.args.ignores("rights"), scope, to_all: network.is_some() };
+    let features =
+        OptionalFeatures { limits: !session.args.ignores("rights"), scope, to_all: network.is_some() };
     let mut may_restart = true;
     loop {
-        let Some(layout) = survey::inspect(session, wishes).await? else { return Ok(Exit::Usage) };
-        let mut plan = match plan(session, layout, asked, departure, may_restart, offers).await? {
+        let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+        let mut plan = match plan(session, layout, asked, departure, may_restart, features).await? {
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
         };
@@ -83,28 +85,28 @@ pub(crate) async fn run<R: Remote>(
             may_restart = false;
             continue;
         }
-        let Some(dismissed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
+        let Some(removed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
             return Ok(session.refuse());
         };
-        return verify(session, &mut cluster, &plan, &dismissed).await;
+        return verify(session, &mut cluster, &plan, &removed).await;
     }
 }
 
-/// Decides what is to be done, and tells what was found. The inner error is how the command ends if something is in the way.
+/// Computes the plan and prints the findings. If a problem stops the command, the inner error is its exit code.
 async fn plan<R: Remote>(
     session: &Session<'_, R>,
     mut layout: Layout,
     asked: &NetworkArgs,
     departure: Option<Departure<'_>>,
     may_restart: bool,
-    offers: Offers,
+    features: OptionalFeatures,
 ) -> Result<Result<Plan, Exit>> {
-    plan::assign_work(&mut layout, offers);
+    plan::assign_work(&mut layout, features);
     let mut found = std::mem::take(&mut layout.findings);
-    found.extend(names::postponed(&layout.machines(), offers.scope));
+    found.extend(names::postponed(&layout.machines(), features.scope));
     let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
     if !session.has_problems(&mut found) {
-        found.extend(unable(&layout, asked));
+        found.extend(unsupported_options(&layout, asked));
         found.extend(obstacles::lost_data(&layout));
         found.extend(obstacles::leftovers(&layout));
         found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
@@ -132,7 +134,7 @@ async fn plan<R: Remote>(
     })
 }
 
-/// A cluster keeps its network.
+/// The containers' network: the one that the cluster has already, or else a new one.
 fn network(layout: &Layout, asked: &NetworkArgs) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
@@ -142,8 +144,8 @@ fn network(layout: &Layout, asked: &NetworkArgs) -> Result<Subnet, Finding> {
     present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
 }
 
-/// Names the hosts that cannot do what is asked for, and a network that is not as it is asked for.
-fn unable(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
+/// Reports hosts that cannot provide the requested options, and an existing network that differs from them.
+fn unsupported_options(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
     let machines = layout.machines();
     let mut found = Vec::new();
     if machines.iter().any(|(_, machine)| machine.lacks_programs()) {
@@ -159,7 +161,7 @@ fn unable(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
     found
 }
 
-/// Asks the others about a host that is to leave and does not answer: perhaps only this machine does not get in.
+/// Asks the other hosts whether they reach a departing host that does not answer here. Perhaps only this machine cannot log in.
 async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
     let Some(entry) = &layout.departing else { return Ok(None) };
     let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
@@ -177,7 +179,7 @@ async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Fin
     Ok((!by.is_empty()).then(|| obstacles::still_there(&entry.host, &by.join(", "))))
 }
 
-/// Finds the CA's key, shows the plan, and asks. Returns how the command ends if it does not go on.
+/// Finds the CA's key, shows the plan, and asks for confirmation. Returns the exit code if the command stops here.
 fn confirm<R: Remote>(
     session: &Session<'_, R>,
     plan: &mut Plan,
@@ -207,7 +209,7 @@ fn confirm<R: Remote>(
 }
 
 async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Option<&Authority>) -> Result<()> {
-    // The others cannot be given a member before the store works.
+    // New members can be added only when the store works.
     cluster.targets.retain(|target| target.machine.has_data() || target.work.start_store);
     cluster.install().await?;
     if let Some(authority) = authority {
@@ -218,7 +220,7 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
     Ok(())
 }
 
-/// Does all steps in their order. Returns the hosts that have left, or `None` if ports are still shut.
+/// Runs all steps in order. Returns the hosts that have left, or `None` if ports are still blocked.
 async fn apply<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
@@ -233,7 +235,7 @@ async fn apply<R: Remote>(
     if is_shut {
         return Ok(None);
     }
-    let mut dismissed = Vec::new();
+    let mut removed = Vec::new();
     if layout.status == Status::Missing {
         if authority.is_none() && layout.trusted().pem.is_empty() {
             *authority = Some(
@@ -257,7 +259,7 @@ async fn apply<R: Remote>(
         // From here on any admin's next command knows what this one is about to do.
         cluster.record_roster().await?;
         session.write_list(&layout.local_list())?;
-        // A member is removed only if the others are a majority without it.
+        // Start stopped members first: a member can be removed only if the others form a majority without it.
         let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
         if !layout.roster.leaving.is_empty()
             && stopped().count() > 0
@@ -266,7 +268,7 @@ async fn apply<R: Remote>(
             let healthy = cluster.start_members().await?;
             session.screen.step(&healthy);
         }
-        dismissed = cluster.dismiss().await?;
+        removed = cluster.remove_leavers().await?;
         cluster.put_former_aside(true).await?;
         cluster.install().await?;
     }
@@ -283,17 +285,17 @@ async fn apply<R: Remote>(
     }
     cluster.start_overlay().await?;
     cluster.configure_runtimes().await;
-    Ok(Some(dismissed))
+    Ok(Some(removed))
 }
 
-/// Looks at the effect, and tells what is left.
+/// Verifies the result, and prints what remains to be done.
 async fn verify<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
     plan: &Plan,
-    dismissed: &[Leaver],
+    removed: &[Leaver],
 ) -> Result<Exit> {
-    cluster.verify_removals(dismissed).await?;
+    cluster.verify_removals(removed).await?;
     cluster.revoke_old_keys().await?;
     cluster.test_paths().await?;
     let screen = session.screen;

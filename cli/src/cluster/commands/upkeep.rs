@@ -1,4 +1,4 @@
-//! `cli cluster upgrade` and `renew`: what a cluster needs once in a while.
+//! `cli cluster upgrade` and `cli cluster renew`: new programs and new certificates.
 
 use anyhow::{Result, ensure};
 use pki::identity::HostId;
@@ -12,7 +12,7 @@ use crate::{
         planning::{
             checks,
             finding::Finding,
-            layout::{Layout, Status, Wishes},
+            layout::{DesiredChange, Layout, Status},
             obstacles,
             plan::{self, VERSION},
             target::Target,
@@ -24,15 +24,15 @@ use crate::{
     hosts::Roster,
 };
 
-/// Tells what was found. Returns whether something is in the way.
-fn is_in_the_way<R>(session: &Session<'_, R>, layout: &Layout, more: Vec<Finding>) -> bool {
+/// Prints the findings. Returns whether a problem stops the command.
+fn report_findings<R>(session: &Session<'_, R>, layout: &Layout, more: Vec<Finding>) -> bool {
     let mut found = [layout.findings.clone(), more].concat();
     let has_problems = session.has_problems(&mut found);
     session.screen.findings(layout.survey.machines.len(), &found);
     has_problems
 }
 
-/// Begins the work. If the store takes changes, it learns the hosts' names and keys while they are at hand.
+/// Begins the work. If the store is writable, first records the hosts' present names and keys in it.
 async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Result<Cluster<'a, R>> {
     let cluster = Cluster::new(session.remote, session.screen, layout);
     if layout.status == Status::Working {
@@ -45,15 +45,17 @@ async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Resu
     Ok(cluster)
 }
 
-/// Gives the hosts the programs of this machine.
+/// Installs this machine's programs on the hosts.
 pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
-    let Some(mut layout) = survey::inspect(session, Wishes::default()).await? else { return Ok(Exit::Usage) };
+    let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
+        return Ok(Exit::Usage);
+    };
     for target in &mut layout.targets {
         target.work.install = session.remote.has_other_programs(&target.machine);
-        // An `up` that was cut off has yet to give it its member.
+        // An interrupted `up` has not created this host's member yet.
         target.work.new_member = target.host.is_store && !target.machine.has_data();
     }
-    // If an earlier command was cut off, a host may have them and still run the old ones.
+    // After an interrupted upgrade, a host may have the new programs and still run the old ones.
     let is_old = |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
     let mut old: Vec<&Target> = layout.targets.iter().filter(is_old).collect();
     let mut found = checks::versions(&layout.machines(), VERSION, true);
@@ -64,7 +66,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     if !old.is_empty() {
         found.extend(obstacles::members(&layout, |entry| old.iter().any(|target| target.id == entry.id)));
     }
-    if is_in_the_way(session, &layout, found) {
+    if report_findings(session, &layout, found) {
         return Ok(session.refuse());
     }
     if old.is_empty() {
@@ -93,8 +95,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     Ok(cluster.end())
 }
 
-/// Installs other programs on these hosts, in their order, and waits until each works again. All members of the store come before the first
-/// overlayd.
+/// Upgrades these hosts in order, and waits until each works again. All members of the store are restarted before the first overlayd.
 async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Target]) -> Result<()> {
     let remote = cluster.remote;
     for service in [Service::Store, Service::Overlayd] {
@@ -114,7 +115,7 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
                 let healthy = cluster.wait_for_store().await?;
                 cluster.screen.step(&format!("{name}: new programs. {healthy}"));
             }
-            // Another one must not be stopped as long as this one is missing.
+            // Do not stop another host while this one is down.
             let missing = cluster.unfinished.first().map_or("", String::as_str);
             ensure!(
                 missing.is_empty(),
@@ -135,22 +136,24 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
     Ok(())
 }
 
-/// Makes new certificates for all keys. That needs no store, which may have stopped because they have ended.
+/// Issues new certificates for all keys. This does not need the store, which may be down because they have expired.
 pub(crate) async fn renew<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
     new_ca: bool,
 ) -> Result<Exit> {
-    let Some(mut layout) = survey::inspect(session, Wishes::default()).await? else { return Ok(Exit::Usage) };
+    let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
+        return Ok(Exit::Usage);
+    };
     let trusted = layout.trusted().pem.clone();
-    // A change to another CA may have been cut off.
+    // A change of the CA may have been interrupted.
     let is_changing = layout.trusted().count() > 1;
     let changes_ca = new_ca || is_changing;
     let mut found = if changes_ca { obstacles::locked_out(&layout) } else { Vec::new() };
     if layout.status == Status::Stopped && layout.targets.is_empty() && !layout.survey.machines.is_empty() {
         found.push(obstacles::stopped(&layout));
     }
-    if is_in_the_way(session, &layout, found) {
+    if report_findings(session, &layout, found) {
         return Ok(session.refuse());
     }
     if trusted.is_empty() || layout.targets.is_empty() {
@@ -206,7 +209,7 @@ async fn change_ca<R: Remote>(
     status: Status,
 ) -> Result<()> {
     const UNFINISHED: &str = "the old CA still counts. Run the same command again when every host is there";
-    // Both count until every host has its new certificates.
+    // Hosts trust both CAs until every host has its new certificates.
     let (alone, both) = (new.own_certificate().to_owned(), new.beside(trusted));
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
@@ -218,7 +221,7 @@ async fn change_ca<R: Remote>(
     if status == Status::Working && cluster.targets.len() == cluster.roster.hosts.len() {
         let out: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
         let names = cluster.roster.unrevoked.clone();
-        // No certificate of an earlier release counts any more.
+        // The old CA is no longer trusted, so certificates that could not be revoked are now harmless.
         cluster
             .update_roster(|roster: &mut Roster| {
                 roster.unrevoked.retain(|name| !names.contains(name));

@@ -1,4 +1,4 @@
-//! Docker on this host: reads its settings, gives it the subnet, and takes that back if Docker does not work with it.
+//! Docker on this host: reads its settings, gives it the subnet, and rolls that back if Docker then fails.
 
 use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
@@ -6,23 +6,25 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay::{net::netlink::Netlink, types::Subnet, wire::env::variables};
 use serde_json::Value;
 
-use super::run::{LIMIT, output, said, stdout};
 use crate::{
     cluster::{
         planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
         protocol::{
-            checked::last_line,
             files,
             wire::{Docker, DockerOption},
         },
     },
-    common::replace::replace,
+    common::{
+        output::last_line,
+        replace::replace,
+        run::{LIMIT, output, stdout, try_stdout},
+    },
     on_host::network::{self, settings},
 };
 
 const BRIDGE: &str = "docker0";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
-/// Where Docker keeps its networks, with the address that it gives docker0 unless it is told another.
+/// Docker's database of networks. It remembers docker0's address until Docker is given another.
 const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
 const SNAP: &str = "snap.docker.dockerd";
 /// What Docker, or its containers, may take to start or to stop.
@@ -38,7 +40,7 @@ struct Unit(String);
 impl Unit {
     async fn loaded(name: &str) -> Option<Self> {
         let properties = "--property=LoadState,ActiveState,SubState,ExecStart,FragmentPath,DropInPaths,Environment,EnvironmentFiles";
-        let unit = Self(said(&["systemctl", "show", properties, name]).await?);
+        let unit = Self(try_stdout(&["systemctl", "show", properties, name]).await?);
         (unit.get("LoadState") == "loaded").then_some(unit)
     }
 
@@ -50,9 +52,9 @@ impl Unit {
         self.all(name).next().unwrap_or_default()
     }
 
-    /// The command line that it would have without our drop-ins, as it is written there.
+    /// The unit's command line without our drop-ins, with its variables unexpanded.
     fn own_command(&self) -> String {
-        // A copy of the first one is the operator's.
+        // If the first drop-in is a copy and not our link, it belongs to the operator.
         let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
         let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
         let written =
@@ -64,7 +66,7 @@ impl Unit {
         })
     }
 
-    /// The variables of its command line, but for those that the first drop-in makes.
+    /// The unit's environment, without the variables that the first drop-in adds.
     fn environment(&self) -> BTreeMap<String, String> {
         // Quoted like the words of a shell: `A=1 "B=2 3"`.
         let parts = self.get("Environment").split('"').enumerate();
@@ -96,7 +98,7 @@ fn exec_start(unit: &str) -> Option<String> {
     Some(command.trim().to_owned()).filter(|command| !command.is_empty())
 }
 
-/// The options that matter, from a command line and from the file that it names.
+/// The relevant options from a command line and from its configuration file.
 fn options(
     command: &str,
     environment: &BTreeMap<String, String>,
@@ -122,7 +124,7 @@ fn options(
             }
         }
     }
-    // With a file that is no JSON, Docker itself says what is wrong.
+    // If the file is not valid JSON, Docker itself reports that.
     let settings: BTreeMap<String, Value> =
         serde_json::from_str(read(file).trim_start_matches('\u{feff}')).unwrap_or_default();
     found.extend(settings.into_iter().map(|(name, value)| {
@@ -133,7 +135,7 @@ fn options(
     found
 }
 
-/// The unit of a dockerd that runs in the host's own network, unlike one in a container or of a user.
+/// The unit of the dockerd in the host's network namespace. A rootless dockerd, or one in a container, does not count.
 fn running_unit() -> Option<String> {
     let groups = text(network::docker::process()?.join("cgroup"));
     groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
@@ -160,16 +162,16 @@ async fn networks_without_host() -> Vec<String> {
         "--filter=driver=ipvlan",
         "--format={{.Name}}",
     ];
-    said(&list).await.unwrap_or_default().lines().map(str::to_owned).collect()
+    try_stdout(&list).await.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 /// The containers that run, and whether they have a restart policy.
 async fn containers() -> Option<Vec<(String, bool)>> {
-    let ids = said(&["docker", "ps", "--quiet"]).await.filter(|ids| !ids.trim().is_empty())?;
+    let ids = try_stdout(&["docker", "ps", "--quiet"]).await.filter(|ids| !ids.trim().is_empty())?;
     let format = "--format={{.Name}} {{.HostConfig.RestartPolicy.Name}}";
     let inspect: Vec<&str> =
         ["docker", "inspect", format].into_iter().chain(ids.split_whitespace()).collect();
-    // It fails if one has ended meanwhile, and still tells of the others.
+    // `docker inspect` fails if a container has just ended, but still prints the others.
     let policies = output(&inspect, LIMIT).await.ok()?.stdout;
     let all = policies.lines().filter_map(|line| {
         let (name, policy) = line.split_once(' ')?;
@@ -210,7 +212,7 @@ async fn succeed(command: &[&str]) -> Result<()> {
     stdout(command, STEP).await.map(drop)
 }
 
-/// Writes `network.env`, if there is a text for it.
+/// Writes `network.env`, unless `text` is `None`.
 pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
     text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
 }
@@ -222,7 +224,7 @@ pub(super) fn remove(path: &str) -> Result<()> {
     }
 }
 
-/// Makes or removes the link that is the first drop-in, and gives the second one this text, or removes it.
+/// Creates or removes the first drop-in, which is a link. Writes the second one, or removes it if `second` is empty.
 async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
     // The second one does not work without the first.
     if second.is_empty() {
@@ -248,15 +250,15 @@ async fn tell_containers(docker: &Docker, verb: &str, all: bool) -> Result<()> {
     if command.len() > 2 { succeed(&command).await } else { Ok(()) }
 }
 
-/// With `live-restore`, containers outlive dockerd, and it keeps the old network as long as they do.
+/// Stops the containers if `live-restore` is on. They would outlive dockerd, which keeps the old network while they run.
 async fn stop_survivors(docker: &Docker) {
     if docker.is_on("live-restore") {
-        // One may have ended by itself. If one runs on, docker0 shows it.
+        // The command fails if a container has already ended. One that keeps running shows later in docker0's address.
         let _ = tell_containers(docker, "stop", true).await;
     }
 }
 
-/// Starts those again that a restart of Docker would have brought back.
+/// After [`stop_survivors`], starts the containers that have a restart policy.
 async fn start_survivors(docker: &Docker) -> Result<()> {
     if !docker.is_on("live-restore") {
         return Ok(());
@@ -272,8 +274,8 @@ async fn restart() -> Result<()> {
     if succeed(&["systemctl", "restart", "docker"]).await.is_ok() {
         return Ok(());
     }
-    // If dockerd has not even been started, its last line is that of an orderly end.
-    match said(&["/bin/sh", "-c", &files::last_words("docker")]).await {
+    // If dockerd was never started, its last line is from its previous clean shutdown.
+    match try_stdout(&["/bin/sh", "-c", &files::last_log_line("docker")]).await {
         Some(line) if !line.trim().is_empty() && !line.contains("level=info") => {
             bail!("Docker does not start: {}", last_line(&line))
         }
@@ -281,7 +283,8 @@ async fn restart() -> Result<()> {
     }
 }
 
-/// Gives Docker's unit the host's subnet, divided as `new_settings` say if there are some, and with `is_to_restart` Docker itself.
+/// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `is_to_restart`, restarts Docker, and rolls
+/// back if that fails.
 pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<()> {
     let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
     let Some(docker) = inspect().await else {
@@ -331,7 +334,7 @@ pub(super) async fn release() -> Result<()> {
     if fs::symlink_metadata(DROP_IN).is_err() {
         return Ok(());
     }
-    // It may wait for a subnet.
+    // Docker may be "activating" because it waits for a subnet.
     let is_wanted = Unit::loaded("docker")
         .await
         .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
@@ -339,12 +342,13 @@ pub(super) async fn release() -> Result<()> {
     let netlink = Netlink::open()?;
     if let Some(docker) = &docker {
         stop_survivors(docker).await;
-        let custom = said(&["docker", "network", "ls", "--quiet", "--filter", "type=custom"]).await;
+        let custom = try_stdout(&["docker", "network", "ls", "--quiet", "--filter", "type=custom"]).await;
         if custom.is_some_and(|networks| networks.trim().is_empty()) {
             succeed(&["systemctl", "stop", "docker"]).await?;
             remove(NETWORKS)?;
         } else if let Some(free) = free_network(&netlink).await {
-            // The operator's networks are in the same file. So Docker is told another address once, which it keeps from then on.
+            // The database also holds the operator's networks, so it cannot be deleted. Instead Docker is started once with another
+            // address, which it remembers.
             let subnet_env = format!("FLANNEL_SUBNET={}/16\nFLANNEL_MTU=1500\n", free.first_host());
             fs::create_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""))?;
             remove(files::SUBNET_ENV)?;

@@ -1,4 +1,4 @@
-//! Reads everything about a host that `cli cluster` decides by.
+//! Collects the facts about this host that `cli cluster` plans with.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -24,27 +24,30 @@ use overlay::{
 
 use super::{
     docker, names,
-    run::said,
     system::{active, holder, is_deleted, keeps_failing, overlayd_variable, process, text},
 };
-use crate::cluster::{
-    planning::ports,
-    protocol::{
-        files::{self, SEEN, sha256},
-        wire::{Address, Facts, Firewall, Installed, Tunnel},
+use crate::{
+    cluster::{
+        planning::ports,
+        protocol::{
+            files::{self, INSPECTED, sha256},
+            wire::{Address, Facts, Firewall, Installed, Tunnel},
+        },
     },
+    common::run::try_stdout,
 };
 
-/// That of a network which `cli cluster` has configured.
+/// The VXLAN device of a network that `cli cluster` configured.
 const VXLAN_DEVICE: &str = "flannel.1";
 /// Where the unit lets overlayd keep a copy of its lease.
 const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
-/// Services that do a part of Weft's work.
-const RIVALS: [&str; 7] = ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
+/// Services that conflict with Weft, because they do part of its job.
+const CONFLICTING_SERVICES: [&str; 7] =
+    ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
 /// Where runtimes look for the plugins that make containers' networks.
 const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
-/// Looks at this host.
+/// Inspects this host.
 pub(super) async fn facts() -> Result<Facts> {
     let netlink = Netlink::open()?;
     let state = netlink.host_state(None, Some(Subnet::ANY)).await?;
@@ -80,7 +83,7 @@ pub(super) async fn facts() -> Result<Facts> {
         machine_id: text("/etc/machine-id"),
         machine: std::env::consts::ARCH.to_owned(),
         system: system_name(&text("/etc/os-release")).to_owned(),
-        systemd: said(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
+        systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_program("wireguard-go"),
         has_ipv6: has_ipv6(&netlink).await,
@@ -94,7 +97,7 @@ pub(super) async fn facts() -> Result<Facts> {
         save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
         networks: networks.collect(),
         taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port, &[])?))).collect(),
-        rivals: active(&RIVALS).await,
+        rivals: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
         has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
@@ -160,28 +163,29 @@ async fn firewall() -> Option<Firewall> {
     if !active(&["firewalld"]).await.is_empty() {
         return Some(Firewall::Firewalld);
     }
-    said(&["ufw", "status"]).await.filter(|text| text.contains("Status: active")).map(|_| Firewall::Ufw)
+    try_stdout(&["ufw", "status"]).await.filter(|text| text.contains("Status: active")).map(|_| Firewall::Ufw)
 }
 
-/// A program keeps its label when it is moved, and systemd may not start one that has the label of /tmp or of a home directory.
+/// Our programs with a wrong `SELinux` label. A moved file keeps its label, and systemd may refuse one that is labelled for /tmp or a home
+/// directory.
 async fn mislabeled() -> Vec<String> {
     if text("/sys/fs/selinux/enforce") != "1" {
         return Vec::new();
     }
     // This only names the files that it would change.
     let command = [&["restorecon", "-inv"][..], &files::PROGRAMS].concat();
-    let wrong = said(&command).await.unwrap_or_default();
+    let wrong = try_stdout(&command).await.unwrap_or_default();
     let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
     files::PROGRAMS.into_iter().filter(is_named).map(str::to_owned).collect()
 }
 
-/// How long the disk takes to save a small write, on average.
+/// The average time of a small write with fsync, in microseconds.
 fn save_us(folder: &Path) -> std::io::Result<u64> {
     const WRITES: u32 = 50;
     let mut file = tempfile::tempfile_in(folder)?;
     let begin = Instant::now();
     let mut done = 0;
-    // On the slowest disks a few tell enough.
+    // On very slow disks a few writes are enough.
     while done < WRITES && begin.elapsed() < Duration::from_secs(1) {
         file.write_all(&[0; 2048])?;
         file.sync_data()?;
@@ -192,9 +196,9 @@ fn save_us(folder: &Path) -> std::io::Result<u64> {
 
 async fn installed() -> Installed {
     let has_all = files::PROGRAMS.iter().all(|program| Path::new(program).exists());
-    let version = if has_all { said(&[files::CLI, "--version"]).await } else { None };
+    let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
-    let package = said(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
+    let package = try_stdout(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
     let (mut running, mut outdated) = (Vec::new(), Vec::new());
     for service in active(&["store", "overlayd"]).await {
         // While systemd waits to start it again, there is no process.
@@ -212,7 +216,7 @@ async fn installed() -> Installed {
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
         // Without the commit: `sums` tells the builds of one version apart.
         version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
-        files: SEEN.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
+        files: INSPECTED.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
         has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
         running,
         outdated,

@@ -1,11 +1,10 @@
-//! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends, so a step that has
-//! begun is finished, also if the connection is lost.
+//! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends. A step that has
+//! begun is finished even if the connection is lost.
 
 mod docker;
 mod inspect;
 mod names;
 mod reach;
-pub(crate) mod run;
 mod store;
 mod system;
 mod unpack;
@@ -51,11 +50,11 @@ use super::{
     },
     screen::Screen,
 };
-use crate::common::{exit::Exit, output::OutputFormat};
+use crate::common::{exit::Exit, output::OutputFormat, run};
 
-/// Kept open by the one `cli cluster` that works on a host.
+/// Locked by the one `cli cluster` that works on this host.
 const LOCK: &str = "/run/weft-cluster.lock";
-/// How long the end of an earlier command is waited for.
+/// How long to wait for an earlier command to end.
 const LOCK_LIMIT: Duration = Duration::from_secs(20);
 
 /// The part of `cli cluster` that runs on a host
@@ -116,7 +115,7 @@ async fn serve() -> Result<Exit> {
     out.flush()?;
     let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
     let mut line = String::new();
-    let mut answering = reach::Answering::default();
+    let mut answering = reach::Listeners::default();
     let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
         let answer = match serde_json::from_str(&line) {
@@ -135,8 +134,8 @@ async fn serve() -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Whoever can open a file can lock it, so only root may. Earlier releases left one that everybody can open: that is replaced when it is free,
-/// or when it has been waited for long enough.
+/// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. Earlier releases left a world-readable file,
+/// which is replaced once it is free, or after `limit`.
 async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
     let mut pauses = limit.as_secs();
     loop {
@@ -161,7 +160,7 @@ async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
 async fn answer(
     request: Request,
     input: &mut BufReader<fs::File>,
-    answering: &mut reach::Answering,
+    answering: &mut reach::Listeners,
     backup: &mut store::Backup,
 ) -> Result<serde_json::Value> {
     fn json(value: impl Serialize) -> Result<serde_json::Value> {
@@ -170,7 +169,7 @@ async fn answer(
     match request {
         Request::Inspect => json(inspect::facts().await?),
         Request::Write { path, mode, size } => {
-            // Whatever goes wrong with the file, the next request begins after it.
+            // Read the contents first, so that the next request is found even if the write fails.
             let mut contents = vec![0; usize::try_from(size)?];
             input.read_exact(&mut contents).await?;
             json(write(&path, mode, &contents).with_context(|| path.display().to_string())?)
@@ -205,7 +204,7 @@ async fn answer(
     }
 }
 
-/// Replaces a file in one step. It keeps its owner: a service may have been given its key.
+/// Replaces a file atomically. The file keeps its owner, because a key may belong to a service's user.
 fn write(path: &Path, mode: u32, contents: &[u8]) -> Result<()> {
     let folder = path.parent().context("it has no directory")?;
     std::fs::create_dir_all(folder)?;
@@ -229,13 +228,13 @@ pub(super) fn key(path: &Path) -> Result<String> {
         Ok(pem) => PrivateKey::from_pem(&name, &pem)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let key = PrivateKey::generate(spec)?;
-            // A part of a key would be in the way for ever.
+            // Written atomically: a partial key would make every later run fail.
             write(path, 0o600, key.to_pem().as_bytes())?;
             key
         }
         Err(error) => return Err(error.into()),
     };
-    // Who signs it decides what stands in the certificate.
+    // The subject is a placeholder: the signer decides the certificate's contents.
     let request =
         CertRequest { subject: Subject::common_name("weft"), hosts: Vec::new(), key: spec, ca: None };
     Ok(issue::csr(&request, &key)?)

@@ -1,4 +1,4 @@
-//! Names and the network `weft` on this host: looks at them, starts their services, and sees that they work.
+//! Names and the network `weft` on this host: inspects them, starts their services, and verifies that they work.
 
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
@@ -6,11 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay::{containers, net::netlink::Netlink, runtimes::slices::PODMAN_BRIDGE};
 use tokio::net::UdpSocket;
 
-use super::{
-    docker,
-    run::{LIMIT, said, stdout},
-    system,
-};
+use super::{docker, system};
 use crate::{
     cluster::{
         planning::{
@@ -23,7 +19,10 @@ use crate::{
             wire::{Facts, Names, Port},
         },
     },
-    common::replace::replace,
+    common::{
+        replace::replace,
+        run::{LIMIT, stdout, try_stdout},
+    },
     on_host::network::{self, settings},
 };
 
@@ -47,10 +46,10 @@ async fn is_served() -> bool {
 pub(super) async fn inspect() -> Names {
     let addresses: Vec<Ipv4Addr> = [Ipv4Addr::UNSPECIFIED].into_iter().chain(server()).collect();
     let holders = [Port::Udp(DNS_PORT), Port::Tcp(DNS_PORT)].map(|port| system::holder(port, &addresses));
-    let backend = said(&["podman", "info", "--format={{.Host.NetworkBackend}}"]).await;
+    let backend = try_stdout(&["podman", "info", "--format={{.Host.NetworkBackend}}"]).await;
     let mut podman_containers = Vec::new();
     if nix::net::if_::if_nametoindex(PODMAN_BRIDGE).is_ok() {
-        let names = said(&["podman", "ps", "--filter=network=weft", "--format={{.Names}}"]).await;
+        let names = try_stdout(&["podman", "ps", "--filter=network=weft", "--format={{.Names}}"]).await;
         podman_containers.extend(names.unwrap_or_default().split_whitespace().map(str::to_owned));
     }
     Names {
@@ -62,7 +61,7 @@ pub(super) async fn inspect() -> Names {
     }
 }
 
-/// Starts these of our services, and waits until all works that the host is set up for. Returns that in words.
+/// Starts these services, and waits until everything that the host is configured for works. Returns a description of that.
 pub(super) async fn start(services: &[String]) -> Result<String> {
     for service in services {
         stdout(&["systemctl", "enable", "--now", service.as_str()], 6 * LIMIT)
@@ -112,7 +111,7 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-/// Sets up a host of `cli cluster pack`, of which nothing was known beforehand. overlayd and Docker take it up when they start.
+/// Sets up a host of `cli cluster pack`, which could not be inspected beforehand. overlayd and Docker read the settings when they start.
 pub(super) async fn set_up(facts: Facts) -> Result<()> {
     let seen = InspectedHost { facts, ..InspectedHost::default() };
     notes(&seen).iter().for_each(crate::common::output::say);
@@ -129,11 +128,11 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
     Ok(())
 }
 
-/// Takes all of it away, but for Docker's options, which go with its next start.
+/// Removes the services, the network and its settings. Docker's options disappear at its next start.
 pub(super) async fn release() -> Result<()> {
     for service in SERVICES {
         // Earlier releases have no such units.
-        said(&["systemctl", "disable", "--now", service]).await;
+        try_stdout(&["systemctl", "disable", "--now", service]).await;
     }
     let left = system::active(&SERVICES).await;
     ensure!(left.is_empty(), "{} does not stop", left.join(" and "));

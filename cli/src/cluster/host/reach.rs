@@ -1,5 +1,5 @@
-//! Finds out which ports of other hosts can be reached: one host answers, the others send. Packets to a VXLAN port look like VXLAN,
-//! because some networks drop just these.
+//! Probes ports between hosts: one host listens, and the others send. Probes of a VXLAN port look like VXLAN, because some networks drop
+//! only such packets.
 
 use std::{
     io,
@@ -21,31 +21,31 @@ use crate::cluster::{
     protocol::wire::{Port, Reached, Target},
 };
 
-/// How long an answer is waited for.
+/// The timeout for an answer.
 const LIMIT: Duration = Duration::from_millis(700);
 /// How often a datagram is sent: one may be lost, or wait for ARP.
 const ATTEMPTS: u32 = 2;
-/// How long TCP is waited for. The kernel sends its first packet again after a second.
+/// The timeout for TCP. It allows for one retransmission, which the kernel sends after a second.
 const TCP_LIMIT_MS: u32 = 1400;
 const TCP_LIMIT: Duration = Duration::from_millis(TCP_LIMIT_MS as u64);
-/// Longer IP packets are not tried: the overlay's are as long as those of Ethernet at least.
+/// The largest probe. The overlay needs no more than Ethernet's MTU.
 const LONGEST: u16 = 1500;
-/// The least that IPv4 must carry.
+/// The smallest MTU that IPv4 allows.
 const SHORTEST: u16 = 576;
-/// The least that IPv6 must carry, and so most tunnels do. From there on lengths are tried that are [`STEP`] apart.
+/// The smallest MTU that IPv6 allows, which most tunnels carry. Probes grow from here in steps of [`STEP`].
 const SHORT: u16 = 1280;
 const STEP: usize = 10;
 /// An IP header and a UDP header.
 const HEADERS: u16 = 28;
-/// A VXLAN header with the network 0xffffff, and an Ethernet header with a type for experiments, to nobody.
+/// A VXLAN header with VNI 0xffffff, and an Ethernet header with an experimental type and an unused destination.
 const VXLAN: [u8; 22] = [8, 0, 0, 0, 255, 255, 255, 0, 2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x88, 0xb5];
 
-/// The ports at which this host answers.
+/// The listeners that answer other hosts' probes.
 #[derive(Default)]
-pub(super) struct Answering(JoinSet<()>);
+pub(super) struct Listeners(JoinSet<()>);
 
-impl Answering {
-    /// Answers at these ports, and no longer at others. Returns those that are free.
+impl Listeners {
+    /// Listens on these ports, and stops listening on all others. Returns the ports that were free.
     pub(super) async fn start(&mut self, ports: &[Port]) -> Vec<Port> {
         self.0.shutdown().await;
         let mut free = Vec::new();
@@ -78,7 +78,7 @@ impl Answering {
     }
 }
 
-/// Sends something to each of these ports.
+/// Probes each of these ports.
 pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     join_all(targets.iter().map(async |&target| {
         let lost = Reached { target, arrives: false, longest: None, hangs: false };
@@ -99,18 +99,19 @@ pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     .await
 }
 
-/// Whether a packet of the connection's full length is never acknowledged. The kernel sends shorter ones only if a router tells it to.
+/// Whether a full-sized segment is never acknowledged: an MTU black hole. The kernel sends smaller ones only if a router asks for them.
 async fn hangs(mut stream: TcpStream) -> bool {
     let sent = async {
         setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_LIMIT_MS)?;
         stream.write_all(&vec![0; getsockopt(&stream, sockopt::TcpMaxSeg)? as usize]).await?;
         stream.read(&mut [0]).await
     };
-    // A program that does not answer is another matter.
+    // Only the kernel's timeout counts. A program that is slow to answer is no black hole.
     matches!(timeout(TCP_LIMIT + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
 }
 
-/// Sends a packet as long as the interface takes it, and if that is lost, shorter ones. Returns the longest of those that arrives.
+/// Probes with the interface's MTU, and if that is lost, with shorter packets. Returns the longest of the shorter ones that arrives, or
+/// `None` if the first did.
 ///
 /// # Errors
 /// None arrives.
@@ -126,14 +127,14 @@ async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
     sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
 }
 
-/// Sends a packet of this length until it is answered. With a socket of its own, a late answer counts for no other.
+/// Sends a packet of this length until it is answered. Each length has its own socket, so a late answer cannot count for another.
 async fn datagram(to: SocketAddr, length: u16) -> io::Result<()> {
     let socket = socket_to(to).await?;
     let mut packet = VXLAN.to_vec();
     packet.resize(usize::from(length - HEADERS), 0);
     let mut answer = [0; 64];
     for _ in 0..ATTEMPTS {
-        // An error may be that of the packet before: nobody listens there, or it was too long.
+        // An error may belong to the previous packet: the port was closed, or the packet was too long.
         if path_mtu(&socket)? >= length
             && socket.send(&packet).await.is_ok()
             && let Ok(Ok(len)) = timeout(LIMIT, socket.recv(&mut answer)).await
@@ -151,7 +152,7 @@ async fn socket_to(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The kernel sends a packet whole that is not longer than this, and learns what routers say about it.
+/// The kernel's path MTU for this socket, which ICMP messages from routers update.
 fn path_mtu(socket: &UdpSocket) -> io::Result<u16> {
     Ok(u16::try_from(getsockopt(socket, sockopt::IpMtu)?).unwrap_or(u16::MAX))
 }
@@ -180,7 +181,7 @@ mod tests {
         let taken = Port::Tcp(taken.local_addr().unwrap().port());
         let (tcp, udp) = (Port::Tcp(free), Port::Udp(free));
         let target = |port| Target { address: Ipv4Addr::LOCALHOST, port };
-        let mut answering = Answering::default();
+        let mut answering = Listeners::default();
         assert_eq!(answering.start(&[taken, tcp, udp]).await, [tcp, udp]);
         let reached = reach(&[target(tcp), target(udp)]).await;
         assert!(

@@ -47,14 +47,14 @@ fn range(key: &str, serializable: bool) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
 }
 
-/// Reads the roster at exactly this member.
+/// Reads the roster from the member at `url` only.
 async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
     let one = all.with_endpoints(&[url.to_owned()])?;
     let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
     Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
 }
 
-/// The same at the member that answers first, so that one which hangs costs no time.
+/// Reads the roster from whichever member answers first, so that a hanging member costs no time.
 async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
     let urls = all.endpoints();
     let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
@@ -118,7 +118,7 @@ impl Backup {
     /// The bytes in one answer.
     const CHUNK: u64 = 1 << 20;
 
-    /// Saves the keys of a member. Returns whether that was up to date, as a majority has confirmed.
+    /// Saves a member's keys. Returns whether a majority confirmed that the member was current.
     pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
         let all = client(endpoints)?;
         let (is_current, (member, _)) = match first_answer(&all, false).await {
@@ -133,7 +133,7 @@ impl Backup {
         Ok(is_current)
     }
 
-    /// Its next bytes as base64, and nothing at the end.
+    /// The backup's next bytes as base64, or an empty string at the end.
     pub(super) fn next_chunk(&mut self) -> Result<String> {
         let mut chunk = Vec::new();
         self.0.as_mut().context("no backup was saved")?.take(Self::CHUNK).read_to_end(&mut chunk)?;
@@ -172,7 +172,7 @@ async fn members(store: &Client) -> Result<Vec<pb::Member>> {
     Ok(store.member_list(MemberListRequest { linearizable: true }).await?.members)
 }
 
-/// Writes a key that was last written at this revision, or is missing if that is 0.
+/// Writes a key if its modification revision is `revision`. 0 means that the key must not exist.
 async fn put_if(store: &Client, key: &str, value: String, revision: i64) -> Result<bool> {
     let compare = Compare {
         result: CompareResult::Equal.into(),
@@ -224,7 +224,8 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     Ok(())
 }
 
-/// The leases of a host, and then its reports. An earlier release let overlayd choose its address, which the reports tell.
+/// The keys of a host's leases, followed by those of its reports. With an earlier release, overlayd chose its own address, which only its
+/// report shows.
 fn keys_of_host<'a>(
     leases: &'a [Node],
     reports: &'a [Node],

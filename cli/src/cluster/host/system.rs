@@ -6,8 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::run::{LIMIT, output, said};
-use crate::cluster::protocol::wire::Port;
+use crate::{
+    cluster::protocol::wire::Port,
+    common::run::{LIMIT, output, try_stdout},
+};
 
 pub(super) fn text(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
@@ -24,7 +26,7 @@ pub(super) async fn active(services: &[&str]) -> Vec<String> {
     running.map(|(service, _)| (*service).to_owned()).collect()
 }
 
-/// The program that has this port at one of these addresses, or at any if there are none.
+/// The name of the program that listens on this port at one of these addresses. No addresses means any.
 pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     let (files, number, listening) = match port {
         Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
@@ -48,7 +50,7 @@ pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
 /// The inode of the socket that listens at a port, from a table such as /proc/net/tcp.
 fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
     let end = format!(":{port:04X}");
-    // `::` is 0 as well, and takes IPv4 too unless its program says otherwise.
+    // `::` also parses as 0, and accepts IPv4 unless its program turns that off.
     let is_among = |address: &str| {
         let number = u128::from_str_radix(address, 16).ok();
         addresses.is_empty()
@@ -61,14 +63,14 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
     })
 }
 
-/// A variable with which overlayd runs.
+/// A variable in the environment of the running overlayd.
 pub(super) async fn overlayd_variable(name: &str) -> Option<String> {
     value(&fs::read(process("overlayd").await?.join("environ")).ok()?, name)
 }
 
-/// Whether systemd starts a service again, because it has failed before it worked.
+/// Whether systemd is restarting a service that failed during its start.
 pub(super) async fn keeps_failing(service: &str) -> bool {
-    let said = said(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
+    let said = try_stdout(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
     let said = said.unwrap_or_default();
     let mut restarts = said.lines().filter_map(|line| line.strip_prefix("NRestarts="));
     said.contains("ActiveState=activating") && restarts.any(|count| count != "0")
@@ -76,12 +78,12 @@ pub(super) async fn keeps_failing(service: &str) -> bool {
 
 /// The directory in /proc of a service that runs.
 pub(super) async fn process(service: &str) -> Option<PathBuf> {
-    let said = said(&["systemctl", "show", "--property=MainPID", service]).await?;
+    let said = try_stdout(&["systemctl", "show", "--property=MainPID", service]).await?;
     let pid = said.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
     Some(Path::new("/proc").join(pid))
 }
 
-/// Whether a link in /proc says that its file is there no more.
+/// Whether a link in /proc points to a deleted file.
 pub(super) fn is_deleted(target: &Path) -> bool {
     target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
 }

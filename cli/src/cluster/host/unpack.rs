@@ -1,4 +1,4 @@
-//! Does what a file of `cli cluster pack` says, after a look at the host.
+//! Checks this host, and then carries out the requests in a file of `cli cluster pack`.
 
 use std::{io::SeekFrom, path::Path};
 
@@ -8,14 +8,14 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
 };
 
-use super::{answer, inspect::facts, reach::Answering, store::Backup};
+use super::{answer, inspect::facts, reach::Listeners, store::Backup};
 use crate::{
     cluster::{
         planning::{checks, inspected::InspectedHost},
-        protocol::wire::{Output, Request},
+        protocol::wire::Request,
         screen::Screen,
     },
-    common::{exit::Exit, output::OutputFormat},
+    common::{exit::Exit, output::OutputFormat, run::Output},
     hosts,
 };
 
@@ -27,16 +27,16 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     input.read_line(&mut line).await?;
     let host = hosts::parse(&line).ok().and_then(|mut hosts| hosts.pop()).context("the file is damaged")?;
 
-    let seen = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
-    let mut found = checks::hosts(&[(&host, &seen)]);
-    found.extend(checks::has_address(&host, &seen));
+    let inspected = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
+    let mut found = checks::hosts(&[(&host, &inspected)]);
+    found.extend(checks::has_address(&host, &inspected));
     let screen = Screen::new(OutputFormat::Simple);
     screen.findings(1, &found);
     if found.iter().any(|finding| finding.is_problem) {
         screen.print("Nothing was changed. Run the same command again when this is fixed.");
         return Ok(Exit::Unchanged);
     }
-    let mut answering = Answering::default();
+    let mut answering = Listeners::default();
     loop {
         line.clear();
         if input.read_line(&mut line).await? == 0 {

@@ -135,7 +135,7 @@ fn sample() -> Scene {
     let mut scene = Scene::new(0, 2);
     for (at, host) in ["web1", "web2"].into_iter().enumerate() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/cluster").join(host);
-        for path in files::SEEN {
+        for path in files::INSPECTED {
             if let Ok(contents) = fs::read_to_string(folder.join(Path::new(path).file_name().unwrap())) {
                 scene.world().write(at, path, &contents);
             }

@@ -21,20 +21,18 @@ use super::world::{Release, World};
 use crate::{
     cluster::{
         args::ClusterArgs,
-        authority::Folders,
+        authority::CaFolders,
         commands::session::Session,
         dispatch,
-        planning::{inspected::InspectedHost, ports::Sent},
-        protocol::{
-            store_wire::{StoreChange, StoreState},
-            wire::Output,
-        },
+        planning::{inspected::InspectedHost, ports::ProbeResult},
+        protocol::store_wire::{StoreChange, StoreState},
         remote::{BackupSummary, Diagnosis, Operation, Remote},
         screen::Screen,
     },
     common::{
         exit::Exit,
         output::{OutputFormat, with_causes},
+        run::Output,
     },
     hosts::{self, Host},
 };
@@ -48,8 +46,8 @@ impl Admin {
         Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
     }
 
-    pub(super) fn authorities(&self) -> Folders {
-        Folders(Some(self.0.path().join("config")))
+    pub(super) fn authorities(&self) -> CaFolders {
+        CaFolders(Some(self.0.path().join("config")))
     }
 
     /// Where this admin keeps a file.
@@ -207,7 +205,7 @@ impl Remote for Simulated {
         Ok(())
     }
 
-    async fn test_ports(&self, _: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>> {
+    async fn test_ports(&self, _: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
         Ok(Vec::new())
     }
 

@@ -5,7 +5,7 @@
 //! | is in the list | the address that it has there |
 //! | is added to hosts which share a network, and is in that too | its address in that network |
 //! | was named by one of its addresses | that one |
-//! | was named by a foreign address, and is reached by none of its own (1:1 NAT) | that of its default route, and the other as its public one |
+//! | was named by an address that it lacks, and is reached at none of its own (1:1 NAT) | that of its default route, with the named one as its public address |
 //! | shares a network with all others | its address in that network |
 //! | has one address | that one |
 
@@ -26,12 +26,12 @@ const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flanne
 type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
 
 /// The address in a destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
-pub(crate) fn typed(seen: &InspectedHost) -> Option<Ipv4Addr> {
-    let host = seen.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
+pub(crate) fn typed(inspected: &InspectedHost) -> Option<Ipv4Addr> {
+    let host = inspected.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
     host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
 }
 
-/// The addresses by which others may reach it.
+/// The addresses at which other hosts may be able to reach this one.
 pub(crate) fn outward(facts: &Facts) -> impl Iterator<Item = &Address> {
     facts.addresses.iter().filter(|Address { ip, interface, .. }| {
         not_of_a_host((*ip).into()).is_none()
@@ -44,25 +44,31 @@ pub(crate) fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
     facts.addresses.iter().find(|address| address.ip == ip)
 }
 
-/// The addresses of the hosts that were reached, in their order.
+/// Chooses an address for each host that was reached, in the same order.
 ///
 /// # Errors
-/// A host that has lost its address, or for which none is clearly the right one.
-pub(crate) fn choose(listed: &[Host], seen: &[InspectedHost]) -> Result<Vec<Chosen>, Finding> {
-    let listed_as = |seen: &InspectedHost| listed.iter().find(|host| host.name == seen.facts.name);
-    if let Some(lost) = seen.iter().find_map(|seen| checks::has_address(listed_as(seen)?, seen)) {
+/// A host no longer has its listed address, or the choice is ambiguous.
+pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<Chosen>, Finding> {
+    let listed_as = |inspected: &InspectedHost| listed.iter().find(|host| host.name == inspected.facts.name);
+    if let Some(lost) =
+        inspected.iter().find_map(|inspected| checks::has_address(listed_as(inspected)?, inspected))
+    {
         return Err(lost);
     }
-    let of_listed = seen.iter().filter_map(|seen| {
-        let host = listed_as(seen)?;
-        Some(own(&seen.facts, host.address).filter(|_| host.public.is_none()).map(|address| address.network))
+    let of_listed = inspected.iter().filter_map(|inspected| {
+        let host = listed_as(inspected)?;
+        Some(
+            own(&inspected.facts, host.address)
+                .filter(|_| host.public.is_none())
+                .map(|address| address.network),
+        )
     });
     let of_cluster = of_listed.reduce(|one, other| one.filter(|_| one == other)).flatten();
-    let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = seen
+    let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = inspected
         .iter()
-        .map(|seen| match listed_as(seen) {
-            Some(host) => (Vec::from_iter(own(&seen.facts, host.address)), host.public),
-            None => (candidates(seen, of_cluster), seen.nat),
+        .map(|inspected| match listed_as(inspected) {
+            Some(host) => (Vec::from_iter(own(&inspected.facts, host.address)), host.public),
+            None => (candidates(inspected, of_cluster), inspected.nat),
         })
         .collect();
     let direct = || narrowed.iter().filter(|(_, public)| public.is_none()).map(|(addresses, _)| addresses);
@@ -74,7 +80,7 @@ pub(crate) fn choose(listed: &[Host], seen: &[InspectedHost]) -> Result<Vec<Chos
     };
     let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
     let mut chosen: Vec<Chosen> = Vec::new();
-    for ((addresses, public), InspectedHost { facts, .. }) in narrowed.iter().zip(seen) {
+    for ((addresses, public), InspectedHost { facts, .. }) in narrowed.iter().zip(inspected) {
         let address = match addresses[..] {
             [only] => Some(only.ip),
             _ => common.and_then(|network| in_network(addresses, network)),
@@ -102,13 +108,13 @@ fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
 }
 
 /// The addresses that a new host may get. `of_cluster` is the network that the cluster's hosts share.
-fn candidates(seen: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
-    let facts = &seen.facts;
-    let preferred = if seen.nat.is_some() {
+fn candidates(inspected: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
+    let facts = &inspected.facts;
+    let preferred = if inspected.nat.is_some() {
         facts.default_address.and_then(|ip| own(facts, ip))
     } else {
-        let typed = typed(seen).and_then(|ip| own(facts, ip));
-        // The others' tunnels are bound to that network.
+        let typed = typed(inspected).and_then(|ip| own(facts, ip));
+        // Prefer the cluster's network: the other hosts' tunnels are bound to it.
         let beside_others =
             typed.into_iter().chain(outward(facts)).find(|address| Some(address.network) == of_cluster);
         beside_others.or(typed)
@@ -122,7 +128,7 @@ mod tests {
     use super::*;
 
     /// A host with an interface for each address, and the default route at the first.
-    fn seen(name: &str, ssh: &str, cidrs: &[&str]) -> InspectedHost {
+    fn inspected(name: &str, ssh: &str, cidrs: &[&str]) -> InspectedHost {
         let address = |(at, cidr): (usize, &&str)| {
             let (ip, len) = cidr.split_once('/').unwrap();
             let ip: Ipv4Addr = ip.parse().unwrap();
@@ -135,10 +141,10 @@ mod tests {
         InspectedHost { ssh: ssh.to_owned(), facts, ..InspectedHost::default() }
     }
 
-    fn chosen(list: &str, seen: &[InspectedHost]) -> String {
+    fn chosen(list: &str, inspected: &[InspectedHost]) -> String {
         let in_words =
             |(own, public): Chosen| public.map_or(own.to_string(), |public| format!("{own}={public}"));
-        match choose(&crate::hosts::parse(list).unwrap(), seen) {
+        match choose(&crate::hosts::parse(list).unwrap(), inspected) {
             Ok(all) => all.into_iter().map(in_words).collect::<Vec<_>>().join(" "),
             Err(finding) => finding.text,
         }
@@ -148,8 +154,8 @@ mod tests {
     fn the_typed_address_is_preferred() {
         let both = |a, b| {
             [
-                seen("a", a, &["192.168.31.7/24", "10.0.0.7/24"]),
-                seen("b", b, &["192.168.31.8/24", "10.0.0.8/24"]),
+                inspected("a", a, &["192.168.31.7/24", "10.0.0.7/24"]),
+                inspected("b", b, &["192.168.31.8/24", "10.0.0.8/24"]),
             ]
         };
         assert_eq!(chosen("", &both("a", "b")), "192.168.31.7 192.168.31.8");
@@ -165,21 +171,23 @@ mod tests {
 
     #[test]
     fn an_address_that_several_have_is_not_taken() {
-        let vagrant = |name, own| seen(name, "vagrant@127.0.0.1:2222", &["10.0.2.15/24", own]);
+        let vagrant = |name, own| inspected(name, "vagrant@127.0.0.1:2222", &["10.0.2.15/24", own]);
         assert_eq!(
             chosen("", &[vagrant("a", "192.168.56.11/24"), vagrant("b", "192.168.56.12/24")]),
             "192.168.56.11 192.168.56.12"
         );
-        let same = ["a", "b"].map(|name| seen(name, name, &["10.0.2.15/24"]));
+        let same = ["a", "b"].map(|name| inspected(name, name, &["10.0.2.15/24"]));
         assert!(chosen("", &same).contains("has the addresses 10.0.2.15"));
-        let routed = [seen("a", "a", &["203.0.113.5/32"]), seen("b", "b", &["198.51.100.7/24"])];
+        let routed = [inspected("a", "a", &["203.0.113.5/32"]), inspected("b", "b", &["198.51.100.7/24"])];
         assert_eq!(chosen("", &routed), "203.0.113.5 198.51.100.7");
     }
 
     #[test]
     fn behind_nat_hosts_may_have_the_same_address() {
-        let mut hosts =
-            [seen("a", "a", &["10.0.0.2/24"]), seen("b", "198.51.100.8", &["10.0.0.2/24", "10.9.0.2/24"])];
+        let mut hosts = [
+            inspected("a", "a", &["10.0.0.2/24"]),
+            inspected("b", "198.51.100.8", &["10.0.0.2/24", "10.9.0.2/24"]),
+        ];
         hosts[1].nat = typed(&hosts[1]);
         assert_eq!(
             chosen("a 10.0.0.2 public=198.51.100.7", &hosts),

@@ -1,4 +1,4 @@
-//! What could keep hosts from becoming a cluster: each finding says what is wrong, what follows, and the command that mends it. Pure.
+//! Checks whether single hosts can be part of a cluster. Each finding says what is wrong, its effect, and the command that fixes it. Pure.
 
 use std::{cmp::Ordering, time::Duration};
 
@@ -10,24 +10,25 @@ use crate::{
     hosts::Host,
 };
 
-/// The store wants this much room, in MiB.
+/// The free disk space that the store needs, in MiB.
 const ROOM_MIB: u64 = 768;
-/// Disks that take longer to save a write make every write to the store slow.
+/// A disk with a longer fsync makes every write to the store slow.
 const SLOW_DISK_US: u64 = 10_000;
-/// Certificates are valid from five minutes before they were made.
+/// Certificates are backdated by five minutes, so a larger offset makes hosts refuse them.
 const WRONG_CLOCK_MS: i64 = 240_000;
 const LATE_CLOCK_MS: i64 = 10_000;
-/// Every step takes as long.
+/// A slower `sudo` gets a warning, because every command has to wait for it.
 const SLOW_ROOT: Duration = Duration::from_secs(5);
-/// Networks for the containers, the first one that no host uses.
+/// Candidates for the containers' /16 network. The first that no host uses is chosen.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// Checks that a host has the address by which the others are to reach it.
-pub(crate) fn has_address(host: &Host, seen: &InspectedHost) -> Option<Finding> {
-    if seen.facts.addresses.iter().any(|address| address.ip == host.address) {
+pub(crate) fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+    if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
     }
-    let present: Vec<String> = seen.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
+    let present: Vec<String> =
+        inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
     let (name, address) = (&host.name, host.address);
     let text = format!(
         "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or run `cli cluster remove {name}`, and then \
@@ -40,8 +41,8 @@ pub(crate) fn has_address(host: &Host, seen: &InspectedHost) -> Option<Finding> 
 /// Checks each host by itself, and the clocks against each other.
 pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (host, seen) in hosts {
-        let InspectedHost { facts, root_after, .. } = seen;
+    for (host, inspected) in hosts {
+        let InspectedHost { facts, root_after, .. } = inspected;
         let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
         if facts.systemd.is_none() {
             problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
@@ -72,8 +73,8 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             problem("space", format!("{free} MiB are free in /var/lib, and the store needs {ROOM_MIB}"));
         }
         let mut note = |check, text: String| found.push(Finding::note(check, &host.name, text));
-        // Those that are written anew get the right label. Some policies start a program with any label, so this stops nothing.
-        if !facts.mislabeled.is_empty() && !seen.lacks_programs() {
+        // Newly installed programs get the right label. Some policies start a program with any label, so this is only a warning.
+        if !facts.mislabeled.is_empty() && !inspected.lacks_programs() {
             let programs = facts.mislabeled.join(" ");
             let text = format!(
                 "SELinux may not let the services start, because programs have wrong labels: restorecon -v {programs}"
@@ -112,18 +113,19 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
         }
         found.extend(tunnel::warning(host, facts).map(|text| Finding::note("address", &host.name, text)));
-        found.extend(runtimes(host, seen));
-        found.extend(names::notes(seen).into_iter().map(|text| Finding::note("names", &host.name, text)));
+        found.extend(runtimes(host, inspected));
+        found
+            .extend(names::notes(inspected).into_iter().map(|text| Finding::note("names", &host.name, text)));
     }
     found.extend(clocks(hosts));
     found
 }
 
-/// Compares each clock with the one in the middle. That of this machine counts as well, because it dates the certificates.
+/// Compares each clock with the median. This machine's clock counts too, because it dates the certificates.
 fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let mut all: Vec<i64> = hosts.iter().map(|(_, seen)| seen.ahead_ms).chain([0]).collect();
+    let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.ahead_ms).chain([0]).collect();
     all.sort_unstable();
-    // Of two in the middle it is the one that is nearer to this machine's. A single host differs from no other.
+    // Of two medians, take the one nearer to this machine's clock. A single host is its own median.
     let middle = match hosts {
         [(_, only)] => only.ahead_ms,
         _ => std::cmp::min_by_key(all[(all.len() - 1) / 2], all[all.len() / 2], |ahead| ahead.abs()),
@@ -134,9 +136,9 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
         format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
     };
-    let wrong = hosts.iter().filter(|(_, seen)| (seen.ahead_ms - middle).abs() >= LATE_CLOCK_MS);
-    let of_hosts = wrong.map(|(host, seen)| {
-        let ahead = seen.ahead_ms - middle;
+    let wrong = hosts.iter().filter(|(_, inspected)| (inspected.ahead_ms - middle).abs() >= LATE_CLOCK_MS);
+    let of_hosts = wrong.map(|(host, inspected)| {
+        let ahead = inspected.ahead_ms - middle;
         let text = format!("{}: timedatectl set-ntp true", in_words(ahead, "the others'"));
         Finding { is_problem: ahead.abs() >= WRONG_CLOCK_MS, ..Finding::problem("clock", &host.name, text) }
     });
@@ -153,12 +155,12 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 }
 
 /// Checks that a host's containers can get its subnet.
-fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
-    let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &seen.facts;
+fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
+    let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
     let note = |text: &str| Finding::note("docker", &host.name, text);
     let docker = match docker {
         Some(docker) => docker,
-        None if !has_other_runtime && seen.facts.names.has_netavark => return Vec::new(),
+        None if !has_other_runtime && inspected.facts.names.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![note(
                 "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For names, and for containerd or podman, run \
@@ -174,7 +176,7 @@ fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
     };
     let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(dockerd::DROP_IN).is_empty());
     let obstacle = dockerd::obstacle(docker, subnet_env, is_linked).map(|why| {
-        // Who has passed over it once is not stopped again.
+        // If the operator has ignored this problem once, it does not stop later commands.
         if subnet_env.is_empty() && !is_linked {
             Finding::problem(
                 "docker",
@@ -191,12 +193,15 @@ fn runtimes(host: &Host, seen: &InspectedHost) -> Vec<Finding> {
 /// Chooses a network for the containers that no host uses for anything else.
 ///
 /// # Errors
-/// Who uses it, if it was asked for, or if there is none.
+/// A host already uses the requested network, or no candidate is free.
 pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
     let user = |network: Subnet| {
-        hosts.iter().find_map(|(host, seen)| {
-            let taken =
-                seen.facts.networks.iter().find(|(other, _)| other.len() > 0 && other.overlaps(network))?;
+        hosts.iter().find_map(|(host, inspected)| {
+            let taken = inspected
+                .facts
+                .networks
+                .iter()
+                .find(|(other, _)| other.len() > 0 && other.overlaps(network))?;
             Some((&host.name, &taken.1))
         })
     };
@@ -222,7 +227,7 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
     })
 }
 
-/// Says that the network which a cluster has already is not the one that is asked for.
+/// Reports that the cluster's existing network differs from the requested one.
 pub(crate) fn other_network(
     config: &str,
     network: Option<Subnet>,
@@ -243,27 +248,28 @@ pub(crate) fn other_network(
     (!is_as_wanted).then(|| Finding::problem("network", "every host", text))
 }
 
-/// Names hosts that cannot encrypt containers' packets.
+/// Reports hosts that cannot encrypt containers' packets.
 pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let without = hosts.iter().filter(|(_, seen)| !seen.facts.has_wireguard);
+    let without = hosts.iter().filter(|(_, inspected)| !inspected.facts.has_wireguard);
     let text = "its kernel has no WireGuard, which --encrypt needs: apt-get install wireguard-go";
     without.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
 }
 
-/// Names hosts that no other one reaches by IPv6.
+/// Reports hosts that the others cannot reach by IPv6.
 pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let without =
-        hosts.iter().filter(|(host, seen)| !seen.facts.has_ipv6 || tunnel::lacks_ipv6(host, &seen.facts));
+    let without = hosts
+        .iter()
+        .filter(|(host, inspected)| !inspected.facts.has_ipv6 || tunnel::lacks_ipv6(host, &inspected.facts));
     let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 
-/// Checks that the hosts may get programs of this version, or the new ones among them, if this is no upgrade. A member needs the release of
-/// the others, and none goes back to an older one.
+/// Checks that programs of version `own` may be installed: on all hosts for an upgrade, and otherwise on the new ones. A new member needs
+/// the same release as the others, and no host is downgraded.
 pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
     let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
-    let found = hosts.iter().filter(|(_, seen)| !seen.lacks_programs()).filter_map(|(host, seen)| {
-        let version = seen.facts.weft.version.as_deref()?.trim_start_matches("cli ");
+    let found = hosts.iter().filter(|(_, inspected)| !inspected.lacks_programs()).filter_map(|(host, inspected)| {
+        let version = inspected.facts.weft.version.as_deref()?.trim_start_matches("cli ");
         let text = match number(version).cmp(&number(own)) {
             Ordering::Greater => {
                 format!("it has Weft {version}, and this is {own}: run the `cli` of that release")
@@ -280,10 +286,10 @@ pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade:
     found.collect()
 }
 
-/// Checks that these hosts' programs belong to nobody else.
+/// Checks that no system package owns these hosts' programs.
 pub(crate) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let found = old.iter().filter_map(|(host, seen)| {
-        let package = seen.facts.weft.package.as_ref()?;
+    let found = old.iter().filter_map(|(host, inspected)| {
+        let package = inspected.facts.weft.package.as_ref()?;
         let text = format!(
             "its programs belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
         );
@@ -300,7 +306,7 @@ mod tests {
     use super::*;
     use crate::cluster::protocol::wire::{Address, Docker, Installed, Port};
 
-    fn seen(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
+    fn inspected(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
         let address = |(interface, cidr): &(&str, &str)| {
             let (ip, len) = cidr.split_once('/').unwrap();
             let ip: Ipv4Addr = ip.parse().unwrap();
@@ -347,7 +353,7 @@ mod tests {
     #[test]
     fn what_is_in_the_way_is_named_with_its_cure() {
         let (one, two, mut a, mut b) =
-            (host("web1", 1), host("web2", 2), seen("web1", &[]), seen("web2", &[]));
+            (host("web1", 1), host("web2", 2), inspected("web1", &[]), inspected("web2", &[]));
         assert_eq!(hosts(&[(&one, &a), (&two, &b)]), []);
         a.facts.rivals = vec!["etcd".to_owned()];
         a.facts.taken = vec![(Port::Tcp(2379), "etcd".to_owned())];
@@ -381,7 +387,7 @@ mod tests {
                 )
             };
             let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(of).collect();
-            let all: Vec<_> = all.iter().map(|(host, seen)| (host, seen)).collect();
+            let all: Vec<_> = all.iter().map(|(host, inspected)| (host, inspected)).collect();
             clocks(&all).into_iter().map(|finding| (finding.host, finding.is_problem)).collect()
         };
         for minutes in [&[-60][..], &[-60, -60], &[-60, -60, -60]] {
@@ -396,7 +402,7 @@ mod tests {
 
     #[test]
     fn wrong_labels_count_for_programs_that_stay() {
-        let (one, mut a) = (host("web1", 1), seen("web1", &[]));
+        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
         a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
         assert_eq!(hosts(&[(&one, &a)]), []);
         (a.facts.weft.version, a.facts.weft.has_names) = (Some("cli 0.1.0".to_owned()), true);
@@ -410,7 +416,7 @@ mod tests {
 
     #[test]
     fn containers_get_a_network_that_nobody_uses() {
-        let (one, mut a) = (host("web1", 1), seen("web1", &[]));
+        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
         let network = |text: &str| text.parse::<Subnet>().unwrap();
         assert_eq!(super::network(&[(&one, &a)], None), Ok(network("172.17.0.0/16")));
         a.facts.networks = vec![(Subnet::ANY, String::new()), (network("172.16.0.0/12"), "a VPN".to_owned())];
@@ -446,7 +452,7 @@ mod tests {
 
     #[test]
     fn who_cannot_encrypt_is_named() {
-        let (one, two, a) = (host("web1", 1), host("web2", 2), seen("web1", &[]));
+        let (one, two, a) = (host("web1", 1), host("web2", 2), inspected("web1", &[]));
         let found = words(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
         assert_eq!(found.len(), 1);
         assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
@@ -456,7 +462,7 @@ mod tests {
     #[test]
     fn nobody_goes_back_or_mixes_releases() {
         let (one, two) = (host("web1", 1), host("web2", 2));
-        let mut a = seen("web1", &[]);
+        let mut a = inspected("web1", &[]);
         let mut found = |version: &str, is_upgrade| {
             a.facts.weft.version = Some(format!("cli {version}"));
             a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
@@ -470,7 +476,7 @@ mod tests {
     #[test]
     fn an_upgrade_leaves_packages_alone() {
         let all = [host("web1", 1), host("web2", 2), host("web3", 3)];
-        let (mut packaged, bare) = (seen("web1", &[]), seen("web2", &[]));
+        let (mut packaged, bare) = (inspected("web1", &[]), inspected("web2", &[]));
         packaged.facts.weft.package = Some("weft".to_owned());
         let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
         assert!(words(&found)[0].starts_with("package web1: its programs belong to the package weft"));

@@ -13,13 +13,13 @@ use crate::{cluster::protocol::files, hosts::Entry};
 
 /// The CAs that a cluster trusts: one, or two while it changes to another.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Trusted {
+pub(crate) struct TrustedCas {
     /// Empty if there is no cluster yet.
     pub(crate) pem: String,
     certificates: Vec<Certificate>,
 }
 
-impl Trusted {
+impl TrustedCas {
     pub(crate) fn new(pem: &str) -> Self {
         Self { pem: pem.to_owned(), certificates: certificates(pem) }
     }
@@ -34,14 +34,14 @@ impl Trusted {
         first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
     }
 
-    /// Whether a machine belongs to their cluster: by a certificate, or by its CA if it has none yet.
+    /// Whether a machine belongs to the cluster of these CAs: judged by its certificate, or by its `ca.pem` if it has none yet.
     pub(crate) fn covers(&self, machine: &InspectedHost) -> bool {
         let own = files::CERTIFICATES.iter().find_map(|name| machine.file(&files::certificate(name)[0]));
         own.or(machine.file(files::CA)).is_some_and(|pem| self.has_signed(pem))
     }
 }
 
-/// The certificates in a file. Whether they are valid now does not matter for whose they are.
+/// The certificates in a file. Only their owners matter here, so the time is arbitrary.
 pub(crate) fn certificates(pem: &str) -> Vec<Certificate> {
     inspected::certificates(pem, OffsetDateTime::UNIX_EPOCH)
 }
@@ -60,7 +60,7 @@ struct Credential {
 pub(crate) struct Credentials(Vec<Credential>);
 
 impl Credentials {
-    pub(crate) fn new(machine: &InspectedHost, trusted: &Trusted) -> Self {
+    pub(crate) fn new(machine: &InspectedHost, trusted: &TrustedCas) -> Self {
         let read = |name| {
             let pem = machine.file(&files::certificate(name)[0])?;
             let identity = CertificateIdentity::from_pem(pem.as_bytes()).ok()?;
@@ -85,7 +85,7 @@ impl Credentials {
         self.trusted().any(|one| one.name == name)
     }
 
-    /// Which host of this cluster it says it is. Ids mean nothing in other clusters.
+    /// The host id in its trusted certificates. Ids from another cluster's CA mean nothing here.
     pub(crate) fn id(&self) -> Option<HostId> {
         self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
     }
@@ -108,12 +108,12 @@ impl Credentials {
         self.id() == Some(entry.id) || !self.keys().is_disjoint(&entry.keys)
     }
 
-    /// Each of these shuts it out.
+    /// The revocations that would lock this machine out. Any one is enough.
     pub(crate) fn revocations(&self) -> impl Iterator<Item = Revocation> {
         self.keys().into_iter().map(Revocation::Key).chain(self.id().map(Revocation::Host))
     }
 
-    /// Whether its certificate of this name can stay, if it is this host.
+    /// Whether its certificate `name` can be kept for the host with this id and role.
     pub(crate) fn fits(&self, name: &str, id: HostId, is_store: bool) -> bool {
         self.trusted().any(|one| {
             one.name == name

@@ -1,5 +1,5 @@
-//! Docker's part of the plan: whether it is to get the host's subnet, and what that stops. [`host`](crate::cluster::host) carries it out in one
-//! request, so that a step which fails is taken back also if the connection is lost meanwhile. Pure.
+//! Docker's part of the plan: whether Docker needs the host's subnet, and which containers that stops. [`host`](crate::cluster::host) does
+//! the work in one request, so that a failed step is rolled back even if the connection is lost. Pure.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -15,27 +15,27 @@ use crate::{
 /// What is left to do for Docker on one host. The default is nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Work {
-    /// Its unit is to get the host's subnet.
+    /// Give Docker's unit the host's subnet.
     pub(crate) configure: bool,
-    /// It has to be restarted for that.
+    /// Restart Docker.
     pub(crate) restart: bool,
-    /// How it is to share the subnet, if that changes.
+    /// New settings for dividing the subnet, if they change.
     pub(crate) settings: Option<Settings>,
-    /// The containers that this stops, and whether they come back.
+    /// The containers that the restart stops, and whether each comes back.
     containers: Vec<(String, bool)>,
 }
 
 impl Work {
-    pub(crate) fn new(seen: &InspectedHost, settings: Option<Settings>) -> Self {
-        let weft = &seen.facts.weft;
+    pub(crate) fn new(inspected: &InspectedHost, settings: Option<Settings>) -> Self {
+        let weft = &inspected.facts.weft;
         let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
-        // One that is installed later finds its subnet.
-        let Some(docker) = &seen.facts.docker else {
+        // The drop-in is written anyway, so that a Docker which is installed later finds its subnet.
+        let Some(docker) = &inspected.facts.docker else {
             return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
         };
         let (configure, in_force) = match Setup::of(docker, subnet_env) {
             Setup::DropIns(second) => {
-                let in_force = settings.or(seen.network_settings());
+                let in_force = settings.or(inspected.network_settings());
                 let is_enough =
                     in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
                 (!is_linked || second != docker.command_drop_in && !is_enough, in_force)
@@ -43,12 +43,12 @@ impl Work {
             Setup::ByOperator => (false, None),
             Setup::Impossible(_) => return Self::default(),
         };
-        // Only a restart shows that Docker starts with other settings.
+        // Only a restart proves that Docker starts with the new settings.
         let is_outdated = configure
             || !dockerd::has_subnet(docker, subnet_env)
             || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
-        // One that waited for the subnet of an earlier time is started when that is put aside.
-        let restart = docker.is_running && is_outdated || docker.has_failed || seen.is_former;
+        // On a former host, Docker may be waiting for the old subnet. It is started once the old files are put aside.
+        let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
         let containers = if restart { docker.containers.clone() } else { Vec::new() };
         Self { configure: configure || settings.is_some(), restart, settings, containers }
     }
@@ -57,7 +57,7 @@ impl Work {
         !self.containers.is_empty()
     }
 
-    /// Its line in the plan, if it has one.
+    /// Docker's line in the printed plan, or an empty string.
     pub(crate) fn in_words(&self, host: &str) -> String {
         if self.restart {
             format!("  {host}: restart Docker{}\n", stopped(&self.containers))
@@ -112,11 +112,12 @@ mod tests {
                 ..Docker::default()
             };
             change(&mut docker);
-            let mut seen = InspectedHost::default();
-            seen.facts.docker = Some(docker);
+            let mut inspected = InspectedHost::default();
+            inspected.facts.docker = Some(docker);
             let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
-            seen.facts.weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
-            let work = Work::new(&seen, None);
+            inspected.facts.weft.files =
+                contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+            let work = Work::new(&inspected, None);
             (work.configure, work.restart)
         };
         let option = |name: &str| DockerOption { name: name.to_owned(), value: "1".to_owned(), file: None };

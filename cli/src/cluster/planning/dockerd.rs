@@ -1,7 +1,8 @@
-//! How a host's Docker can be given the subnet, judged by its own settings, which stay as they are. Pure.
+//! Decides how a host's Docker can get the subnet, without changing the operator's own Docker settings. Pure.
 //!
-//! `packaging/docker.conf` replaces the unit's command line by that of the usual packages. Where that would lose an option, or repeat one of
-//! `daemon.json`, with which dockerd does not start, a second drop-in has the unit's own command line and only the options that are missing.
+//! The drop-in `packaging/docker.conf` replaces the unit's command line with that of the usual packages. That could lose an option, or
+//! repeat one of `daemon.json`, which keeps dockerd from starting. In these cases a second drop-in has the unit's own command line, plus
+//! the missing options.
 
 use std::net::Ipv4Addr;
 
@@ -11,24 +12,24 @@ use crate::cluster::protocol::{
 };
 use crate::on_host::network::settings::{Layout, Settings};
 
-/// A link to [`files::DOCKER_CONF`].
+/// The first drop-in: a link to [`files::DOCKER_CONF`].
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
-/// The second one. Drop-ins are read in the order of their names, and the last command line counts.
+/// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
 pub(crate) const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
 
-/// The word in the second one that earlier releases have not written.
+/// The part of the second drop-in that earlier releases did not write.
 pub(crate) const DNS: &str = " $DOCKER_DNS";
 
 /// Options that give containers other addresses than those of the host's subnet.
 const ADDRESSES: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
-/// Options of which a dual-stack host needs its own.
+/// Options that Weft sets on a dual-stack host.
 const IPV6: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
 /// Options of the first drop-in that Docker may have already.
 const KEPT: [&str; 3] = ["mtu", "ip-masq", "containerd"];
-/// What the overlay leaves of Ethernet's packets.
+/// The overlay's MTU over Ethernet.
 const USUAL_MTU: u32 = 1450;
 
-/// Whether something here depends on this option.
+/// Whether this option of dockerd affects the overlay.
 pub(crate) fn is_relevant(option: &str) -> bool {
     [&ADDRESSES[..], &IPV6, &KEPT, &["live-restore", "dns", "dns-opt", "dns-opts"]].concat().contains(&option)
 }
@@ -36,7 +37,7 @@ pub(crate) fn is_relevant(option: &str) -> bool {
 /// How Docker gets the subnet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Setup {
-    /// By our drop-ins. This is the text of the second one, which is empty if the first is enough.
+    /// Through our drop-ins. Holds the text of the second one, which is empty if the first is enough.
     DropIns(String),
     /// The operator has put it into the command line.
     ByOperator,
@@ -91,7 +92,7 @@ pub(crate) fn place(option: &DockerOption) -> &str {
     option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
 }
 
-/// The option that is in the way of the subnet.
+/// The option that conflicts with the subnet.
 fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption> {
     let is_dual_stack = files::variable(subnet_env, "FLANNEL_IPV6_SUBNET").is_some();
     docker.options.iter().find(|DockerOption { name, value, file }| {
@@ -107,14 +108,14 @@ pub(crate) fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
     files::variable(subnet_env, "FLANNEL_SUBNET")?.split('/').next()?.parse().ok()
 }
 
-/// Whether docker0 has it.
+/// Whether docker0 has the subnet's gateway address.
 pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
     docker.bridge.is_some() && docker.bridge == gateway(subnet_env)
 }
 
-/// Whether it runs with the slice of the subnet and the DNS server that these settings give it.
+/// Whether Docker runs with the slice of the subnet and the DNS server that these settings give it.
 pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
-    // Settings that cannot be followed are passed over when Docker starts.
+    // Docker's start ignores settings that cannot be applied, so a restart would change nothing.
     Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
         docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
             && docker.asks_overlayd == (settings.names.docker && docker.option("dns").is_none())

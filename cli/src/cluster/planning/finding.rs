@@ -11,11 +11,11 @@ pub(crate) const NAMES: [&str; 19] = [
 /// What a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    /// The check. That of a problem is one of [`NAMES`].
+    /// The name of the check. For a problem it is one of [`NAMES`].
     pub(crate) check: &'static str,
-    /// The host, as people call it.
+    /// The host's name, or a phrase such as "all hosts".
     pub(crate) host: String,
-    /// Whether nothing is done because of it.
+    /// Whether it stops the command.
     pub(crate) is_problem: bool,
     pub(crate) text: String,
 }

@@ -13,32 +13,32 @@ use crate::{
     on_host::network::settings::{self, Settings},
 };
 
-/// A host that was looked at.
+/// A machine that was logged in to and inspected.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InspectedHost {
-    /// What `ssh` was given.
+    /// The SSH destination.
     pub(crate) ssh: String,
     pub(crate) facts: Facts,
     /// How far its clock is ahead of this machine's.
     pub(crate) ahead_ms: i64,
-    /// How long it took until something ran there as root.
+    /// How long it took to become root there.
     pub(crate) root_after: Duration,
-    /// It was in this cluster before, and has files from then.
+    /// It has files from an earlier time in a cluster.
     pub(crate) is_former: bool,
     /// The firewall in which its ports are to be opened.
     pub(crate) opens: Option<Firewall>,
-    /// The address that was typed for it, if the others reach it by none of its own.
+    /// Its public address, as the operator typed it, if the other hosts reach none of its own addresses.
     pub(crate) nat: Option<Ipv4Addr>,
 }
 
 impl InspectedHost {
-    /// Whether it gets the programs: it lacks some, or they are from another time, and no package's.
+    /// Whether the programs must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
     pub(crate) fn lacks_programs(&self) -> bool {
         let Installed { version, files, package, .. } = &self.facts.weft;
         version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
     }
 
-    /// In how many days the first of its certificates ends.
+    /// The days until the first of its certificates expires.
     pub(crate) fn certificates_end_in(&self) -> Option<i64> {
         let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
         let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
@@ -59,13 +59,13 @@ impl InspectedHost {
         self.facts.weft.running.iter().any(|running| running == service)
     }
 
-    /// Whether it has a member's data, or keeps that where it is not seen.
+    /// Whether it has a member's data. A custom `ETCD_DATA_DIR` is not inspected, and counts as data.
     pub(crate) fn has_data(&self) -> bool {
         let folder = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
         self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
     }
 
-    /// Takes it for a host without a cluster, whatever it has from another time.
+    /// Treats the machine as new, although it has files of an earlier cluster.
     pub(crate) fn forget_cluster(&mut self) {
         self.is_former = true;
         self.facts.taken.clear();

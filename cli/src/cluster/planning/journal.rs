@@ -1,5 +1,5 @@
-//! What a restore must not undo: who belongs to the cluster, and what is revoked. It is written to a host before the first member is
-//! stopped, and stays there until the restored store has all of it. Pure.
+//! The journal of a restore: the roster and the revocations, which the backup must not undo. It is written to a host before the first
+//! member is stopped, and deleted when the restored store has all of it. Pure.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -20,15 +20,15 @@ use crate::{
 pub(crate) struct Journal {
     pub(crate) roster: Roster,
     pub(crate) revocations: BTreeSet<Revocation>,
-    /// When the store had written that roster, or 0 if it follows from the hosts' files.
+    /// The roster's revision in the store, or 0 if the roster was derived from the hosts' files.
     roster_revision: i64,
     /// The highest revision that the store is known to have had.
     pub(crate) revision: i64,
-    /// Whether a majority of the members has told all this.
+    /// Whether a majority of the members has confirmed this journal's contents.
     pub(crate) is_complete: bool,
 }
 
-/// The hosts with a member that were not reached. They leave the cluster: together they could go on with the old keys.
+/// The unreachable hosts that have a member. They are removed from the cluster, because together they could go on serving the old keys.
 pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
     layout
         .roster
@@ -50,7 +50,7 @@ pub(crate) fn split(layout: &Layout) -> Option<String> {
     })
 }
 
-/// Says if a backup with this roster may be another cluster's. Names and ids can be the same there, and the hosts' keys cannot.
+/// Reports a backup that may be another cluster's. Two clusters can have the same names and ids, but not the same keys.
 pub(crate) fn foreign(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
     let keys = |roster: &Roster| -> BTreeSet<KeyHash> {
         let all = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
@@ -85,13 +85,13 @@ fn forget_members(roster: &mut Roster) {
 }
 
 impl Journal {
-    /// That of a restore which was cut off.
+    /// Finds the journal of an interrupted restore.
     pub(crate) fn find(survey: &Survey) -> Option<Self> {
         Self::with_machine(survey).map(|(journal, _)| journal)
     }
 
-    /// Its roster, unless the store knows better. The old store may have been changed since, and the restored one has the backup's roster
-    /// only as long as it listens on 127.0.0.1.
+    /// The journal's roster, unless the store has a newer one. The old store may have changed since the journal was written. The restored
+    /// store has the backup's roster only while it listens on 127.0.0.1.
     pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
         let (journal, machine) = Self::with_machine(survey)?;
         let is_private = machine.endpoints().contains(&files::client_url(Ipv4Addr::LOCALHOST));
@@ -146,10 +146,11 @@ impl Journal {
             && self.roster.leaving.iter().all(|leaver| leaver.entry.id != entry.id)
     }
 
-    /// The roster for the restored store, which has `saved` from `revision`. A host that only the backup knows has been removed since.
+    /// Merges the backup's roster (`saved`, written at `revision`) with the journal's. A host that only the backup lists has been removed
+    /// since.
     pub(crate) fn merge(&self, mut saved: Roster, revision: i64) -> Roster {
         if !self.is_complete && (1..revision).contains(&self.roster_revision) {
-            // The member that was asked has been cut off from the others since before the backup.
+            // The backup is newer: the member that supplied the journal's roster had lost contact with the others before it was made.
             let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
             let gone = saved.hosts.extract_if(.., is_gone);
             saved.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));

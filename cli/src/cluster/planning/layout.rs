@@ -1,4 +1,4 @@
-//! What the cluster is to become: the next roster, from the present one, the machines that were reached, and what the operator wants. Pure.
+//! Computes the cluster's next roster from the present one, the machines that were reached, and the operator's request. Pure.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use pki::identity::HostId;
 
 use super::{
     address,
-    credentials::{Credentials, Trusted},
+    credentials::{Credentials, TrustedCas},
     finding::Finding,
     inspected::InspectedHost,
-    recognize::{Machine, Match, Past, Survey, is_at, member_on},
+    recognize::{Machine, Match, Relation, Survey, is_at, member_on},
     target::Target,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     hosts::{self, Entry, Host, Leaver, Roster},
 };
 
-/// What is said of a host on which a command cannot work.
+/// The message for a host that the command cannot work on.
 pub(crate) const NOT_IN_CLUSTER: &str =
     "it is not in the cluster, or not finished: run `cli cluster up` first";
 
@@ -25,35 +25,35 @@ pub(crate) const NOT_IN_CLUSTER: &str =
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Departure<'a> {
     pub(crate) name: &'a str,
-    /// Whether it is said to be dead.
+    /// True for `replace`, where the operator declares the host dead.
     pub(crate) is_replaced: bool,
 }
 
-/// What is to become different about the hosts.
+/// How the operator wants the hosts to change.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Wishes<'a> {
+pub(crate) struct DesiredChange<'a> {
     /// Whether hosts may join, and get members.
     pub(crate) may_add: bool,
     pub(crate) departure: Option<Departure<'a>>,
-    /// Those that are to have a member of the store, if the operator has chosen them.
+    /// The hosts that `--store` names. Empty if the choice is left to the command.
     pub(crate) stores: &'a [String],
     /// Whether ports may be opened in their firewalls.
     pub(crate) may_open: bool,
-    /// Whether the store is about to be stopped. Then the hosts are taken as they are while it is.
+    /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
     pub(crate) stops_store: bool,
 }
 
-/// How far the store is.
+/// The state of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     /// Every host that is to have a member was reached, and none has data.
     Missing,
-    /// There is data, or there may be, and no majority. Who belongs to the cluster is not certain, so no host joins or leaves.
+    /// Some host has data, or may have, but no majority answers. The roster is uncertain, so no host joins or leaves.
     Stopped,
     Working,
 }
 
-/// The cluster as it is to be.
+/// The desired state of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) survey: Survey,
@@ -61,16 +61,16 @@ pub(crate) struct Layout {
     /// Empty if no member has answered.
     pub(crate) store: StoreState,
     pub(crate) roster: Roster,
-    /// Its hosts that were reached, in its order.
+    /// The roster's hosts that were reached, in the roster's order.
     pub(crate) targets: Vec<Target>,
     /// The hosts that leave and were reached.
     pub(crate) departures: Vec<Target>,
-    /// While the store is stopped: machines with a member's data that are not known to stay. A majority may need them.
+    /// While the store is stopped: machines that have a member's data but are not in the roster. A majority may need them.
     pub(crate) other_members: Vec<Target>,
-    /// The host that leaves by this command.
+    /// The host that this command removes.
     pub(crate) departing: Option<Entry>,
     pub(crate) findings: Vec<Finding>,
-    /// The longest packet that gets from every host to every other, if their interfaces take longer ones.
+    /// The smallest path MTU between two hosts, if it is below the MTU of their interfaces.
     pub(crate) path_mtu: Option<u16>,
 }
 
@@ -78,12 +78,12 @@ impl Layout {
     /// `seed` makes the ids of new hosts.
     ///
     /// # Errors
-    /// A name on the command line that means no host, or several.
-    pub(crate) fn new(survey: Survey, wishes: Wishes<'_>, seed: &[u8]) -> Result<Self, String> {
+    /// A name on the command line matches no host, or several.
+    pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self, String> {
         let roster = survey.present_roster();
         let mut matches = survey.recognize(&roster);
         let mut layout = Self {
-            status: if wishes.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
+            status: if desired.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
             store: survey.store.clone().unwrap_or_default(),
             survey,
             roster,
@@ -95,31 +95,31 @@ impl Layout {
             path_mtu: None,
         };
         layout.note_keys(&matches);
-        if let Some(departure) = wishes.departure {
+        if let Some(departure) = desired.departure {
             layout.depart(departure, &mut matches)?;
         }
         layout.note_failures(&matches);
         let present: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
-        let may_add = wishes.may_add && layout.status != Status::Stopped;
+        let may_add = desired.may_add && layout.status != Status::Stopped;
         let mut newcomers = Vec::new();
         for one in matches {
             layout.note_other_member(&one);
             match one.host {
                 Some(id) => layout.keep(id, one, may_add, seed),
                 None if one.machine.is_named && may_add => newcomers.push(one),
-                None => layout.leave_out(one, wishes.may_add),
+                None => layout.leave_out(one, desired.may_add),
             }
         }
         layout.add(newcomers, seed);
         if may_add {
-            layout.choose_stores(wishes.stores, &present)?;
+            layout.choose_stores(desired.stores, &present)?;
         }
         layout.identify_only_founder(seed);
         layout.finish();
         Ok(layout)
     }
 
-    pub(crate) fn trusted(&self) -> &Trusted {
+    pub(crate) fn trusted(&self) -> &TrustedCas {
         &self.survey.trusted
     }
 
@@ -131,7 +131,7 @@ impl Layout {
         self.targets.iter().find(|target| target.id == id)
     }
 
-    /// Whether this host was reached, or another machine that has its address.
+    /// Whether this host, or another machine at its address, was reached.
     pub(crate) fn is_reached(&self, host: &Host) -> bool {
         self.targets.iter().any(|target| target.host.reached_at() == host.reached_at())
             || self.survey.machines.iter().any(|machine| is_at(&machine.inspected, host))
@@ -142,12 +142,12 @@ impl Layout {
         self.survey.roster.as_ref() == Some(&self.roster)
     }
 
-    /// Whether the store has worked at some time.
+    /// Whether the store has ever worked.
     pub(crate) fn has_worked(&self) -> bool {
         self.survey.roster.is_some() || !self.survey.lists().is_empty()
     }
 
-    /// The hosts for `weft.hosts`, with the ways by which this machine reaches them.
+    /// The hosts for `weft.hosts`, each with the SSH destination that works from this machine.
     pub(crate) fn local_list(&self) -> Vec<Host> {
         let local = |entry: &Entry| {
             let reached = self.target(entry.id).map(|target| &target.machine.ssh);
@@ -159,7 +159,7 @@ impl Layout {
     }
 
     fn note_keys(&mut self, matches: &[Match]) {
-        for Match { machine, host, .. } in matches.iter().filter(|one| one.past == Past::Known) {
+        for Match { machine, host, .. } in matches.iter().filter(|one| one.relation == Relation::Known) {
             if let Some(entry) = host.and_then(|id| self.roster.entry_mut(id)) {
                 entry.keys.extend(machine.credentials.keys());
                 entry.has_unknown_keys = false;
@@ -167,7 +167,7 @@ impl Layout {
         }
     }
 
-    /// Moves a host to those that are leaving.
+    /// Moves a host from the roster's `hosts` to its `leaving`.
     fn depart(
         &mut self,
         Departure { name, is_replaced }: Departure<'_>,
@@ -185,11 +185,11 @@ impl Layout {
         let mut entry = match self.roster.hosts.iter().filter(is_called).collect::<Vec<_>>()[..] {
             [entry] => entry.clone(),
             [] => {
-                // An earlier run may have been cut off when the host had left. Then the rest is still to be done.
+                // An interrupted run may have removed the host already. The rest of its work is still to be done.
                 let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
                 let named = || matches.iter().filter(|one| one.machine.is_named);
                 let is_in_place = is_replaced && named().all(|one| one.host.is_some());
-                // Then the failed logins are what the operator has to know.
+                // Without a store or any host, the failed logins are the error to show.
                 let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
                 return if is_leaving || is_in_place || is_unknown {
                     Ok(())
@@ -211,9 +211,10 @@ impl Layout {
             name.clone_into(&mut entry.host.name);
         }
         if let Some(at) = at {
-            let Match { machine, past, .. } = &matches[at];
-            let is_unfinished = *past == Past::Blank && machine.inspected.file(files::HOSTS).is_some();
-            if *past == Past::Known || is_unfinished {
+            let Match { machine, relation, .. } = &matches[at];
+            let is_unfinished =
+                *relation == Relation::Blank && machine.inspected.file(files::HOSTS).is_some();
+            if *relation == Relation::Known || is_unfinished {
                 self.departures.push(target(&entry, matches.remove(at).machine));
             } else {
                 matches[at].host = None;
@@ -225,13 +226,13 @@ impl Layout {
         Ok(())
     }
 
-    /// Has the member and the certificates of this host removed.
+    /// Marks this host's member for removal, and its certificates for revocation.
     fn retire(&mut self, entry: Entry) {
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at())).map(|member| member.id);
         self.roster.leaving.push(Leaver { entry, member });
     }
 
-    /// Names the hosts that were not reached, and the lines of `weft.hosts` that are out of date.
+    /// Reports the hosts that were not reached, and outdated lines of `weft.hosts`.
     fn note_failures(&mut self, matches: &[Match]) {
         let Survey { listed, named, failures, machines, .. } = &self.survey;
         let mut left: BTreeMap<&String, &String> = failures.iter().collect();
@@ -243,7 +244,7 @@ impl Layout {
                 continue;
             }
             let why = why.first().map_or("another host answers in its place", |why| why.as_str());
-            // What is known of a cluster that is away altogether is only that.
+            // An unreachable host is skipped, unless the operator named it or no host was reached at all.
             self.findings.push(if machines.is_empty() || ways.iter().any(|way| named.contains(way)) {
                 Finding::problem("login", &host.name, why)
             } else {
@@ -266,9 +267,10 @@ impl Layout {
         }
     }
 
-    fn note_other_member(&mut self, Match { machine, past, .. }: &Match) {
+    fn note_other_member(&mut self, Match { machine, relation, .. }: &Match) {
         let InspectedHost { ssh, facts, .. } = &machine.inspected;
-        let may_be_member = matches!(past, Past::Removed | Past::Unlisted) && machine.is_of_cluster;
+        let may_be_member =
+            matches!(relation, Relation::Removed | Relation::Unlisted) && machine.is_of_cluster;
         if self.status == Status::Stopped
             && may_be_member
             && let Some(address) = machine.member_address()
@@ -279,12 +281,13 @@ impl Layout {
         }
     }
 
-    /// A machine that is in the place of a host of the roster.
-    fn keep(&mut self, id: HostId, Match { mut machine, past, .. }: Match, may_add: bool, seed: &[u8]) {
+    /// Plans for a machine that matches a host of the roster.
+    fn keep(&mut self, id: HostId, Match { mut machine, relation, .. }: Match, may_add: bool, seed: &[u8]) {
         let Some(at) = self.roster.hosts.iter().position(|entry| entry.id == id) else { return };
         let entry = self.roster.hosts[at].clone();
         // A member that has lost its certificates is still the member.
-        let is_same = past == Past::Known || past == Past::Blank && machine.inspected.has_data();
+        let is_same =
+            relation == Relation::Known || relation == Relation::Blank && machine.inspected.has_data();
         if !is_same && !may_add {
             let name = &entry.host.name;
             self.findings.push(if self.status == Status::Stopped {
@@ -310,7 +313,7 @@ impl Layout {
             self.retire(entry);
         }
         if !is_same {
-            self.forget(&mut machine, past);
+            self.forget(&mut machine, relation);
         }
         let name = &machine.inspected.facts.name;
         let is_free = hosts::is_name(name) && self.roster.hosts.iter().all(|other| other.host.name != *name);
@@ -323,13 +326,13 @@ impl Layout {
         self.targets.push(Target { renamed_from, is_reinstalled, ..target(entry, machine) });
     }
 
-    /// Plans for a machine as for one without a cluster, whatever it has from another time.
-    fn forget(&mut self, machine: &mut Machine, past: Past) {
-        if past == Past::Foreign {
+    /// Treats a machine as new, although it has files of an earlier cluster.
+    fn forget(&mut self, machine: &mut Machine, relation: Relation) {
+        if relation == Relation::Foreign {
             let text = "it is in another cluster: take it out there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
             self.findings.push(Finding::problem("taken", &machine.inspected.facts.name, text));
         }
-        if past != Past::Blank {
+        if relation != Relation::Blank {
             machine.inspected.forget_cluster();
             machine.credentials = Credentials::default();
         }
@@ -343,12 +346,12 @@ impl Layout {
         urls.is_none_or(|urls| urls.split(',').any(|url| ours.iter().any(|our| our == url)))
     }
 
-    /// A machine that is in no host's place, and does not join.
-    fn leave_out(&mut self, Match { machine, past, .. }: Match, is_up: bool) {
+    /// Plans for a machine that matches no host and does not join.
+    fn leave_out(&mut self, Match { machine, relation, .. }: Match, is_up: bool) {
         let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.are_of(&leaver.entry));
-        // The hosts in another cluster's backup leave this cluster, and must go on working in theirs.
+        // After a restore of another cluster's backup, its hosts are listed as leaving. They must go on working in their own cluster.
         let is_ours = machine.is_of_cluster && self.is_client(&machine);
-        if let Some(leaver) = leaver.filter(|_| past == Past::Removed && is_ours) {
+        if let Some(leaver) = leaver.filter(|_| relation == Relation::Removed && is_ours) {
             self.departures.push(target(&leaver.entry, machine));
         } else if machine.is_named && !is_up {
             self.findings.push(Finding::problem("login", &machine.inspected.facts.name, NOT_IN_CLUSTER));
@@ -372,13 +375,13 @@ impl Layout {
                     other.host.reached_at(),
                     inspected.ssh
                 );
-                // If both were reached, the check for clones says it.
+                // If both were reached, the check for clones reports it.
                 let is_told = self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
                 return self
                     .findings
                     .extend((!is_told).then(|| Finding::problem("clones", &inspected.ssh, text)));
             }
-            // Operators choose an address by such a line.
+            // A line in `weft.hosts` lets the operator choose the address.
             let line =
                 self.survey.listed.iter().find(|line| line.ssh == inspected.ssh && is_at(inspected, line));
             listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
@@ -396,13 +399,13 @@ impl Layout {
         }
     }
 
-    fn admit(&mut self, host: Host, Match { mut machine, mut past, .. }: Match, seed: &[u8]) {
+    fn admit(&mut self, host: Host, Match { mut machine, mut relation, .. }: Match, seed: &[u8]) {
         let (id, keys) = (machine.credentials.id(), machine.credentials.keys());
         let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
         let mut entry =
             if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
-        if past == Past::Unlisted {
-            // From `pack`, or added after the backup that the store was restored from.
+        if relation == Relation::Unlisted {
+            // Such a host was set up by `pack`, or added after the backup that the store was restored from.
             let is_node = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
             if self.status == Status::Missing || member.is_some() || is_node {
                 (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
@@ -410,16 +413,16 @@ impl Layout {
                 self.targets.push(target(&entry, machine));
                 return self.roster.hosts.push(entry);
             }
-            // Clusters may share a CA. Without an id, an earlier release may have removed it.
-            past = if id.is_some() { Past::Foreign } else { Past::Removed };
+            // With an id it is in another cluster that shares the CA. Without one, an earlier release may have removed it.
+            relation = if id.is_some() { Relation::Foreign } else { Relation::Removed };
         }
         let is_leaving = self.roster.leaving.iter().any(|leaver| machine.credentials.are_of(&leaver.entry));
         let is_revoked = machine.credentials.revocations().any(|one| self.store.has_revoked(&one));
-        if past == Past::Removed && !is_leaving && (!is_revoked || member.is_some()) {
+        if relation == Relation::Removed && !is_leaving && (!is_revoked || member.is_some()) {
             let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
             self.retire(Entry { id: id.unwrap_or(earlier.id), keys, ..earlier });
         }
-        self.forget(&mut machine, past);
+        self.forget(&mut machine, relation);
         self.targets.push(target(&entry, machine));
         self.roster.hosts.push(entry);
     }
@@ -429,7 +432,7 @@ impl Layout {
         let target =
             |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
         if chosen.is_empty() {
-            // A new host takes over what the one had that leaves.
+            // A new host inherits the departing host's member.
             let is_heir = |target: &Target| self.departing.is_some() && !present.contains(&target.id);
             hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_heir));
             hosts::choose_stores(&mut hosts, |host| target(host).is_some());
@@ -444,8 +447,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Several founders need ids that anybody can tell without reaching them. A single one is always reached, so it gets an id that no
-    /// earlier cluster has had, and no backup has revoked.
+    /// Gives a single founder a random id, which no backup can have revoked. Several founders keep the ids that derive from their
+    /// addresses, because an admin must be able to compute those without reaching every founder.
     fn identify_only_founder(&mut self, seed: &[u8]) {
         let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
         if self.status == Status::Missing
@@ -479,15 +482,15 @@ fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
     }
     let ours = matches
         .iter()
-        .filter(|one| one.machine.is_of_cluster || one.host.is_some() && one.past == Past::Blank);
+        .filter(|one| one.machine.is_of_cluster || one.host.is_some() && one.relation == Relation::Blank);
     let has_data = ours
         .map(|one| &one.machine.inspected)
         .any(|inspected| inspected.has_data() || inspected.runs("store"));
-    // A member that was not seen may have the only copy.
+    // An unreachable member may have the only copy of the data.
     let mut members = roster.list().into_iter().chain(survey.lists().into_iter().flatten());
     let is_unseen =
         |host: Host| host.is_store && !survey.machines.iter().any(|machine| is_at(&machine.inspected, &host));
-    // So may any host know of a cluster of which the others have nothing left.
+    // An unreachable host may also belong to a cluster of which the others have no files left.
     let is_unknown = survey.trusted.pem.is_empty()
         && survey.listed.iter().any(|host| survey.failures.contains_key(&host.ssh));
     if has_data || is_unknown || members.any(is_unseen) { Status::Stopped } else { Status::Missing }

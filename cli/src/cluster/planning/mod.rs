@@ -1,10 +1,11 @@
-//! From what was seen to what is to be done. Nothing here does I/O.
+//! Computes a plan from what the survey found. Nothing here does I/O. A *machine* is what a login reaches, and a *host* is an entry of the
+//! roster. A *founder* is a member that the store starts with. A *node* is a host without a member.
 //!
 //! | question | modules |
 //! |---|---|
 //! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
 //! | what the cluster is to become | [`layout`], [`address`], [`journal`] |
-//! | what is in the way | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
+//! | what prevents it | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
 //! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`] |
 
 pub(super) mod address;

@@ -1,4 +1,4 @@
-//! Names and the network `weft` in the plan: what a host can have of them, and what is left to do for that. Pure.
+//! Plans container names and the network `weft`: what each host supports, and the work that remains. Pure.
 
 use overlay::runtimes::slices::Runtimes;
 
@@ -27,15 +27,15 @@ pub(crate) const SERVICES: [&str; 2] = [READER, network::UNIT];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     Nowhere,
-    /// Like the next, but hosts of the cluster that were never given names stay as they are.
+    /// Like `WithoutStops`, but existing hosts that never had names are left unchanged.
     NewHosts,
-    /// No container is stopped only for this. Such a host still publishes its containers.
+    /// Hosts where no container has to stop for it. The others still publish their containers.
     WithoutStops,
     Everywhere,
 }
 
 impl Scope {
-    /// For a host that is offered nothing new: only what was begun there is finished.
+    /// The scope for a host that gets no new features: only a setup that was already begun is finished.
     pub(crate) fn as_chosen(self, seen: &InspectedHost) -> Self {
         if self != Self::Nowhere && chosen(seen) == Some(true) { Self::WithoutStops } else { Self::Nowhere }
     }
@@ -48,7 +48,7 @@ pub(crate) struct Work {
     pub(crate) serve: bool,
     /// The services that are to be started.
     pub(crate) start: Vec<&'static str>,
-    /// Other settings than the host has. They are written with Docker's, and taken back with them.
+    /// New settings, if they change. They are written, and rolled back, together with Docker's.
     pub(crate) settings: Option<Settings>,
 }
 
@@ -109,13 +109,17 @@ fn is_supported(seen: &InspectedHost) -> bool {
     seen.facts.weft.has_names || seen.lacks_programs()
 }
 
-/// What is set for overlayd, by us or by the operator.
+/// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
 fn chosen(seen: &InspectedHost) -> Option<bool> {
     flags::parse_bool(files::variable(seen.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
 }
 
 fn serves(seen: &InspectedHost) -> bool {
     chosen(seen).unwrap_or(seen.facts.names.port_holder.is_none())
+}
+
+fn present(seen: &InspectedHost) -> Option<Settings> {
+    seen.network_settings()
 }
 
 fn wanted(seen: &InspectedHost) -> Option<Settings> {
@@ -126,7 +130,7 @@ fn wanted(seen: &InspectedHost) -> Option<Settings> {
     Some(Settings { network, names })
 }
 
-/// Whether only the wanted settings would make a restart of Docker stop containers.
+/// Whether the new settings alone would cause a restart of Docker that stops containers.
 fn stops_containers(seen: &InspectedHost) -> bool {
     let stops = |settings| super::docker::Work::new(seen, settings).stops_containers();
     stops(wanted(seen)) && !stops(None)
@@ -155,7 +159,7 @@ fn runtimes(seen: &InspectedHost) -> Result<Runtimes, Option<String>> {
     }
 }
 
-/// Why Docker's containers are not sent to overlayd for names.
+/// Why Docker's containers cannot use overlayd as their DNS server.
 fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
     const LACK: &str = "so its containers do not find those of other hosts by name";
     if let Some(option) = docker.option("dns") {
@@ -174,7 +178,7 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
     ))
 }
 
-/// What keeps a host from names or from the network.
+/// Why a host cannot have names or the network.
 pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
     if !has_runtime(seen) || is_declined(seen) {
         return Vec::new();
@@ -208,14 +212,14 @@ fn is_postponed(seen: &InspectedHost, scope: Scope) -> bool {
         && Work::new(seen, Scope::Everywhere).settings != Work::new(seen, scope).settings
 }
 
-/// Names the hosts whose Docker is left as it is in this scope.
+/// Reports the hosts whose Docker is left unchanged in this scope.
 pub(crate) fn postponed(hosts: &[(&Host, &InspectedHost)], scope: Scope) -> Vec<Finding> {
     let text = "Docker gets names and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
     let left = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
     left.map(|(host, _)| Finding::note("names", &host.name, text)).collect()
 }
 
-/// Names the hosts of a cluster that lack what they could have.
+/// Reports the hosts that support names or the network, but lack them.
 pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let lack = |(host, machine): &(&Host, &InspectedHost)| {
         let work = Some(Work::new(machine, Scope::Everywhere))

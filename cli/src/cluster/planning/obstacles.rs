@@ -1,4 +1,4 @@
-//! What is wrong with the cluster as a whole, or in the way of changing it. [`super::checks`] has what is wrong with single hosts. Pure.
+//! Checks the cluster as a whole, and whether a change of it is possible. [`super::checks`] checks single hosts. Pure.
 
 use super::{
     finding::Finding,
@@ -13,7 +13,7 @@ use crate::{
     hosts::{self, Entry, Host, Leaver},
 };
 
-/// Checks that the hosts can be told apart, by people and in lists.
+/// Checks that every host has a unique name, address and machine id.
 pub(crate) fn identities(layout: &Layout) -> Vec<Finding> {
     let is_wanted = |inspected: &&InspectedHost| {
         layout.survey.named.contains(&inspected.ssh)
@@ -92,7 +92,7 @@ pub(crate) fn stopped(layout: &Layout) -> Finding {
     Finding::problem("store", "all hosts", text)
 }
 
-/// Says that the cluster has had a store, whose data is nowhere.
+/// Reports that the cluster once had a store, but no host has its data now.
 pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
     let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With --ignore store, the cluster gets an \
                 empty store, which does not know what was revoked: run `cli cluster renew --new-ca` then";
@@ -126,7 +126,7 @@ pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
     is_other.then(|| Finding::note("login", "all hosts", text))
 }
 
-/// Why the host cannot leave, as far as that is known without asking the others about it.
+/// Why the departing host cannot be removed, as far as that is known without probing it from the other hosts.
 pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     let Entry { id, host, .. } = layout.departing.as_ref()?;
     let is_reached = layout.departures.iter().any(|target| target.id == *id);
@@ -162,7 +162,7 @@ pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     None
 }
 
-/// Says that a host which is to leave is not lost: one of the others still reaches it.
+/// Reports that a departing host is not lost, because another host still reaches it.
 pub(crate) fn still_there(host: &Host, by: &str) -> Finding {
     let text = format!(
         "{by} reaches it, so it is not lost. Try: ssh {}. If nobody can log in any more, turn it off first",
@@ -171,7 +171,7 @@ pub(crate) fn still_there(host: &Host, by: &str) -> Finding {
     Finding::problem("leaving", &host.name, text)
 }
 
-/// Checks that every member of the store works, but those that are about to be restarted: the store stops if one more is away.
+/// Checks that every member works, except those about to be restarted. With one more member down, the store could lose its majority.
 pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) -> Vec<Finding> {
     let is_away = |entry: &&Entry| {
         let is_new = layout.survey.present_roster().entry(entry.id).is_none_or(|known| !known.host.is_store);
@@ -184,14 +184,14 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
     away.map(|entry| Finding::problem("store", &entry.host.name, text)).collect()
 }
 
-/// Names the hosts that are not reached, and that another CA would lock out.
+/// Reports the unreachable hosts, which a new CA would lock out.
 pub(crate) fn locked_out(layout: &Layout) -> Vec<Finding> {
     let text = "it is not reached, and would be locked out by another CA. If it is gone for good, run `cli cluster remove` first";
     let away = layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none());
     away.map(|entry| Finding::problem("login", &entry.host.name, text)).collect()
 }
 
-/// Warns of what no plan mends: members that are on no host, and certificates that nobody knows.
+/// Warns of what `up` cannot fix: members without a host, and unknown certificates of removed hosts.
 pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
     let is_known = |member: &&Member| {
         let is_its = |entry: &Entry| member_of(layout, &entry.host).is_some_and(|its| its.id == member.id);
@@ -207,11 +207,11 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
     members.chain(unrevoked).collect()
 }
 
-/// What is said about a removed host whose keys are not all known.
+/// The message about a removed host whose keys are not all known.
 pub(crate) const UNREVOKED: &str = "it is out of the cluster, but not all of its certificates could be revoked, so the store may still accept one. If somebody \
                                     can get at its disk, run: cli cluster renew --new-ca";
 
-/// What `up` would change about who is in the cluster, and with which rights.
+/// Reports the changes of hosts and of their rights that `up` would make.
 pub(crate) fn pending(layout: &Layout, is_unlimited: impl Fn(&Target) -> bool) -> Vec<Finding> {
     let mut found = Vec::new();
     for target @ Target { host: Host { name, .. }, .. } in &layout.targets {

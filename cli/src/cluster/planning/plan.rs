@@ -1,4 +1,4 @@
-//! What is left to do on each host, from what the hosts have already, and the words for it. Pure.
+//! Computes the work that remains on each host, and describes it for the operator. Pure.
 
 use std::fmt::Write as _;
 
@@ -20,23 +20,23 @@ use crate::{
 /// The release of this program, and of those beside it.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What hosts get although the cluster works without it.
+/// Features that hosts get by default, although the cluster works without them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Offers {
+pub(crate) struct OptionalFeatures {
     /// Whether hosts without a member get a node's limited rights.
     pub(crate) limits: bool,
     /// Which hosts get names.
     pub(crate) scope: Scope,
-    /// Otherwise only hosts that join get these: an admin may have declined them for the others.
+    /// Whether existing hosts get them too. If not, only joining hosts do, because an admin may have declined them for the others.
     pub(crate) to_all: bool,
 }
 
 /// Compares each host with what it should be.
-pub(crate) fn assign_work(layout: &mut Layout, offers: Offers) {
+pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
     layout.targets.append(&mut layout.other_members);
     let of = |target| match layout.status {
-        Status::Stopped => to_restart(layout, target),
-        Status::Missing | Status::Working => to_complete(layout, target, offers),
+        Status::Stopped => restart_work(layout, target),
+        Status::Missing | Status::Working => completion_work(layout, target, features),
     };
     let all: Vec<Work> = layout.targets.iter().map(of).collect();
     for (target, work) in layout.targets.iter_mut().zip(all) {
@@ -50,8 +50,8 @@ fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) 
     files::certificates_of(host).iter().copied().filter(lacks).collect()
 }
 
-/// Without a majority, only members are started that are there already. New ones could make a second, empty store.
-fn to_restart(layout: &Layout, target: &Target) -> Work {
+/// The work while the store has no majority: only existing members are started. New ones could form a second, empty store.
+fn restart_work(layout: &Layout, target: &Target) -> Work {
     let Target { id, machine, .. } = target;
     let founders_of = |inspected: &InspectedHost| {
         let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
@@ -65,7 +65,7 @@ fn to_restart(layout: &Layout, target: &Target) -> Work {
         return Work::default();
     }
     if layout.roster.entry(*id).is_none() {
-        // If it has been removed, it stops again by itself.
+        // If this member has been removed, it stops again by itself.
         return Work { start_store: !machine.runs("store"), ..Work::default() };
     }
     Work {
@@ -76,7 +76,7 @@ fn to_restart(layout: &Layout, target: &Target) -> Work {
     }
 }
 
-/// Whether a host has no member, and a certificate with more rights than it needs.
+/// Whether a host without a member has a certificate with more rights than it needs.
 pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
     let setting =
         |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
@@ -86,11 +86,15 @@ pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials,
     !host.is_store && !credentials.is_limited() && is_usual
 }
 
-fn to_complete(layout: &Layout, target: &Target, Offers { limits, scope, to_all }: Offers) -> Work {
+fn completion_work(
+    layout: &Layout,
+    target: &Target,
+    OptionalFeatures { limits, scope, to_all }: OptionalFeatures,
+) -> Work {
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
-    // A host that is not finished lists no others.
+    // A host whose setup is unfinished has an empty list, and counts as joining.
     let is_offered = to_all || hosts::readable(machine.facts.weft.file(files::HOSTS)).is_empty();
     let scope = if is_offered { scope } else { scope.as_chosen(machine) };
     let limit =
@@ -106,7 +110,7 @@ fn to_complete(layout: &Layout, target: &Target, Offers { limits, scope, to_all 
     let is_leaving = |id| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(id));
     let member = member_on(machine, Some(host), &layout.store).filter(|member| !is_leaving(member.id));
     let runs = machine.runs("store");
-    // Data of a member that has never said its name may be that of an earlier one.
+    // A member without a name has never started, so data on its host may be an earlier member's.
     let is_member = match member {
         Some(member) => member.is_serving || machine.has_data() && (runs || !member.name.is_empty()),
         None => false,
@@ -139,11 +143,11 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
         |path, name| machine.file(path).and_then(|text| files::variable(text, name)) == Some(&endpoints);
     !has(files::OVERLAYD_ENV, files::ENDPOINTS)
         || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
-        // The settings may have been written without the restart that belongs to them.
+        // The settings may have been written by a command that was interrupted before the restart.
         || machine.facts.weft.endpoints.as_ref().is_some_and(|used| *used != endpoints)
 }
 
-/// Whether containers of containerd or podman get no subnet yet, on a host without Docker. Operators may have chosen another file, or none.
+/// Whether a host without Docker still lacks the CNI list for containerd or podman. The operator may have chosen another file, or none.
 fn lacks_cni(machine: &InspectedHost) -> bool {
     let [name, path] = files::CNI_CONF;
     let chosen = machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
@@ -152,12 +156,12 @@ fn lacks_cni(machine: &InspectedHost) -> bool {
         && chosen.is_none_or(|chosen| chosen == path && machine.file(path).is_none())
 }
 
-/// The newest list of the certificates that an earlier release has revoked. Such a list only grows.
+/// The newest CRL that an earlier release wrote. A CRL only grows, so the longest is the newest.
 pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) -> Option<&'a str> {
     machines.filter_map(|machine| machine.file(files::CRL)).max_by_key(|list| list.len())
 }
 
-/// Whether the cluster is as it should be, as far as it was reached.
+/// Whether there is nothing to do on the hosts that were reached.
 pub(crate) fn is_empty(layout: &Layout) -> bool {
     let is_complete =
         layout.is_recorded() && layout.roster.leaving.is_empty() && layout.store.network.is_some();
@@ -165,8 +169,8 @@ pub(crate) fn is_empty(layout: &Layout) -> bool {
         && (is_complete || layout.status == Status::Stopped)
 }
 
-/// The order in which hosts get new programs: first those whose member does not work, which cannot get worse, then the other members with
-/// the leader last, and then the hosts without a store.
+/// Sorts hosts for an upgrade: first those whose member is down anyway, then the other members with the leader last, then the hosts without
+/// a member.
 pub(crate) fn upgrade_order(layout: &Layout, targets: &mut [&Target]) {
     targets.sort_by_key(|Target { host, .. }| {
         let member = layout.store.member_at(&files::peer_url(host.reached_at()));
@@ -174,7 +178,7 @@ pub(crate) fn upgrade_order(layout: &Layout, targets: &mut [&Target]) {
     });
 }
 
-/// The work on a host in the operator's words, without what is told by itself.
+/// Describes the work on one host, except the parts that get lines of their own.
 fn summary(
     layout: &Layout,
     Target { host, machine, credentials, work, .. }: &Target,
@@ -236,7 +240,7 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
     if layout.roster.hosts.is_empty() {
         text += "  the cluster ends with its last host, and nobody can read its keys then\n";
     } else if layout.status == Status::Missing {
-        // Somebody who wanted to add a host sees that the list is missing.
+        // This warns an operator who meant to add a host, but has no `weft.hosts`.
         text += "  make a new cluster\n";
     } else if layout.status == Status::Working && layout.survey.roster.is_none() {
         text += "  keep the list of hosts in the store from now on\n";
@@ -280,7 +284,8 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
 fn leaving(layout: &Layout, entry: &Entry) -> String {
     let name = &entry.host.name;
     let reached = layout.departures.iter().find(|target| target.id == entry.id);
-    let has_heir = layout.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+    let is_address_reused =
+        layout.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
     let revokes = if layout.roster.hosts.is_empty() {
         ""
     } else if !layout.roster.can_revoke(entry) {
@@ -294,7 +299,7 @@ fn leaving(layout: &Layout, entry: &Entry) -> String {
         Some(_) => format!(
             "  {name}: the cluster forgets it{revokes}. Its services stop, and its files get other names\n"
         ),
-        None if has_heir => {
+        None if is_address_reused => {
             format!("  {name}: the cluster forgets what was installed there before{revokes}\n")
         }
         None => format!(

@@ -1,4 +1,4 @@
-//! The ports that hosts need of each other: what it means if packets do not arrive there, and how a firewall opens them. Pure.
+//! The ports that hosts must reach on each other: explains failed probes, and makes the commands that open a firewall. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +13,10 @@ use crate::{
     hosts::Host,
 };
 
-/// What nearly every network carries.
+/// An MTU that nearly every network carries.
 const SAFE_MTU: u16 = 1280;
 
-/// Those of a member of the store, and the overlay's.
+/// The store's client and peer ports, and the overlay's port.
 pub(crate) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
 pub(crate) const OVERLAY: Port = Port::Udp(8472);
 
@@ -25,32 +25,32 @@ pub(crate) fn of(host: &Host) -> &'static [Port] {
     if host.is_store { &ALL } else { &[OVERLAY] }
 }
 
-/// What a host has found out about a port of another.
+/// The result of one host's probe of another host's port.
 #[derive(Debug)]
-pub(crate) struct Sent {
+pub(crate) struct ProbeResult {
     pub(crate) from: String,
     pub(crate) reached: Reached,
 }
 
-impl Sent {
+impl ProbeResult {
     pub(crate) fn is_lost_at(&self, host: &Host) -> bool {
         !self.reached.arrives && self.reached.target.address == host.reached_at()
     }
 }
 
-/// Names the ports that are shut between hosts, and says if longer packets get lost.
-pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
+/// Reports blocked ports between hosts, and a small path MTU.
+pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
     let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
-    for Sent { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
+    for ProbeResult { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
         shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
     }
-    // Ports of a host that are shut for the same others are named together.
+    // Ports of one host that are blocked for the same senders share a finding.
     let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
     for ((address, port), from) in shut {
         together.entry((address, from)).or_default().push(port);
     }
     let found = together.into_iter().filter_map(|((address, from), ports)| {
-        let (host, seen) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
+        let (host, inspected) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
         let name = &host.name;
         if from == [name.as_str()] {
             let text = format!(
@@ -61,7 +61,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<
             return Some(Finding::problem("ports", name, text));
         }
         let them = if ports.len() == 1 { "it" } else { "them" };
-        let open = match seen.facts.firewall.filter(|_| seen.opens.is_none()) {
+        let open = match inspected.facts.firewall.filter(|_| inspected.opens.is_none()) {
             Some(firewall) => {
                 let command = opening(firewall, &ports, &[]);
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
@@ -82,24 +82,24 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<
     found.chain(hanging(hosts, sent)).chain(short).collect()
 }
 
-/// Names the hosts at which long packets vanish. A shorter MTU of the overlay does not help the store's own connections.
-fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
+/// Reports hosts behind an MTU black hole. Lowering the overlay's MTU does not help the store's own TCP connections.
+fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
     let mut pairs: Vec<[&str; 2]> = Vec::new();
-    for Sent { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
+    for ProbeResult { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
         let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
         pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
     }
     let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
     let mut found = Vec::new();
-    // Both ends of a connection keep to the MTU of either, so it is enough to change the hosts that are in the most pairs.
-    while let Some((Host { name, address, .. }, seen)) = hosts
+    // TCP uses the smaller MTU of its two ends, so it is enough to fix the hosts that occur in the most pairs.
+    while let Some((Host { name, address, .. }, inspected)) = hosts
         .iter()
         .max_by_key(|(host, _)| pairs.iter().filter(|pair| pair.contains(&host.name.as_str())).count())
         .filter(|_| !pairs.is_empty())
     {
         let its = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
         let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
-        let device = seen.facts.addresses.iter().find(|known| known.ip == *address);
+        let device = inspected.facts.addresses.iter().find(|known| known.ip == *address);
         let text = format!(
             "long packets between it and {} get lost without a word, so connections to the store would hang. On {name}, and in its \
              network settings: ip link set {} mtu {mtu}",
@@ -111,18 +111,17 @@ fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[Sent]) -> Vec<Finding> {
     found
 }
 
-/// The longest packet that gets from every host to every other, if that is not as long as their interfaces take. A new network is given
-/// this MTU.
-pub(crate) fn path_mtu(sent: &[Sent]) -> Option<u16> {
+/// The smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
+pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
     sent.iter().filter_map(|sent| sent.reached.longest).min()
 }
 
-/// The commands that open these ports for good. firewalld would refuse what the containers of these `networks` send, too.
+/// The commands that open these ports permanently. For firewalld they also trust the containers' `networks`, whose packets it would reject.
 pub(crate) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
     let commands: Vec<String> = match firewall {
         Firewall::Ufw => ports.iter().map(|port| format!("ufw allow {port}")).collect(),
         Firewall::Firewalld => {
-            // A reload would lose what others have changed only until the next boot. The ports come last: if they are open, all is done.
+            // No reload, which would drop other people's runtime changes. The ports come last, so open ports mean that everything is done.
             let trusted = networks.iter().map(|network| format!("--zone=trusted --add-source={network}"));
             let open = ports.iter().map(|port| format!("--add-port={port}")).collect::<Vec<_>>().join(" ");
             let twice = |change| format!("firewall-cmd --permanent {change} && firewall-cmd {change}");
@@ -132,7 +131,7 @@ pub(crate) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -
     commands.join(" && ")
 }
 
-/// The same in the operator's words.
+/// Describes [`opening`] for the plan.
 pub(crate) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
     let ports = list(ports);
     match firewall {
@@ -158,8 +157,8 @@ mod tests {
     fn shut_ports_are_named_once_with_all_who_need_them() {
         let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
         let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
-        let mut seen = InspectedHost::default();
-        seen.facts.firewall = Some(Firewall::Ufw);
+        let mut inspected = InspectedHost::default();
+        inspected.facts.firewall = Some(Firewall::Ufw);
         let sent = [
             ("web2", Port::Udp(8472), false, None),
             ("web3", Port::Udp(8472), false, None),
@@ -168,11 +167,11 @@ mod tests {
             ("web3", Port::Tcp(2380), false, None),
             ("web4", Port::Udp(8472), true, Some(1400)),
         ]
-        .map(|(from, port, arrives, longest)| Sent {
+        .map(|(from, port, arrives, longest)| ProbeResult {
             from: from.to_owned(),
             reached: Reached { target: Target { address, port }, arrives, longest, hangs: false },
         });
-        let found = findings(&[(&host, &seen)], &sent);
+        let found = findings(&[(&host, &inspected)], &sent);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
         assert_eq!(found[0].host, "web1");
         assert_eq!(
@@ -182,8 +181,8 @@ mod tests {
         );
         assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
         // That was done already.
-        seen.opens = seen.facts.firewall;
-        assert!(findings(&[(&host, &seen)], &sent)[0].text.ends_with("whatever is between the hosts"));
+        inspected.opens = inspected.facts.firewall;
+        assert!(findings(&[(&host, &inspected)], &sent)[0].text.ends_with("whatever is between the hosts"));
     }
 
     #[test]
@@ -200,13 +199,13 @@ mod tests {
         });
         let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
             let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };
-            Sent {
+            ProbeResult {
                 from: hosts[from].name.clone(),
                 reached: Reached { target, arrives: true, longest: None, hangs: true },
             }
         });
-        let seen = InspectedHost::default();
-        let found = findings(&hosts.each_ref().map(|host| (host, &seen)), &sent);
+        let inspected = InspectedHost::default();
+        let found = findings(&hosts.each_ref().map(|host| (host, &inspected)), &sent);
         assert_eq!(
             found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),
             [("web2", true)]

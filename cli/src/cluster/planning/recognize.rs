@@ -1,11 +1,11 @@
-//! Which hosts the cluster has, and which machine is which of them. A machine is known by its certificates, and never by its name. Pure.
+//! Determines the cluster's hosts, and matches machines to them. Certificates identify a machine; its name never does. Pure.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use pki::identity::{HostId, KeyHash};
 
 use super::{
-    credentials::{Credentials, Trusted},
+    credentials::{Credentials, TrustedCas},
     inspected::InspectedHost,
 };
 use crate::{
@@ -16,17 +16,17 @@ use crate::{
     hosts::{self, Entry, Host, Roster},
 };
 
-/// All that is known before anything is changed.
+/// Everything that a command has learned before it changes anything.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Survey {
     /// The hosts in `weft.hosts`.
     pub(crate) listed: Vec<Host>,
-    /// The destinations of the hosts on the command line.
+    /// The SSH destinations on the command line.
     pub(crate) named: Vec<String>,
     pub(crate) machines: Vec<Machine>,
-    /// Why nobody was reached at these destinations.
+    /// For each destination whose login failed, the reason.
     pub(crate) failures: BTreeMap<String, String>,
-    pub(crate) trusted: Trusted,
+    pub(crate) trusted: TrustedCas,
     pub(crate) store: Option<StoreState>,
     /// Why no member has answered, if one was asked.
     pub(crate) store_failure: Option<String>,
@@ -43,9 +43,9 @@ pub(crate) struct Machine {
     pub(crate) is_of_cluster: bool,
 }
 
-/// What a machine has been so far.
+/// How a machine relates to this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Past {
+pub(crate) enum Relation {
     /// It has the certificates of a host in the roster.
     Known,
     /// It has no certificates of `cli cluster`.
@@ -54,22 +54,22 @@ pub(crate) enum Past {
     Unlisted,
     /// It has been removed, or is being removed.
     Removed,
-    /// It has the certificates of a host that is somewhere else.
+    /// It has the certificates of a host that runs on another machine.
     Copy,
     /// It is in another cluster.
     Foreign,
 }
 
-/// A machine with the host whose place it has.
+/// A machine, and the roster's host that it matches, if any.
 #[derive(Debug, Clone)]
 pub(crate) struct Match {
     pub(crate) machine: Machine,
-    pub(crate) past: Past,
+    pub(crate) relation: Relation,
     pub(crate) host: Option<HostId>,
 }
 
-/// Whether `ssh` gets to this host by this destination, perhaps as another user.
-pub(crate) fn is_way_to(destination: &str, host: &Host) -> bool {
+/// Whether this SSH destination leads to this host, perhaps as another user.
+pub(crate) fn leads_to(destination: &str, host: &Host) -> bool {
     fn without_user(destination: &str) -> &str {
         destination.rsplit('@').next().unwrap_or_default()
     }
@@ -77,10 +77,10 @@ pub(crate) fn is_way_to(destination: &str, host: &Host) -> bool {
     host.is_called(destination) || name == without_user(&host.ssh) || name == host.reached_at().to_string()
 }
 
-/// Whether a machine has the address of this host. Behind NAT that may be the address of others, too.
+/// Whether a machine has this host's address. Behind NAT several hosts may share it, so the destination must match too.
 pub(crate) fn is_at(machine: &InspectedHost, host: &Host) -> bool {
     machine.facts.addresses.iter().any(|address| address.ip == host.address)
-        && (host.public.is_none() || is_way_to(&machine.ssh, host))
+        && (host.public.is_none() || leads_to(&machine.ssh, host))
 }
 
 /// The member that a machine runs, or would run if it were started.
@@ -104,12 +104,12 @@ pub(crate) fn member_on<'a>(
 }
 
 impl Machine {
-    /// Its copy of the list of hosts.
+    /// This machine's copy of the list of hosts.
     fn list(&self) -> Vec<Host> {
         hosts::readable(self.inspected.file(files::HOSTS).unwrap_or_default())
     }
 
-    /// The members with which its own was first started.
+    /// The founders in this machine's `ETCD_INITIAL_CLUSTER`. Empty if its member joined later.
     pub(crate) fn founders(&self) -> Vec<Host> {
         let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.credentials.has("server"));
         let settings =
@@ -130,13 +130,13 @@ impl Machine {
         members.split(',').filter_map(host).collect()
     }
 
-    /// Where the others reach its member, if it has the data of one.
+    /// The peer address of this machine's member, if the machine has a member's data.
     pub(crate) fn member_address(&self) -> Option<Ipv4Addr> {
         let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.inspected.has_data())?;
         files::address_of_peer(files::variable(settings, "ETCD_INITIAL_ADVERTISE_PEER_URLS")?)
     }
 
-    /// Where it knows the store to be.
+    /// The store's client URLs, according to this machine's files.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let own = self
             .inspected
@@ -158,12 +158,12 @@ impl Survey {
         self.store.as_ref().is_some_and(|store| store.has_majority)
     }
 
-    /// Whether it is named beside the hosts of `weft.hosts`.
+    /// Whether the command line names this machine, and `weft.hosts` does not.
     pub(crate) fn is_new(&self, machine: &Machine) -> bool {
         machine.is_named && !self.listed.iter().any(|host| host.ssh == machine.inspected.ssh)
     }
 
-    /// The lists that the cluster's hosts have. A host gets one only when the store works.
+    /// The copies of the list on the cluster's hosts. A host gets its copy only once the store works.
     pub(crate) fn lists(&self) -> Vec<Vec<Host>> {
         let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
         ours.map(Machine::list).filter(|list| !list.is_empty()).collect()
@@ -178,12 +178,12 @@ impl Survey {
         keys
     }
 
-    /// The store's roster, or else the one that follows from the files.
+    /// The store's roster, or else one that is derived from the hosts' files.
     pub(crate) fn present_roster(&self) -> Roster {
         self.roster.clone().unwrap_or_else(|| self.roster_from_files())
     }
 
-    /// The hosts of a cluster that an earlier release has made, or whose store has not worked yet, or does not answer.
+    /// Derives the roster from files. Needed if an earlier release made the cluster, or if the store has never worked or does not answer.
     fn roster_from_files(&self) -> Roster {
         let lists = self.lists();
         let is_member = |host: &Host| {
@@ -197,7 +197,7 @@ impl Survey {
                 self.machines.iter().filter(|one| one.inspected.has_data() || self.listed.is_empty());
             self.listed.iter().cloned().chain(founders.flat_map(Machine::founders)).collect()
         } else {
-            // One that was away for a while may still list hosts that are gone.
+            // A host that was down for a while may still list hosts that are gone, so the majority decides.
             let is_in_most = |host: &Host| {
                 let has =
                     |list: &&Vec<Host>| list.iter().any(|other| other.reached_at() == host.reached_at());
@@ -227,7 +227,7 @@ impl Survey {
                 ours().find(|one| is_at(&one.inspected, &entry.host)).and_then(|one| one.credentials.id());
             entry.id = id.unwrap_or(entry.id);
         }
-        // A copy of a machine has its id.
+        // A cloned machine has the id of its original, and needs one of its own.
         for at in 0..entries.len() {
             if entries[..at].iter().any(|other| other.id == entries[at].id) {
                 entries[at].id = Entry::founding(entries[at].host.clone()).id;
@@ -236,69 +236,71 @@ impl Survey {
         Roster { hosts: entries, ..Roster::default() }
     }
 
-    /// Finds out which machine is which host of this roster, or has taken its address.
+    /// Matches each machine to a host of this roster: by its certificates, or else by its address.
     pub(crate) fn recognize(&self, roster: &Roster) -> Vec<Match> {
         let mut all: Vec<Match> =
-            self.machines.iter().map(|machine| self.first_look(machine, roster)).collect();
+            self.machines.iter().map(|machine| self.classify(machine, roster)).collect();
         let is_free = |all: &[Match], entry: &Entry| all.iter().all(|other| other.host != Some(entry.id));
-        // It has a host's certificates, and another address.
+        // Machines that have a host's certificates, but another address.
         for at in 0..all.len() {
-            if all[at].past == Past::Known && all[at].host.is_none() {
+            if all[at].relation == Relation::Known && all[at].host.is_none() {
                 let credentials = &all[at].machine.credentials;
                 let host =
                     roster.hosts.iter().find(|entry| credentials.are_of(entry) && is_free(&all, entry));
                 all[at].host = host.map(|entry| entry.id);
-                all[at].past = if host.is_some() { Past::Known } else { Past::Copy };
+                all[at].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
             }
         }
-        // It is in the place of a host, without that one's certificates.
+        // Machines that have a host's address, but not its certificates.
         for at in 0..all.len() {
-            let Match { machine: Machine { inspected, .. }, past, host: None } = &all[at] else { continue };
+            let Match { machine: Machine { inspected, .. }, relation, host: None } = &all[at] else {
+                continue;
+            };
             let is_its_place = |host: &Host| {
-                is_at(inspected, host) || *past == Past::Blank && is_way_to(&inspected.ssh, host)
+                is_at(inspected, host) || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
             };
             let host = roster.hosts.iter().find(|entry| is_its_place(&entry.host) && is_free(&all, entry));
-            if host.is_some() && *past == Past::Unlisted {
-                all[at].past = Past::Known;
+            if host.is_some() && *relation == Relation::Unlisted {
+                all[at].relation = Relation::Known;
             }
             all[at].host = host.map(|entry| entry.id);
         }
-        // Two at one address: behind NAT, or one that is logged in to twice.
+        // Two machines match one host: they are behind one NAT, or are one machine under two destinations.
         for at in 0..all.len() {
             if all[at].host.is_some() && all[..at].iter().any(|other| other.host == all[at].host) {
-                (all[at].host, all[at].past) = (None, Past::Copy);
+                (all[at].host, all[at].relation) = (None, Relation::Copy);
             }
         }
         all
     }
 
-    /// What a machine's own certificates and addresses say.
-    fn first_look(&self, machine: &Machine, roster: &Roster) -> Match {
+    /// Classifies a machine by its own certificates and addresses, without regard to the other machines.
+    fn classify(&self, machine: &Machine, roster: &Roster) -> Match {
         let Machine { inspected, credentials, .. } = machine;
         let store = self.store.as_ref();
         let its_own = |entry: &&Entry| credentials.are_of(entry);
         let at_home = roster.hosts.iter().filter(its_own).find(|entry| is_at(inspected, &entry.host));
-        let past = if credentials.is_empty()
+        let relation = if credentials.is_empty()
             || inspected.file(files::HOSTS).is_none() && !credentials.is_trusted()
         {
-            Past::Blank
+            Relation::Blank
         } else if store.is_some_and(|store| credentials.revocations().any(|one| store.has_revoked(&one))) {
-            Past::Removed
+            Relation::Removed
         } else if at_home.is_some() {
-            Past::Known
+            Relation::Known
         } else if roster.leaving.iter().any(|leaver| credentials.are_of(&leaver.entry)) {
-            Past::Removed
+            Relation::Removed
         } else if roster.hosts.iter().any(|entry| its_own(&entry)) {
-            Past::Known
+            Relation::Known
         } else if credentials.is_trusted() {
-            Past::Unlisted
+            Relation::Unlisted
         } else {
-            Past::Foreign
+            Relation::Foreign
         };
         Match {
             machine: machine.clone(),
-            past,
-            host: at_home.filter(|_| past == Past::Known).map(|entry| entry.id),
+            relation,
+            host: at_home.filter(|_| relation == Relation::Known).map(|entry| entry.id),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A host that is worked on, and what is left to do there. Pure.
+//! A host that a command works on, and the work that remains there. Pure.
 
 use pki::identity::HostId;
 
@@ -8,17 +8,17 @@ use crate::{
     hosts::{Entry, Host},
 };
 
-/// A host of the cluster, with the machine that was reached in its place.
+/// A host of the cluster, with the machine that matches it.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) id: HostId,
     pub(crate) host: Host,
-    /// The steps keep it up to date with what they write.
+    /// The steps update it when they write a file.
     pub(crate) machine: InspectedHost,
     pub(crate) credentials: Credentials,
-    /// What the roster has called it so far.
+    /// The host's name in the roster before this command.
     pub(crate) renamed_from: Option<String>,
-    /// It has a host's address, and no longer that host's keys.
+    /// The machine has this host's address, but no longer its keys.
     pub(crate) is_reinstalled: bool,
     pub(crate) work: Work,
 }
@@ -42,25 +42,25 @@ impl Target {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "a list of things, each of which is done or not")]
 pub(crate) struct Work {
-    /// The firewall in which its ports are opened.
+    /// Open the cluster's ports in this firewall.
     pub(crate) open: Option<Firewall>,
-    /// What it has from an earlier time is put aside.
+    /// Put aside the files from an earlier cluster.
     pub(crate) put_aside: bool,
-    /// The programs and what belongs to them.
+    /// Install the programs, units and users.
     pub(crate) install: bool,
-    /// The certificates that it gets, by their names.
+    /// Issue the certificates of these names.
     pub(crate) certificates: Vec<&'static str>,
-    /// It gets a new key, with a node's limited rights.
+    /// Make a new key, with a node's limited rights.
     pub(crate) limit: bool,
-    /// The keys that it had before are revoked.
+    /// Revoke the host's previous keys.
     pub(crate) revoke_old_keys: bool,
-    /// It gets a member that starts without data.
+    /// Add a member that starts without data.
     pub(crate) new_member: bool,
-    /// It has a member, which does not run.
+    /// Start the host's member, which exists but is stopped.
     pub(crate) start_store: bool,
-    /// overlayd needs other settings.
+    /// Rewrite overlayd's settings.
     pub(crate) settings: bool,
-    /// Its copy of the list of hosts, or of an earlier release's revoked certificates, is out of date.
+    /// Update the host's copy of the list of hosts, or of an earlier release's CRL.
     pub(crate) list: bool,
     pub(crate) start_overlayd: bool,
     pub(crate) docker: docker::Work,

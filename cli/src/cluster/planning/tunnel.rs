@@ -14,7 +14,8 @@ use crate::{
 const IFACE: &str = "FLANNELD_IFACE";
 const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
 
-/// Whether the address is the operator's business: the settings choose another one, or the network has IPv6, and the host's interface has not.
+/// Whether the operator controls overlayd's address: the settings choose another one, or the network has IPv6 and the host's interface does
+/// not.
 pub(crate) fn is_left_alone(host: &Host, facts: &Facts) -> bool {
     let value =
         |name| files::variable(facts.weft.file(files::OVERLAYD_ENV), name).filter(|value| !value.is_empty());
@@ -53,7 +54,7 @@ fn runs(facts: &Facts) -> bool {
     facts.weft.running.iter().any(|service| service == "overlayd")
 }
 
-/// Whether overlayd needs the [`settings`], and a restart. One that uses the right address without them runs on.
+/// Whether overlayd needs the [`settings`] and a restart. If it already uses the right address without them, it keeps running.
 pub(crate) fn is_to_change(host: &Host, facts: &Facts) -> bool {
     if runs(facts) {
         return other_address(host, facts.tunnel).is_some() && !is_left_alone(host, facts);
@@ -78,7 +79,7 @@ pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
     }
 }
 
-/// Says that containers' packets take a way that the operator may not expect.
+/// Warns if containers' packets use an address that the operator may not expect.
 pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
     let address = host.reached_at();
     if runs(facts) {

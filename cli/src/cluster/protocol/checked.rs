@@ -1,10 +1,9 @@
-//! Checks the values in a host's answers while they are read, so that nothing else has to. A host may be broken, or in other hands: what it
-//! says must not become a path, an option, a further line on the screen, or a part of a command that the operator is advised to run. Pure.
+//! Validates the values in a host's answers as they are deserialized, so that no other code has to. A host may be broken or compromised.
+//! Its text must not become a path, an option, an extra line on the screen, or part of a command that the operator is advised to run. Pure.
 
 use serde::{Deserialize, Deserializer, de::Error as _};
-use store_client::printable;
 
-use crate::common::output::{quoted, short};
+use crate::common::output::{quoted, to_line};
 
 /// The longest name that Linux gives a host.
 const MAX_NAME: usize = 64;
@@ -12,30 +11,20 @@ const MAX_NAME: usize = 64;
 const MAX_WORD: usize = 255;
 /// The end of the year 9999.
 const MAX_UNIX_MS: i64 = 253_402_300_799_000;
-/// The least that IPv4 must carry.
+/// The smallest MTU that IPv4 allows.
 const MIN_MTU: u16 = 576;
 
 fn is_plain(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._".contains(c)
 }
 
-/// One line of bounded length, without control characters.
-pub(crate) fn to_line(text: &str) -> String {
-    short(&printable(text)).into_owned()
-}
-
-/// The last line that is not empty.
-pub(crate) fn last_line(text: &str) -> String {
-    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
-}
-
-/// A word that a shell takes as it is, and no program for an option or a path.
+/// Makes a word that is literal to a shell, and that no program takes for an option or a path.
 fn to_word(text: &str) -> String {
     let fits = |at: usize, c: char| if at == 0 { c.is_ascii_alphanumeric() } else { is_plain(c) || c == '@' };
     text.chars().take(MAX_WORD).enumerate().map(|(at, c)| if fits(at, c) { c } else { '_' }).collect()
 }
 
-/// The name of a host. It is refused, not changed: it goes into certificates and settings.
+/// A host's name. An invalid one is refused rather than repaired, because it goes into certificates and settings.
 pub(crate) fn host_name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     let name = String::deserialize(from)?;
     if name.len() <= MAX_NAME
@@ -62,7 +51,7 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D
     Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_word(text)).collect())
 }
 
-/// Names, each with a flag.
+/// Names, each with a boolean.
 pub(crate) fn flagged_words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<(String, bool)>, D::Error> {
     let all = Vec::<(String, bool)>::deserialize(from)?;
     Ok(all.into_iter().map(|(name, flag)| (to_word(&name), flag)).collect())
@@ -90,12 +79,12 @@ pub(crate) fn described<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     Ok(all.into_iter().map(|(value, text)| (value, to_line(&text))).collect())
 }
 
-/// A time with which one can calculate.
+/// A time, clamped so that arithmetic on it cannot overflow.
 pub(crate) fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
     Ok(i64::deserialize(from)?.clamp(0, MAX_UNIX_MS))
 }
 
-/// The length of a packet, which may become the network's MTU.
+/// A packet length, raised to the minimum because it may become the network's MTU.
 pub(crate) fn mtu<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u16>, D::Error> {
     Ok(Option::<u16>::deserialize(from)?.map(|mtu| mtu.max(MIN_MTU)))
 }

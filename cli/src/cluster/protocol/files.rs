@@ -1,6 +1,6 @@
 //! The files that a host of the cluster has, and their contents.
 //!
-//! The units and the like are those of the package, so hosts with and without the package are the same.
+//! The units and other system files are the package's, so hosts with and without the package are alike.
 
 use std::{io, net::Ipv4Addr, path::Path};
 
@@ -15,14 +15,14 @@ pub(crate) use crate::hosts::client_url;
 
 /// `cli` on a host.
 pub(crate) const CLI: &str = "/usr/bin/weft-cli";
-/// The programs, in the order in which they are installed: the one that tells their version comes last.
+/// The programs in the order of installation. `cli` comes last, because it reports the version of all three.
 pub(crate) const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 /// The store's data.
 pub(crate) const DATA: &str = "/var/lib/weft/store";
 
 /// The list of hosts, which only a cluster of `cli cluster` has.
 pub(crate) const HOSTS: &str = crate::hosts::FILE;
-/// What a restore that is not finished must keep.
+/// The journal of an unfinished restore.
 pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
 pub(crate) const STORE_ENV: &str = "/etc/weft/store.env";
 pub(crate) const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
@@ -31,7 +31,7 @@ pub(crate) const CA: &str = "/etc/weft/ssl/ca.pem";
 /// The certificates that an earlier release has revoked.
 pub(crate) const CRL: &str = "/etc/weft/ssl/crl.pem";
 pub(crate) const SUBNET_ENV: &str = "/run/flannel/subnet.env";
-/// By which file containerd and podman learn the host's subnet, as a setting of overlayd's.
+/// overlayd's variable for the CNI list, and its value. containerd and podman get the host's subnet from that file.
 pub(crate) const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub(crate) const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
 
@@ -41,7 +41,7 @@ pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
-pub(crate) const SEEN: [&str; 14] = [
+pub(crate) const INSPECTED: [&str; 14] = [
     crate::on_host::network::settings::FILE,
     HOSTS,
     JOURNAL,
@@ -58,7 +58,7 @@ pub(crate) const SEEN: [&str; 14] = [
     CNI_CONF[1],
 ];
 
-/// The first systemd that knows what the units use. Below that, overlayd runs as root.
+/// The oldest systemd that supports the units' settings. With an older one, overlayd runs as root.
 pub(crate) const SYSTEMD_OF_UNITS: u32 = 245;
 
 /// The checksum of a file, in hexadecimal.
@@ -72,7 +72,7 @@ pub(crate) fn certificate(name: &str) -> [String; 2] {
     pki::cluster::file_names(name).map(|file| format!("/etc/weft/ssl/{file}"))
 }
 
-/// What the package has beside the programs, for a host with this systemd.
+/// The package's files other than the programs, as path and contents, for this version of systemd.
 pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
     let [store, overlayd, filter, names, reader] = if systemd < SYSTEMD_OF_UNITS {
         [
@@ -117,7 +117,7 @@ pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
     if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
-/// What belongs to an installation beside its files: users, directories and names.
+/// A shell script that creates the installation's users, directories and links.
 pub(crate) fn complete_installation(systemd: u32) -> &'static str {
     if systemd < SYSTEMD_OF_UNITS {
         "set -e
@@ -140,13 +140,13 @@ pub(crate) fn complete_installation(systemd: u32) -> &'static str {
 /// The key with the network's configuration.
 pub(crate) const CONFIG_KEY: &str = "/coreos.com/network/config";
 
-/// Reads addresses for containers.
+/// Parses the containers' IPv4 network.
 pub(crate) fn ipv4_network(text: &str) -> Result<Subnet, String> {
     let network = text.parse().map_err(|error: TypeError| error.to_string())?;
     valid(&network_config(network, None, None, false)).map(|()| network)
 }
 
-/// The same for IPv6.
+/// Parses the containers' IPv6 network.
 pub(crate) fn ipv6_network(text: &str) -> Result<Subnet, String> {
     let network = text.parse().map_err(|error: TypeError| error.to_string())?;
     valid(&network_config(Subnet::ANY, Some(network), None, false).replacen(
@@ -161,8 +161,9 @@ fn valid(config: &str) -> Result<(), String> {
     NetworkConfig::parse(config).map(drop).map_err(|error| error.to_string())
 }
 
-/// The configuration of a new network, whose hosts lose packets that are longer than `mtu`. Encrypted packets take VXLAN's port, so that hosts
-/// need no other open ports. One tunnel carries both families, so that they need no IPv6 addresses either. Packets take the shortcut.
+/// The configuration of a new network. `mtu` is the path MTU between its hosts, if that is unusually small. WireGuard uses VXLAN's port, so
+/// that no other port must be open. One tunnel carries both families, so that hosts need no IPv6 addresses. `Datapath` turns on the
+/// shortcut.
 pub(crate) fn network_config(
     network: Subnet,
     ipv6: Option<Subnet>,
@@ -182,8 +183,8 @@ pub(crate) fn network_config(
     )
 }
 
-/// Prints the last line of a service's own. What systemd says about it names no reason.
-pub(crate) fn last_words(service: &str) -> String {
+/// A shell command that prints a service's own last log line. systemd's messages about the service give no reason.
+pub(crate) fn last_log_line(service: &str) -> String {
     format!("journalctl _SYSTEMD_UNIT={service}.service --lines=1 --quiet --output=cat --no-pager")
 }
 
@@ -224,7 +225,7 @@ pub(crate) fn client_urls(hosts: &[Host]) -> Vec<String> {
     hosts.iter().filter(|host| host.is_store).map(|host| client_url(host.reached_at())).collect()
 }
 
-/// The same as a setting.
+/// The client URLs, separated by commas.
 pub(crate) fn endpoints(hosts: &[Host]) -> String {
     client_urls(hosts).join(",")
 }
@@ -240,7 +241,7 @@ pub(crate) fn cli_settings(endpoints: String) -> [(&'static str, String); 4] {
     ]
 }
 
-/// A file of `NAME=value` lines with these variables, each behind `prefix`. All other lines stay.
+/// Sets these variables in a file of `NAME=value` lines, each after `prefix`. All other lines are kept.
 pub(crate) fn with_variables(text: &str, prefix: &str, variables: &[(&str, String)]) -> String {
     let name_of = |line: &str| {
         let line = line.trim_start().trim_start_matches('#').trim_start();
@@ -251,7 +252,7 @@ pub(crate) fn with_variables(text: &str, prefix: &str, variables: &[(&str, Strin
     let mut lines = Vec::new();
     for line in text.lines() {
         match name_of(line) {
-            // A second line of the same name would win.
+            // Drop a second line with the same name, which would override the first.
             Some(at) if !missing[at] => {}
             Some(at) => {
                 missing[at] = false;

@@ -1,4 +1,4 @@
-//! What the operator's machine and a host agree on: requests, answers and the host's files. Answers are checked as they are read.
+//! The protocol between the operator's machine and a host: requests, answers and the host's files. Answers are validated as they are read.
 
 pub(super) mod checked;
 pub(super) mod files;

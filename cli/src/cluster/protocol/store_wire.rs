@@ -1,4 +1,4 @@
-//! What `cli cluster` asks the store through a host that has `admin.pem`, and what it learns. Pure.
+//! The store's state and changes, as `cli cluster` exchanges them with a host that has `admin.pem`. Pure.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 /// The store as it is now.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreState {
-    /// Whether a majority has confirmed all this. Otherwise it is what one member knows.
+    /// Whether a majority has confirmed this state. Otherwise it is one member's view.
     pub(crate) has_majority: bool,
     /// The roster as JSON.
     pub(crate) roster: Option<String>,
-    /// When that was written, or 0.
+    /// The roster's modification revision, or 0 if there is none.
     pub(crate) revision: i64,
     pub(crate) members: Vec<Member>,
     /// The network's configuration.
@@ -28,7 +28,7 @@ pub(crate) struct Member {
     /// Empty until it has started.
     pub(crate) name: String,
     pub(crate) peer_urls: Vec<String>,
-    /// Whether it answers reads that need a majority, and so has caught up.
+    /// Whether it answers linearizable reads, and so has caught up.
     pub(crate) is_serving: bool,
     pub(crate) is_leader: bool,
     pub(crate) enforces: Enforces,
@@ -41,14 +41,14 @@ pub(crate) enum Enforces {
     /// It does not answer.
     #[default]
     Unknown,
-    /// Its release knows neither revocations nor the limits of nodes.
+    /// Its release supports neither revocations nor limited rights for nodes.
     TooOld,
     /// It serves clients without a certificate.
     Nothing,
     Revocations(BTreeSet<Revocation>),
 }
 
-/// A change of the store. Each can be made again.
+/// An idempotent change to the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StoreChange {

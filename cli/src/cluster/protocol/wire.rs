@@ -1,5 +1,5 @@
-//! What `cli cluster` asks a host, and what the host answers. Each is a line of JSON; the contents of a file follow its line.
-//! Every text that may reach the operator is [`checked`] as it is read.
+//! The requests of `cli cluster` to a host, and the host's answers. Each is a line of JSON, and a file's contents follow its request. Every
+//! text that may reach the operator is [`checked`] as it is read.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{checked, store_wire::StoreChange};
 
-/// With this and a line end a host begins, after whatever its login shell prints.
+/// The first line that `cli host serve` prints. Output of the login shell may come before it.
 pub(crate) const READY: &str = "weft-host 1";
 
-/// What a host is asked. The type of the answer is in brackets.
+/// A request to a host. The type of its answer is in parentheses.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
@@ -19,47 +19,47 @@ pub(crate) enum Request {
     Inspect,
     /// Replaces a file by the `size` bytes that follow (nothing).
     Write { path: PathBuf, mode: u32, size: u64 },
-    /// Installs the program that answers (nothing).
+    /// Installs the running `cli` at this path (nothing).
     InstallCli { path: PathBuf },
     /// Makes a private key unless there is one, and a signing request for it (PEM).
     Key { path: PathBuf },
     /// Removes what overlayd has left in the kernel (nothing).
     ClearNetwork,
-    /// Prints a line for whoever started this on the host (nothing).
+    /// Prints a line on the host's terminal, for a file of `pack` (nothing).
     Tell { text: String },
     /// Runs a program (`Output`).
     Run { command: Vec<String>, limit_s: u64 },
-    /// Answers other hosts at these ports, as far as they are free, until the next such request (the ports).
+    /// Listens on those of these ports that are free, until the next such request (the free ports).
     Answer { ports: Vec<Port> },
-    /// Sends something to each of these ports, to see whether it arrives (`Vec<Reached>`).
+    /// Probes each of these ports (`Vec<Reached>`).
     Reach { targets: Vec<Target> },
     /// Which addresses overlayd uses (`Tunnel`).
     Tunnel,
-    /// Gives Docker's unit the host's subnet. After a restart it sees that docker0 has it, or takes the change back (nothing).
+    /// Gives Docker's unit the host's subnet. After a restart, verifies that docker0 has it, or rolls the change back (nothing).
     ConfigureDocker {
         restart: bool,
-        /// Another text for `network.env`, which belongs to the change.
+        /// New contents for `network.env`, which are rolled back with the rest.
         #[serde(default)]
         settings: Option<String>,
     },
     /// Starts these services, and waits until names and the network `weft` work (`Working`).
     StartNames { services: Vec<String> },
-    /// Sets both up as far as the host allows, without a restart of overlayd or Docker (nothing).
+    /// Sets up names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
     SetUpNames,
     /// Removes the network `weft` with its services, and gives Docker its own network back (nothing).
     ReleaseDocker,
     /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
     ReadStore { endpoints: Vec<String> },
-    /// Changes it (whether the change's condition has held).
+    /// Changes the store (whether the change's condition held).
     ChangeStore { endpoints: Vec<String>, change: StoreChange },
-    /// Saves its keys in a file without a name, which ends with the connection (whether a majority has confirmed them).
+    /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a majority confirmed them).
     SaveBackup { endpoints: Vec<String> },
     /// The next part of that file (base64, which is empty at the end).
     ReadBackup,
 }
 
 impl Request {
-    /// How long its answer is waited for.
+    /// The timeout for the answer.
     pub(crate) fn limit(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Run { limit_s, .. } => limit_s + 30,
@@ -103,28 +103,19 @@ pub(crate) struct Target {
     pub(crate) port: Port,
 }
 
-/// Whether something arrived there.
+/// The result of probing a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reached {
     pub(crate) target: Target,
     pub(crate) arrives: bool,
-    /// For UDP, the longest IP packet that arrived without being cut, if the longest that the interface takes did not.
+    /// For UDP: the path MTU, if it is below the MTU of the interface.
     #[serde(default, deserialize_with = "checked::mtu")]
     pub(crate) longest: Option<u16>,
-    /// For TCP, whether a connection is made, but its longest packets get lost.
+    /// For TCP: the connection is established, but full-sized segments are lost.
     pub(crate) hangs: bool,
 }
 
-/// How a program ended.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Output {
-    /// `None` if a signal or the time limit has ended it.
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
-}
-
-/// A host as it is now.
+/// The facts about a host that checks and plans depend on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(crate) struct Facts {
@@ -138,7 +129,7 @@ pub(crate) struct Facts {
     /// The clock, in milliseconds since 1970.
     #[serde(deserialize_with = "checked::unix_ms")]
     pub(crate) unix_ms: i64,
-    /// The name that the system gives itself.
+    /// The distribution's name, from /etc/os-release.
     #[serde(deserialize_with = "checked::line")]
     pub(crate) system: String,
     pub(crate) systemd: Option<u32>,
@@ -154,36 +145,36 @@ pub(crate) struct Facts {
     /// Whether there is `iptables` or `nft`.
     pub(crate) has_packet_filter: bool,
     pub(crate) firewall: Option<Firewall>,
-    /// Our programs whose labels are not those of the policy, if `SELinux` enforces one.
+    /// Our programs whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub(crate) mislabeled: Vec<String>,
     /// Free bytes below /var/lib.
     pub(crate) free: u64,
-    /// How long the disk takes to save a write, in microseconds.
+    /// The time of a write with fsync, in microseconds.
     pub(crate) save_us: u64,
     /// The addresses of the host, with their interfaces and networks.
     pub(crate) addresses: Vec<Address>,
-    /// The one of its default route.
+    /// The address of the default route's interface.
     pub(crate) default_address: Option<Ipv4Addr>,
     /// The interfaces that have an IPv6 address beside the link-local one.
     #[serde(default, deserialize_with = "checked::words")]
     pub(crate) ipv6_interfaces: Vec<String>,
     #[serde(default)]
     pub(crate) tunnel: Tunnel,
-    /// What the host reaches beside its default route, with the words for it.
+    /// The networks that the host has addresses in or routes to, each with a description. Without the default route.
     #[serde(deserialize_with = "checked::described")]
     pub(crate) networks: Vec<(Subnet, String)>,
-    /// Which program has a port that Weft needs.
+    /// The ports that Weft needs and that are in use, each with its program.
     #[serde(deserialize_with = "checked::described")]
     pub(crate) taken: Vec<(Port, String)>,
-    /// Services that run and do a part of Weft's work.
+    /// Running services that conflict with Weft, such as etcd.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) rivals: Vec<String>,
     pub(crate) docker: Option<Docker>,
-    /// Whether containerd is there, or a podman with CNI, which start containers without Docker.
+    /// Whether containerd, or podman with CNI, is installed.
     #[serde(default)]
     pub(crate) has_other_runtime: bool,
-    /// Whether the standard plugins are there by which these make a container's network.
+    /// Whether the standard CNI plugins are installed.
     #[serde(default)]
     pub(crate) has_cni_plugins: bool,
     #[serde(default)]
@@ -195,9 +186,9 @@ pub(crate) struct Facts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Names {
-    /// Whether overlayd runs, and was told to serve them.
+    /// Whether overlayd runs with names turned on.
     pub(crate) is_served: bool,
-    /// Those of their services that run.
+    /// The services for names and the network that are running.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) services: Vec<String>,
     /// Another program that has port 53 where overlayd needs it.
@@ -205,21 +196,21 @@ pub(crate) struct Names {
     pub(crate) port_holder: Option<String>,
     /// Whether there is a podman that makes its networks without CNI.
     pub(crate) has_netavark: bool,
-    /// Its containers that run in the network.
+    /// podman's running containers in the network `weft`.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) podman_containers: Vec<String>,
 }
 
-/// What was seen to work, in words.
+/// A description of what was verified to work.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
-/// The addresses that overlayd uses, as far as they show.
+/// The addresses that overlayd uses, where they can be seen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tunnel {
-    /// From which the kernel's VXLAN device sends.
+    /// The source address of the kernel's VXLAN device.
     pub(crate) source: Option<Ipv4Addr>,
-    /// To which its lease tells the other hosts to send.
+    /// The public address in the host's lease.
     pub(crate) advertised: Option<Ipv4Addr>,
 }
 
@@ -252,7 +243,7 @@ pub(crate) struct Docker {
     pub(crate) other_unit: Option<String>,
     /// The command line in its unit, without our drop-ins.
     pub(crate) command: String,
-    /// Those of its own options that matter to us.
+    /// The operator's options that affect the overlay.
     pub(crate) options: Vec<DockerOption>,
     /// The text of our drop-in with its command line, if it has one.
     pub(crate) command_drop_in: String,
@@ -287,18 +278,18 @@ pub(crate) struct DockerOption {
     #[serde(deserialize_with = "checked::word")]
     pub(crate) name: String,
     pub(crate) value: String,
-    /// The file that has it, unless that is the command line.
+    /// The configuration file that sets it. `None` for the command line.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub(crate) file: Option<String>,
 }
 
-/// What a host has of Weft.
+/// The state of Weft's installation on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Installed {
     /// What `weft-cli --version` prints before the commit, if all programs are there.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub(crate) version: Option<String>,
-    /// Settings, certificates and what else a cluster's host has, by path. Never a private key.
+    /// The contents of settings, certificates and the cluster's other files, by path. Never a private key.
     pub(crate) files: BTreeMap<String, String>,
     /// SHA-256 of each program, in hexadecimal.
     pub(crate) sums: Vec<String>,
@@ -313,10 +304,10 @@ pub(crate) struct Installed {
     /// Our services that run.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) running: Vec<String>,
-    /// Those of them whose program has been replaced since they were started.
+    /// The running services whose program file has been replaced since they started.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) outdated: Vec<String>,
-    /// Where overlayd looks for the store, as it was told when it was started.
+    /// The endpoints that the running overlayd was started with.
     pub(crate) endpoints: Option<String>,
 }
 

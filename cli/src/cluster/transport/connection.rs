@@ -1,4 +1,4 @@
-//! Asks a host for something, or writes the request into a file for it.
+//! Sends requests to a host, or writes them into a file of `cli cluster pack`.
 
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
@@ -10,14 +10,17 @@ use tokio::{
     time::timeout,
 };
 
-use crate::cluster::protocol::{
-    checked::{last_line, to_line},
-    wire::{Answer, Output, Request},
+use crate::{
+    cluster::protocol::wire::{Answer, Request},
+    common::{
+        output::{last_line, to_line},
+        run::Output,
+    },
 };
 
 /// The longest answer, in bytes.
 const MAX_ANSWER: u64 = 32 << 20;
-/// A host must take this many bytes of a request within [`STALL`]. So a slow line may take as long as it needs.
+/// A host must accept this many bytes of a request within [`STALL`]. The total time is unlimited, so that slow links work.
 const CHUNK: usize = 64 << 10;
 const STALL: Duration = Duration::from_secs(120);
 
@@ -25,14 +28,14 @@ const STALL: Duration = Duration::from_secs(120);
 pub(crate) enum Connection {
     /// `cli host serve` runs there as root.
     Ssh {
-        /// Ends with this.
+        /// Dropping it kills `ssh`.
         _ssh: Box<Child>,
         input: ChildStdin,
         output: BufReader<ChildStdout>,
     },
-    /// They are written into a file, and carried out when that is on the host.
+    /// Requests are written into a file, which is run on the host later.
     File(File),
-    /// A request got no proper answer. One that came later would be taken for that of the next.
+    /// A request got no valid answer. The connection is unusable, because a late answer would be taken for the next request's.
     Lost,
 }
 
@@ -41,7 +44,7 @@ impl Connection {
         Self::Ssh { _ssh: Box::new(ssh), input, output }
     }
 
-    /// Asks the host something that needs no contents of a file.
+    /// Sends a request without a file's contents, and returns the answer.
     pub(crate) async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
         self.ask_with(request, &[]).await
     }
@@ -55,7 +58,7 @@ impl Connection {
             Self::File(file) => {
                 file.write_all(line.as_bytes())?;
                 file.write_all(contents)?;
-                // As if it had been done.
+                // Pretend that the request succeeded.
                 let done = match request {
                     Request::Run { .. } => {
                         serde_json::to_value(Output { code: Some(0), ..Output::default() })?
@@ -71,7 +74,7 @@ impl Connection {
             read_answer(output, request.limit()).await
         };
         let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
-        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_place(&error)))? {
+        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
             Answer::Done(value) => Ok(value),
             Answer::Failed(why) => Err(anyhow!(why)),
         }
@@ -131,8 +134,8 @@ async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Re
     }
 }
 
-/// Why an answer is refused. Where in it is of no use to somebody who does not see it.
-fn without_place(error: &serde_json::Error) -> String {
+/// Why an answer is refused, without serde's line and column, which mean nothing to the operator.
+fn without_position(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
     format!("its answer cannot be used: {}", to_line(why))

@@ -1,4 +1,4 @@
-//! The real way to the hosts: [`over_ssh`] logs in with [`ssh`], and sends requests over a [`connection`].
+//! Reaches real hosts: [`over_ssh`] logs in with [`ssh`], and sends requests over a [`connection`].
 
 pub(super) mod connection;
 pub(super) mod operations;

@@ -9,35 +9,35 @@ use crate::{
     cluster::{
         planning::{inspected::InspectedHost, names, ports},
         protocol::{
-            checked::last_line,
             files,
             wire::{Request, Working},
         },
         remote::{Operation, Service},
         screen::Screen,
     },
+    common::output::last_line,
     hosts::Host,
     on_host::network::settings::Settings,
 };
 
-/// What a single step on a host may take. Installing waits for slow disks.
+/// The timeout for one step on a host. It allows for an installation on a slow disk.
 pub(crate) const STEP: Duration = Duration::from_secs(120);
 
-/// A member's data gets a name that nothing reads, which is printed. The unit makes the directory again.
+/// Stops the member, renames its data directory, and prints the new name. The unit creates the directory again.
 const PUT_DATA_ASIDE: &str = "set -e
     systemctl stop store 2>/dev/null || ! systemctl is-active --quiet store
     path=/var/lib/weft/store
     aside=$path.$(date +%Y%m%d-%H%M%S)
     [ -z \"$(ls -A $path 2>/dev/null)\" ] || { mv -T $path $aside; echo $aside; }";
 
-/// What it may take to make a member's data from a backup.
+/// The timeout for restoring a backup.
 const RESTORE: Duration = Duration::from_secs(1800);
-/// A backup, while that is done.
+/// Where the backup is kept while it is restored.
 const BACKUP: &str = "/var/lib/weft/restore.db";
-/// The data that is made from it, until it is used.
+/// Where the restored data is kept until it is used.
 const STAGED: &str = "/var/lib/weft/restored";
 
-/// What a host does that has left the cluster. Its files stay, under names that nothing reads.
+/// Renames all of Weft's files on a host that has left the cluster.
 const PUT_ALL_ASIDE: &str = "set -e
     systemctl stop overlayd-filter overlayd-names 2>/dev/null || true
     rm -rf /run/flannel
@@ -130,7 +130,7 @@ impl Executor<'_> {
             );
             to.shell(&script, STEP).await?;
         }
-        // These run that program, and containers do not notice.
+        // These services run `cli`, and restarting them does not affect containers.
         to.shell(&format!("systemctl try-restart {}", names::SERVICES.join(" ")), STEP).await.map(drop)
     }
 
@@ -162,7 +162,7 @@ impl Executor<'_> {
         let script = format!(
             "systemctl enable --quiet {name}; timeout {} systemctl restart {name} || {{ {}; exit 1; }}",
             STEP.as_secs(),
-            files::last_words(name)
+            files::last_log_line(name)
         );
         to.shell(&script, 2 * STEP).await.with_context(|| format!("{name} does not start"))?;
         Ok(())

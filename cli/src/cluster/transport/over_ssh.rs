@@ -26,19 +26,20 @@ use super::{
     operations::{Executor, STEP},
     probes,
     programs::Programs,
-    ssh::{Login, Refusal, Ssh},
+    ssh::{Login, LoginError, Ssh},
 };
 use crate::{
     cluster::{
-        planning::{inspected::InspectedHost, ports::Sent},
+        planning::{inspected::InspectedHost, ports::ProbeResult},
         protocol::{
             files,
             store_wire::{StoreChange, StoreState},
-            wire::{Facts, Output, Port, Reached, Request, Target},
+            wire::{Facts, Port, Reached, Request, Target},
         },
         remote::{BackupSummary, Diagnosis, Operation, Remote},
         screen::Screen,
     },
+    common::run::Output,
     hosts::{self, Host, Roster},
 };
 
@@ -50,7 +51,7 @@ pub(crate) struct OverSsh<'a> {
     programs: Programs,
     screen: &'a Screen,
     started: Instant,
-    /// By what `ssh` was given.
+    /// The logins, by SSH destination.
     logins: RefCell<BTreeMap<String, Arc<Mutex<Login>>>>,
 }
 
@@ -69,14 +70,14 @@ impl<'a> OverSsh<'a> {
         Ok(login.context("there is no connection")?.lock_owned().await)
     }
 
-    async fn inspect_one(&self, destination: &str) -> Result<InspectedHost, Refusal> {
+    async fn inspect_one(&self, destination: &str) -> Result<InspectedHost, LoginError> {
         if !self.logins.borrow().contains_key(destination) {
             let login = self.ssh.connect(destination, &self.programs).await?;
             self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
         }
         let Login { connection, root_after, from } = &mut *self.login(destination).await?;
         let mut facts: Facts = connection.ask(Request::Inspect).await?;
-        // Containers with such addresses would end the login.
+        // Reserve the operator's address: a container network that includes it would break the login.
         facts
             .networks
             .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
@@ -132,9 +133,9 @@ impl Remote for OverSsh<'_> {
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>> {
         let attempts = destinations.iter().map(|destination| self.inspect_one(destination));
         let mut all: Vec<_> = stream::iter(attempts).buffered(LOGINS).collect().await;
-        // Those that want an answer get the terminal, one after the other.
+        // Hosts for which `ssh` needs to prompt get the terminal, one at a time.
         for (destination, inspected) in destinations.iter().zip(&mut all) {
-            if matches!(inspected, Err(Refusal::Login(_)))
+            if matches!(inspected, Err(LoginError::Login(_)))
                 && io::stdin().is_terminal()
                 && self.ssh.login(destination).await.is_ok()
             {
@@ -155,7 +156,7 @@ impl Remote for OverSsh<'_> {
         .await
     }
 
-    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<Sent>> {
+    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
         let mut logins = Vec::new();
         for (_, machine) in hosts {
             logins.push(self.login(&machine.ssh).await?);
@@ -206,11 +207,11 @@ impl Remote for OverSsh<'_> {
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         let to = &mut self.login(&through.ssh).await?.connection;
-        // Only Debian has it from the start.
+        // Only Debian has this directory by default.
         to.shell("install -d /var/backups", STEP).await?;
         let now = OffsetDateTime::from(SystemTime::now());
         let (hour, minute, second) = now.to_hms();
-        // A command holds the host's lock, and takes longer than a second.
+        // The name is unique: a command holds the host's lock, and takes longer than a second.
         let file = format!("/var/backups/weft-{}-{hour:02}{minute:02}{second:02}.db", now.date());
         let saved = cli(to, endpoints, &["backup", "save", &file]).await?;
         ensure!(saved.code == Some(0), "the store's keys cannot be saved: {}", saved.stderr.trim());
@@ -241,7 +242,7 @@ impl Remote for OverSsh<'_> {
         )?;
         if !done.status.success() {
             let said = String::from_utf8_lossy(&done.stderr);
-            // What follows is advice about flags that this command does not have.
+            // The rest of the message is advice about flags that this command does not have.
             let why = said.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
             bail!("{name} is damaged, or not a backup ({why})");
         }
@@ -259,7 +260,7 @@ impl Remote for OverSsh<'_> {
         match what {
             Diagnosis::Health(format) => cli(to, endpoints, &["health", "-o", format]).await,
             Diagnosis::Mesh(format) => cli(to, endpoints, &["ping-mesh", "-o", format]).await,
-            Diagnosis::StoreLog => to.run(&["/bin/sh", "-c", &files::last_words("store")], STEP).await,
+            Diagnosis::StoreLog => to.run(&["/bin/sh", "-c", &files::last_log_line("store")], STEP).await,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Lets hosts try the network between them: which ports they reach, who is behind NAT, and which address a tunnel uses.
+//! Probes the network between the hosts: which ports they reach, which hosts are behind NAT, and which address a tunnel uses.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
         planning::{
             address::{outward, own, typed},
             inspected::InspectedHost,
-            ports::{self, Sent},
+            ports::{self, ProbeResult},
             tunnel,
         },
         protocol::wire::{Facts, Port, Reached, Request, Target, Tunnel},
@@ -22,18 +22,19 @@ use crate::{
 /// How many other hosts a host sends to, to find out whether the overlay's port is open.
 const NEIGHBOURS: usize = 8;
 
-/// Finds out which ports can be reached, except those of VXLAN devices that are there already.
+/// Tests which ports are reachable. Skips a UDP port that a VXLAN device already holds.
 pub(crate) async fn test_ports(
     mut hosts: Vec<(&Host, &InspectedHost, &mut Connection)>,
-) -> Result<Vec<Sent>> {
-    // Where the services run, they and `ping-mesh` find out by themselves.
-    let works = |seen: &InspectedHost| seen.facts.weft.running.iter().any(|service| service == "overlayd");
-    if hosts.iter().all(|(_, seen, _)| works(seen)) {
+) -> Result<Vec<ProbeResult>> {
+    // If overlayd runs everywhere, the services and `ping-mesh` show any blocked port.
+    let works =
+        |inspected: &InspectedHost| inspected.facts.weft.running.iter().any(|service| service == "overlayd");
+    if hosts.iter().all(|(_, inspected, _)| works(inspected)) {
         return Ok(Vec::new());
     }
     let answering = join_all(hosts.iter_mut().map(async |(host, _, connection)| {
         let free: Vec<Port> = connection.ask(Request::Answer { ports: ports::of(host).to_vec() }).await?;
-        // Where a store runs, it takes connections itself.
+        // If a TCP port is not free, the running store answers there.
         let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
         anyhow::Ok(ports::of(host).iter().copied().filter(answers).collect())
     }));
@@ -55,11 +56,14 @@ pub(crate) async fn test_ports(
         });
         let reached = reach(connection, targets.collect()).await?;
         anyhow::Ok(
-            reached.into_iter().map(|reached| Sent { from: host.name.clone(), reached }).collect::<Vec<_>>(),
+            reached
+                .into_iter()
+                .map(|reached| ProbeResult { from: host.name.clone(), reached })
+                .collect::<Vec<_>>(),
         )
     }));
     let sent = sent.await.into_iter().collect::<Result<Vec<_>>>()?;
-    // The services need them.
+    // Free the ports for the services.
     let free = hosts
         .iter_mut()
         .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
@@ -67,7 +71,7 @@ pub(crate) async fn test_ports(
     Ok(sent.into_iter().flatten().collect())
 }
 
-/// Lets a host send something to these ports.
+/// Makes a host probe these ports.
 async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reached>> {
     let reached: Vec<Reached> = from.ask(Request::Reach { targets: targets.clone() }).await?;
     ensure!(
@@ -77,23 +81,24 @@ async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reache
     Ok(reached)
 }
 
-/// Finds the new hosts that are behind NAT. That the typed address is not a host's own does not show it: in a cloud the operator comes from
-/// outside, while the hosts mostly reach each other inside.
+/// Finds the new hosts that are behind NAT. It is not enough that a host lacks the address that the operator typed: in a cloud the operator
+/// uses public addresses, while the hosts usually reach each other at private ones.
 pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection)>) -> Result<()> {
     for at in 0..hosts.len() {
-        let seen = &*hosts[at].0;
-        let others =
-            || hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (seen, _))| &**seen);
-        // Ports of one address that lead to several hosts are no 1:1 NAT.
-        let is_public = |ip: &Ipv4Addr| {
-            own(&seen.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
+        let inspected = &*hosts[at].0;
+        let others = || {
+            hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (inspected, _))| &**inspected)
         };
-        let is_new = seen.facts.weft.running.is_empty() && hosts.len() > 1;
-        let Some(public) = typed(seen).filter(is_public).filter(|_| is_new) else { continue };
-        let addresses = outward(&seen.facts).map(|address| address.ip);
+        // One address whose ports lead to several hosts is not 1:1 NAT.
+        let is_public = |ip: &Ipv4Addr| {
+            own(&inspected.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
+        };
+        let is_new = inspected.facts.weft.running.is_empty() && hosts.len() > 1;
+        let Some(public) = typed(inspected).filter(is_public).filter(|_| is_new) else { continue };
+        let addresses = outward(&inspected.facts).map(|address| address.ip);
         let addresses: Vec<Ipv4Addr> =
             addresses.filter(|ip| others().all(|other| own(&other.facts, *ip).is_none())).collect();
-        // A firewall that is still shut mostly lets ssh in.
+        // Also probe port 22, which a closed firewall usually leaves open.
         let to = |&address: &Ipv4Addr| [ports::OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
         let targets: Vec<Target> = addresses.iter().flat_map(to).collect();
         hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![ports::OVERLAY] }).await?;
@@ -109,7 +114,7 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
     Ok(())
 }
 
-/// Sees that an overlayd which has just been started uses the host's address. `facts` are those of before.
+/// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
 pub(crate) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
     const PAUSE: Duration = Duration::from_millis(200);
     const ATTEMPTS: u32 = 50;

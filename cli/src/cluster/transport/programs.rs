@@ -1,4 +1,4 @@
-//! The programs that the hosts are given, for their kinds of processor.
+//! The programs to install on the hosts, for each processor architecture.
 
 use std::{
     env,
@@ -21,11 +21,11 @@ pub(crate) struct Release {
     pub(crate) sums: [String; 3],
 }
 
-/// All programs that there are.
+/// The programs for all available architectures.
 pub(crate) struct Programs(Vec<Release>);
 
 impl Programs {
-    /// The programs in these directories, and otherwise this program with those beside it.
+    /// Finds the programs in these directories. Without any, takes this program and those beside it.
     pub(crate) fn find(folders: &[PathBuf]) -> Result<Self> {
         if folders.is_empty() {
             let cli = env::current_exe()?;
@@ -40,12 +40,12 @@ impl Programs {
         folders.iter().map(release).collect::<Result<_>>().map(Self)
     }
 
-    /// The first ones, where it is not known what the hosts are.
+    /// The first architecture's programs, for hosts that cannot be inspected.
     pub(crate) fn only(&self) -> &Release {
         &self.0[0]
     }
 
-    /// Those for a host on which `uname -m` says this.
+    /// The programs for a host whose `uname -m` prints `machine`.
     pub(crate) fn for_machine(&self, machine: &str) -> Result<&Release> {
         let found = self.0.iter().find(|release| release.machine == machine);
         found.with_context(|| {

@@ -1,4 +1,4 @@
-//! Reaches hosts by the system's `ssh`, so that everything works that its user has set up, and runs `cli host serve` there as root.
+//! Logs in to hosts with the system's `ssh`, so that the user's SSH configuration applies, and runs `cli host serve` there as root.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -28,71 +28,70 @@ use super::{
     connection::Connection,
     programs::{Programs, Release},
 };
-use crate::cluster::protocol::{
-    checked::{last_line, to_line},
-    files::CLI,
-    wire::READY,
+use crate::{
+    cluster::protocol::{files::CLI, wire::READY},
+    common::output::{last_line, to_line},
 };
 
-/// Comes before what a script prints, and after whatever the login shell does.
+/// Separates the login shell's output from that of our script.
 const BEGIN: &str = "weft-begin";
-/// By this `sudo` is seen to ask for a password. Where it asks for none, nobody sends one.
+/// The prompt that `sudo` is told to print. A password is sent only after it appears.
 const SUDO_PROMPT: &str = "weft-sudo-password:";
 /// How often a password is asked for, as by `sudo`.
 const PASSWORDS: usize = 3;
 /// How much of what a host says on its standard error is kept.
 const MAX_ERROR: usize = 4000;
-/// How much a login script, and one of ours, may print.
+/// The limit on the output of a login script plus ours, in bytes.
 const MAX_OUTPUT: u64 = 1 << 20;
 /// The longest path of a socket is 107 characters. `ssh` adds 58 to the directory.
 const MAX_SOCKET_DIR: usize = 48;
 /// Where `cli` is copied to: the first directory in which programs may be run.
 const DIRECTORIES: [&str; 4] = ["$HOME/.cache", "/var/tmp", "/tmp", "$HOME"];
 
-/// How long a login may take, with a slow `sudo` and the wait for an earlier command.
+/// The timeout for a login. It allows for a slow `sudo`, and for waiting for an earlier command's lock.
 const LOGIN: Duration = Duration::from_secs(90);
-/// The same if the operator has to answer `ssh`.
+/// The timeout for a login at which `ssh` prompts the operator.
 const DIALOG: Duration = Duration::from_secs(600);
-/// How long `cli` may take over a slow line.
+/// The timeout for copying `cli` over a slow link.
 const COPY: Duration = Duration::from_secs(1800);
 /// How long cleaning up may take.
 const END: Duration = Duration::from_secs(10);
 
 /// The connections of one command.
 pub(crate) struct Ssh {
-    /// Has a socket for each host, so that there is one login, whatever is run there.
+    /// Holds a control socket for each host, so that all commands there share one login.
     sockets: TempDir,
     /// Removes that directory if this command is killed.
     _cleaner: Child,
     /// What is run as `ssh`.
     program: PathBuf,
-    /// Held while the operator is asked.
+    /// Held while a prompt is shown.
     terminal: Mutex<()>,
-    /// Whom there are connections to.
+    /// The destinations that have been connected to.
     destinations: Mutex<BTreeSet<String>>,
 }
 
 /// A host that can be worked on.
 pub(crate) struct Login {
     pub(crate) connection: Connection,
-    /// How long it took until something ran there as root.
+    /// How long it took to become root there.
     pub(crate) root_after: Duration,
-    /// By which address the host knows whoever logged in.
+    /// The operator's address, as the host sees it.
     pub(crate) from: Option<Ipv4Addr>,
 }
 
 /// Why a host cannot be worked on.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
-    /// `ssh` does not get in without asking something.
+pub(crate) enum LoginError {
+    /// `ssh` cannot log in without a prompt.
     #[error("{0}")]
     Login(String),
-    /// It does, and then something fails.
+    /// The login works, but something fails afterwards.
     #[error("{0}")]
     Host(String),
 }
 
-impl From<anyhow::Error> for Refusal {
+impl From<anyhow::Error> for LoginError {
     fn from(error: anyhow::Error) -> Self {
         Self::Host(crate::common::output::with_causes(&error))
     }
@@ -130,7 +129,7 @@ impl Ssh {
             .find(|dir| dir.as_os_str().len() < MAX_SOCKET_DIR - 12);
         let sockets =
             tempfile::Builder::new().prefix("weft-").tempdir_in(dir.unwrap_or_else(|| "/tmp".into()))?;
-        // Its input ends with this process. In a group of its own it does not get the terminal's Ctrl-C.
+        // The cleaner's input closes when this process ends. Its own process group shields it from Ctrl-C.
         let mut cleaner = Command::new("/bin/sh");
         cleaner
             .args(["-c", "read end; rm -rf \"$0\""])
@@ -160,23 +159,23 @@ impl Ssh {
         ssh.arg("-oRemoteCommand=none")
             .args(options)
             .arg("--")
-            .arg(as_ssh_takes_it(destination))
+            .arg(ssh_argument(destination))
             .kill_on_drop(true);
         ssh
     }
 
-    /// Lets `ssh` ask on the terminal whatever it wants to know.
+    /// Logs in interactively, so that `ssh` can prompt for a password or a host key.
     pub(crate) async fn login(&self, destination: &str) -> Result<()> {
         let ended = timeout(DIALOG, self.command(&["-T"], destination).arg("true").status()).await;
         ensure!(ended?.context("ssh")?.success(), "ssh {destination} does not get in");
         Ok(())
     }
 
-    /// Starts a script of `sh`, as whoever logs in. The login shell reads it first, and between single quotes only what is allowed here means
-    /// the same to all of them: tcsh takes no line end and no `!`, fish no backslash.
+    /// Starts an `sh` script as the login user. The login shell parses it first, between single quotes, so it must avoid what some shells
+    /// treat specially there: newlines and `!` in tcsh, backslashes in fish.
     fn start(&self, destination: &str, script: &str, input: Stdio) -> Result<Session> {
         debug_assert!(!script.contains(['\'', '\n', '!', '\\']), "{script}");
-        // At this level the server's banner is not printed, which could pass for words of `ssh`.
+        // This log level hides the server's banner, which could be mistaken for a message of `ssh`.
         let mut ssh = self.command(&["-T", "-oBatchMode=yes", "-oLogLevel=ERROR"], destination);
         ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
@@ -193,7 +192,7 @@ impl Ssh {
         script: &str,
         input: Stdio,
         limit: Duration,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, LoginError> {
         let mut session = self.start(destination, &format!("echo {BEGIN}; {script}"), input)?;
         let mut printed = Vec::new();
         let read = timeout(limit, session.output.read_to_end(&mut printed)).await;
@@ -202,13 +201,13 @@ impl Ssh {
             return Ok(said.to_owned());
         }
         Err(match session.end().await? {
-            (Some(255), said) => Refusal::Login(why_not_in(&said, destination)),
-            (_, said) => Refusal::Host(format!("a shell script fails there: {}", last_line(&said))),
+            (Some(255), said) => LoginError::Login(why_login_failed(&said, destination)),
+            (_, said) => LoginError::Host(format!("a shell script fails there: {}", last_line(&said))),
         })
     }
 
     /// Starts `cli host serve` on a host, after copying it there if need be.
-    pub(crate) async fn connect(&self, destination: &str, programs: &Programs) -> Result<Login, Refusal> {
+    pub(crate) async fn connect(&self, destination: &str, programs: &Programs) -> Result<Login, LoginError> {
         self.destinations.lock().await.insert(destination.to_owned());
         let greeting =
             format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
@@ -221,7 +220,7 @@ impl Ssh {
         let (connection, root_after) = if sum == programs.cli().1 {
             self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN).await?
         } else {
-            // The copy deletes itself. If it never starts, the shell does that, also when this command is gone by then.
+            // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
             let copy = self.copy(destination, programs).await?;
             let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
             let served = self.serve(destination, &script, has_sudo, LOGIN).await;
@@ -235,11 +234,11 @@ impl Ssh {
     }
 
     /// Copies `cli` to where programs may be run. Returns its path, for a shell to read between double quotes.
-    async fn copy(&self, destination: &str, programs: &Release) -> Result<String, Refusal> {
+    async fn copy(&self, destination: &str, programs: &Release) -> Result<String, LoginError> {
         let (cli, sum) = programs.cli();
         let directories = DIRECTORIES.map(|directory| format!("\"{directory}\"")).join(" ");
-        // An empty file with the right to be run is a script that does nothing. The copy stays only if all is well. That of a command which was
-        // killed just then is removed by the next one.
+        // An empty executable file is a script that does nothing, so running it tests for `noexec`. The copy is kept only on success. If a
+        // command is killed at that moment, a later one removes its copy.
         let script = format!(
             "umask 077; at=0; file=; clean() {{ rm -f \"$file\"; }}; trap clean EXIT; trap exit HUP PIPE TERM; \
              for dir in {directories}; do \
@@ -254,7 +253,8 @@ impl Ssh {
              echo copied $at \"${{file##*-}}\" && file="
         );
         let program = File::open(cli).with_context(|| cli.display().to_string())?;
-        path_of_copy(&self.script(destination, &script, program.into(), COPY).await?).map_err(Refusal::Host)
+        path_of_copy(&self.script(destination, &script, program.into(), COPY).await?)
+            .map_err(LoginError::Host)
     }
 
     async fn serve(
@@ -290,7 +290,7 @@ impl Ssh {
         }
     }
 
-    /// Asks the operator, for each host anew: whoever has taken over one host must not learn the password of another.
+    /// Asks for the password separately for each host, so that a compromised host cannot learn another's.
     async fn password(&self, destination: &str) -> Result<String> {
         ensure!(
             io::stdin().is_terminal(),
@@ -312,7 +312,7 @@ impl Ssh {
     }
 }
 
-/// Keeps what a host says, and tells when `sudo` asks for a password.
+/// Collects the host's standard error, and signals when `sudo` prompts for a password.
 async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
     let mut bytes = [0; 1024];
     while let Ok(len @ 1..) = errors.read(&mut bytes).await {
@@ -330,7 +330,7 @@ async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc
 }
 
 /// `ssh` takes a port only in a URL.
-fn as_ssh_takes_it(destination: &str) -> String {
+fn ssh_argument(destination: &str) -> String {
     let has_port = destination.rsplit_once(':').is_some_and(|(host, port)| {
         port.parse::<u16>().is_ok()
             && !host.starts_with("ssh://")
@@ -339,24 +339,24 @@ fn as_ssh_takes_it(destination: &str) -> String {
     if has_port { format!("ssh://{destination}") } else { destination.to_owned() }
 }
 
-/// The same for the operator to type. A destination may come from a host's list, and is left out if a shell would make more of it.
-fn to_type(destination: &str) -> String {
+/// The `ssh` command to suggest to the operator. A destination may come from a host's list, so it is omitted if it has shell syntax.
+fn suggested_command(destination: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._@:/[]%".contains(c);
     let is_safe = destination.chars().all(is_plain) && !destination.starts_with('-');
-    format!("ssh {}", if is_safe { as_ssh_takes_it(destination) } else { "HOST".to_owned() })
+    format!("ssh {}", if is_safe { ssh_argument(destination) } else { "HOST".to_owned() })
 }
 
 fn silence(destination: &str, limit: Duration) -> anyhow::Error {
     anyhow!(
         "no answer after {} s. A login script may wait for input, or start another shell. Try: {} true",
         limit.as_secs(),
-        to_type(destination)
+        suggested_command(destination)
     )
 }
 
-/// Why `ssh` does not get in, and what to try. The server can write there as well, so no command is taken from it.
-fn why_not_in(said: &str, destination: &str) -> String {
-    let (why, ssh) = (last_line(said), to_type(destination));
+/// Why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
+fn why_login_failed(said: &str, destination: &str) -> String {
+    let (why, ssh) = (last_line(said), suggested_command(destination));
     if why == "Host key verification failed." && said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
         return format!(
             "its host key is another one than before. If the machine was replaced, `{ssh}` says how to forget the old key"
@@ -365,7 +365,7 @@ fn why_not_in(said: &str, destination: &str) -> String {
     format!("{}. Try: {ssh}", why.trim_end_matches('.'))
 }
 
-/// Why `sudo`, or the program behind it, has ended, with the cure if there is a known one.
+/// Why `sudo`, or the program that it runs, has ended, with the fix if one is known.
 fn why_not_root(said: &str) -> String {
     let why = last_line(said);
     if why.contains("must have a tty") {
@@ -377,7 +377,7 @@ fn why_not_root(said: &str) -> String {
     }
 }
 
-/// Reads what the script says that copies `cli`. Of the path only the random letters are the host's.
+/// Parses the output of the script that copies `cli`. Only the random letters of the path are taken from the host.
 fn path_of_copy(said: &str) -> Result<String, String> {
     let words: Vec<&str> = said.split_whitespace().collect();
     Err(match words[..] {
@@ -447,10 +447,10 @@ mod tests {
     #[test]
     fn a_port_may_follow_the_host() {
         for with_port in ["root@web1:2222", "10.0.0.1:22", "me@[fd00::1]:2222"] {
-            assert_eq!(as_ssh_takes_it(with_port), format!("ssh://{with_port}"));
+            assert_eq!(ssh_argument(with_port), format!("ssh://{with_port}"));
         }
         for as_it_is in ["root@web1", "ssh://root@web1:2222", "root@fd00::1", "ssh://web1"] {
-            assert_eq!(as_ssh_takes_it(as_it_is), as_it_is);
+            assert_eq!(ssh_argument(as_it_is), as_it_is);
         }
     }
 
@@ -459,10 +459,10 @@ mod tests {
         let said =
             "No key?\n  ssh-keygen -t ed25519; reboot\nroot@10.0.0.1: Permission denied (publickey).\r\n";
         let why = "root@10.0.0.1: Permission denied (publickey). Try: ssh root@web1";
-        assert_eq!(why_not_in(said, "root@web1"), why);
-        assert!(why_not_in(said, "web1;reboot").ends_with("Try: ssh HOST"));
+        assert_eq!(why_login_failed(said, "root@web1"), why);
+        assert!(why_login_failed(said, "web1;reboot").ends_with("Try: ssh HOST"));
         let said = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
-        let why = why_not_in(said, "root@web1");
+        let why = why_login_failed(said, "root@web1");
         assert!(why.starts_with("its host key is another") && !why.contains("reboot"), "{why}");
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the store of `cli cluster` for commands that are given none: on its hosts, also for ssh and cron, which read no profile, and on the
-//! [`admin`]'s machine.
+//! Finds the store of `cli cluster` when a command is given no endpoints. This works on the cluster's hosts, also under ssh and cron, which
+//! read no profile, and on the [`admin`]'s machine.
 
 mod admin;
 
@@ -22,8 +22,8 @@ const NAMES: [&[&str]; 4] = [
     &["WEFT_KEY_FILE", "ETCDCTL_KEY_FILE", "ETCDCTL_KEY"],
 ];
 
-/// The variables of this process for a command with these `--endpoints`. If nothing names a store, those that it lacks are filled in.
-/// `has_files` says that options name the CA and a certificate.
+/// This process's environment, for a command with these `--endpoints`. If nothing names a store, the missing variables are filled in.
+/// `has_files` says whether options already name the CA and a certificate.
 pub(crate) fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
     let given = |name: &str| std::env::var(name).ok();
     let find = || {
@@ -39,7 +39,7 @@ pub(crate) fn needs_root() -> bool {
     endpoints(Path::new(SETTINGS)) == Err(ErrorKind::PermissionDenied)
 }
 
-/// Where overlayd finds the store. Hosts that were installed by hand have no list of hosts.
+/// The store's endpoints from overlayd's settings. Fails on a host that was installed by hand, which has no list of hosts.
 fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
     if !dir.join("hosts").exists() {
         return Err(ErrorKind::NotFound);
@@ -64,7 +64,7 @@ fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
     names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// The variables that `given` lacks. There are none if it names a store: this cluster's certificate is not shown to others.
+/// The variables that `given` lacks. Empty if it names a store, so that this cluster's certificate is never presented to another.
 fn missing(
     given: &dyn Fn(&str) -> Option<String>,
     find: impl FnOnce() -> Option<Vec<String>>,

@@ -2,9 +2,9 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `v2` | makes the v2 keys of both stores equal, whatever the new one has |
-//! | `v3` | repeats the revisions after a backup, so that they keep their numbers |
-//! | `coordinator` | lets both end together |
+//! | `v2` | makes the new store's v2 keys equal to the old one's, from any starting state |
+//! | `v3` | replays the revisions since a backup, so that they keep their numbers |
+//! | `coordinator` | makes both finish together |
 
 mod coordinator;
 mod v2;
@@ -25,13 +25,13 @@ use crate::connect::login::Api;
 use crate::connect::{self, StoreArgs};
 use coordinator::{Coordinator, PAUSE, one_line, say};
 
-/// Default timeout for a request: an answer may have all keys in it.
+/// The default timeout for a request. It is long because one answer may contain all keys.
 const LIMIT: Duration = Duration::from_secs(60);
 /// Default timeout for short requests: after it, the next member is asked.
 const SHORT_LIMIT: Duration = Duration::from_secs(5);
-/// Timeout for questions about users, which are only for a note to the user.
-const BESIDES: Duration = Duration::from_secs(5);
-/// How often a new store without the v3 API is asked again for it.
+/// The timeout for listing users, which only feeds a note in the output.
+const USERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times to ask again if the new store does not serve the v3 API yet.
 const V3_TRIES: u32 = 10;
 const SAME_CLUSTER: &str = "--from: this is the new store itself. If it is another cluster, both have the same id: create the new one \
 with another --initial-cluster-token";
@@ -112,7 +112,7 @@ pub(crate) async fn run(args: &MigrateArgs) -> Result<Exit> {
     let client = |settings: Config, limit: Duration| {
         Client::new(Config { request_timeout: Some(args.store.timeout.unwrap_or(limit)), ..settings })
     };
-    // The variables are those of the new store.
+    // Pass no environment: its variables describe the new store.
     let old = client(connect::settings(&from, &|_| None)?, LIMIT).context("--from")?;
     let settings = connect::settings_here(&args.store)?;
     // An answer may have all keys in it.
@@ -132,12 +132,12 @@ pub(crate) async fn run(args: &MigrateArgs) -> Result<Exit> {
         }
         with_v2 = false;
     }
-    let mut repeating = None;
+    let mut replayer = None;
     if wants_v3 && takes.v3 {
         match v3::begin(old.clone(), new.clone(), quick).await? {
-            v3::Beginning::Same(ready) => repeating = Some(ready),
-            v3::Beginning::Unused if with_v2 => {}
-            v3::Beginning::Unused => bail!("the old store has no keys"),
+            v3::StartState::Same(ready) => replayer = Some(ready),
+            v3::StartState::Unused if with_v2 => {}
+            v3::StartState::Unused => bail!("the old store has no keys"),
         }
     } else if wants_v3 && args.only.is_none() && v3::has_keys(&old).await.context("the old store")? {
         bail!("the new store does not serve the v3 API: upgrade it, or copy only v2 keys with --only v2");
@@ -147,16 +147,16 @@ pub(crate) async fn run(args: &MigrateArgs) -> Result<Exit> {
         );
     }
 
-    let coordinator = Coordinator::new(with_v2, repeating.is_some(), args.once);
+    let coordinator = Coordinator::new(with_v2, replayer.is_some(), args.once);
     let copying = async {
         let wanted = v2::CopyOptions { prefixes: &args.prefix, overwrites: args.overwrite, has_user };
         if with_v2 { v2::run(old.v2(), new.v2(), wanted, &coordinator).await } else { Ok(None) }
     };
-    let repeating = async {
-        match repeating {
+    let replayer = async {
+        match replayer {
             // Boxed because this future is large.
-            Some(repeating) => {
-                let done = Box::pin(repeating.run(&coordinator)).await;
+            Some(replayer) => {
+                let done = Box::pin(replayer.run(&coordinator)).await;
                 coordinator.v3_finished();
                 done
             }
@@ -164,7 +164,7 @@ pub(crate) async fn run(args: &MigrateArgs) -> Result<Exit> {
         }
     };
     let (index, revision) = tokio::select! {
-        copied = async { tokio::try_join!(copying, repeating) } => copied?,
+        copied = async { tokio::try_join!(copying, replayer) } => copied?,
         ended = coordinator.wait_for_interrupts() => match ended? {},
     };
     if with_v2 {
@@ -209,7 +209,7 @@ async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Api
     }
 }
 
-/// Adds to an error of the old store what to do about it.
+/// Adds advice to an error of the old store.
 fn explain(error: ClientError, has_user: bool) -> anyhow::Error {
     let wants_user = matches!(error, ClientError::Api { status: 401, .. });
     let place = if wants_user && !has_user {

@@ -1,8 +1,8 @@
 //! The demo's cluster, step by step as in the tutorial: certificates, stores, network configuration, overlay,
 //! containers, and then the checks that all of it works.
 //!
-//! [`DemoCluster::run`] is the list of steps; [`setup`] holds those that build, [`checks`] those that look, [`names`] the
-//! one that resolves, and [`shortcut`] the one that measures. A step that fails quotes the logs of the programs that may have caused it.
+//! [`DemoCluster::run`] lists the steps. Those in [`setup`] build the cluster, those in [`checks`] test it, [`names`] resolves names, and
+//! [`shortcut`] measures. A step that fails quotes the logs of the programs that may have caused it.
 
 mod checks;
 mod command;
@@ -36,7 +36,7 @@ pub(super) struct DemoCluster {
     progress: DemoProgress,
     stores: Vec<DemoProgram>,
     overlayds: Vec<DemoProgram>,
-    /// The hosts' lists of containers, which count while these live.
+    /// The writers of the hosts' container lists. A list is valid only while its writer exists.
     lists: Vec<Writer>,
     // The last field is dropped last: the programs end before their namespaces go.
     network: DemoNetwork,

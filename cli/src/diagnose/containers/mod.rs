@@ -1,7 +1,7 @@
 //! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
 //!
-//! This file reads the store. [`inventory`] puts lists and leases together, [`findings`] says what is missing or surprising, also
-//! for `cli health`, [`shadowed`] finds names that lead astray, and [`show`] prints.
+//! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
+//! health`, [`shadowed`] finds names that resolve to the wrong container, and [`show`] prints.
 
 pub(crate) mod findings;
 mod inventory;

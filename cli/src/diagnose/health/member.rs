@@ -110,8 +110,8 @@ pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
     for url in urls {
         if let Some(unused) = connect::why_not_used(&url, &given) {
             let why = match unused {
-                connect::Unused::Plain => NOT_ASKED,
-                connect::Unused::Socket => SOCKET_NOT_ASKED,
+                connect::UnusableUrl::Plain => NOT_ASKED,
+                connect::UnusableUrl::Socket => SOCKET_NOT_ASKED,
             };
             check.failures.push((url, why.to_owned()));
             continue;

@@ -1,10 +1,9 @@
 //! `cli health`: asks every member of the store whether it is healthy, as etcdctl's `cluster-health` does.
 //!
-//! The members come from the given endpoints. Each member's own `/health` is asked at the client URLs that it
-//! advertises, in order, until one answers; all members are asked at the same time. [`report`] decides what the
-//! answers mean and prints them. Then [`overlay`] looks at the overlay network's keys, if there are any, [`ask`] asks the
-//! hosts that have leases, [`nodes`] and [`encryption`] judge their reports, [`certificates`] looks at what everybody uses, [`clocks`] at everybody's clock, and [`disks`] at the
-//! members' disks. What is said of containers is from [`containers`].
+//! The list of members comes from the given endpoints. All members are asked concurrently, each for its own `/health`, at one advertised
+//! client URL after the other. [`report`] interprets and prints the answers. Further sections follow: [`overlay`] checks the network's
+//! keys, [`ask`] collects reports from the hosts with leases, and [`nodes`] and [`encryption`] evaluate those. [`certificates`],
+//! [`clocks`], [`disks`] and [`containers`] check what their names say.
 
 mod ask;
 mod certificates;
@@ -64,7 +63,7 @@ pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
-    /// Whether it was called as `cluster-health`, whose lines about members do not have their names.
+    /// Whether it was called as `cluster-health`. Then the lines about members omit the host names, as etcdctl's do.
     #[arg(skip)]
     pub(crate) as_etcdctl: bool,
     #[command(flatten)]
@@ -106,13 +105,13 @@ pub(crate) async fn run(
     let members = match listed {
         Ok(members) => members,
         Err(why) => {
-            // They may be the reason.
+            // The certificates may be why no member answers.
             let certificates = certificates_without_members(client, &args.store).await;
             return report::print_no_members(&why, certificates, args.store.output, out, err);
         }
     };
     let checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
-    // Without a majority a read through a quorum would get no answer.
+    // Without a majority, a quorum read would never be answered.
     let (mut keys, mut prefix, mut overlay) = (Keys::V2(client.clone()), args.prefix.clone(), None);
     if report::is_any_healthy(&checks) {
         match tokio::time::timeout(limit, registry::find(&store, &prefix, EtcdApi::Auto)).await {
@@ -190,10 +189,10 @@ fn is_managed() -> bool {
     Path::new(crate::hosts::FILE).exists() || crate::connect::own_cluster::is_beside_list()
 }
 
-/// How long an endpoint may take to show its certificate when nothing else can be had of it.
+/// How long an endpoint may take to present its certificate, after it has failed to list the members.
 const SHOWN_WITHIN: Duration = Duration::from_secs(2);
 
-/// Judges the certificates of this command and those that the endpoints show.
+/// Checks this command's certificates and those that the endpoints present.
 async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Option<Certificates> {
     let (mut uses, ca_file) = own_certificates(args);
     let shown = client.endpoints().into_iter().map(|url| async move {

@@ -1,8 +1,8 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
-//! The command itself talks to the store only, or by [`kube`] to Kubernetes. [`ask`] writes a request there; each node's overlayd sends the probes
-//! and writes a report back (see [`overlay::mesh`]). [`matrix`] combines leases and reports, and [`way`] finds out what is
-//! wrong between two nodes. [`problems`] and [`notes`] say it, [`cure`] and [`config`] make the commands. All of these are pure.
+//! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
+//! probes and writes back a report (see [`overlay::mesh`]). The rest is pure: [`matrix`] combines leases and reports, [`way`] locates the
+//! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
 
 mod ask;
 mod config;

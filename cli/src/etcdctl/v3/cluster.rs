@@ -9,7 +9,7 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::join_all;
 use store_client::{ClientError, v3::Client};
 
-use crate::connect::{Unused, is_socket, why_not_used};
+use crate::connect::{UnusableUrl, is_socket, why_not_used};
 
 use super::{
     V3Session,
@@ -46,8 +46,10 @@ impl V3Session<'_> {
             let (before, mut problem) = (urls.len(), None);
             for url in &member.client_ur_ls {
                 let why = match why_not_used(url, given) {
-                    Some(Unused::Socket) => Some("is a Unix socket on its own host".to_owned()),
-                    Some(Unused::Plain) => Some("is not encrypted, but your endpoints are https".to_owned()),
+                    Some(UnusableUrl::Socket) => Some("is a Unix socket on its own host".to_owned()),
+                    Some(UnusableUrl::Plain) => {
+                        Some("is not encrypted, but your endpoints are https".to_owned())
+                    }
                     None => {
                         let other = self.other_member_at(url, member, &members).await;
                         other.map(|other| format!("leads from here to the member {other}"))

@@ -91,7 +91,7 @@ pub(crate) fn run_member(command: MemberCommand, store: &StoreArgs) -> ExitCode 
     run(EtcdctlCommand::Member(command), &store.into())
 }
 
-/// Whether a command line of `member` has etcdctl 3's option for the output format. Then it is one of etcdctl 3.
+/// Whether a `member` command line has etcdctl 3's option for the output format, and so is meant for etcdctl 3.
 pub(crate) fn names_format(words: &[OsString]) -> bool {
     let mut words = words.iter().filter_map(|word| word.to_str());
     words.any(|word| word.starts_with("-w") || word.starts_with("--write-out"))
@@ -102,7 +102,7 @@ pub(crate) fn understands(words: &[OsString]) -> bool {
     parse::<Etcdctl>(words).is_ok()
 }
 
-/// The exit code for a wrong command line. For etcdctl extra words are bad arguments, and anything else is an error like others.
+/// The exit code for a usage error. etcdctl has a code of its own for surplus arguments, and the general one for everything else.
 pub(crate) fn usage_exit(error: &clap::Error) -> ExitCode {
     let is_word =
         |value: &ContextValue| matches!(value, ContextValue::String(word) if !word.starts_with('-'));
@@ -217,7 +217,7 @@ async fn execute(
     }
 }
 
-/// Prints what a snapshot has. The program `store` knows its files.
+/// Prints a snapshot's status, which the program `store` reads from the file.
 fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
     let words: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
     let told = store::ask_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
@@ -232,7 +232,7 @@ fn become_store(command: &str, words: &[OsString]) -> Result<(), V3CommandError>
     match store::become_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
 }
 
-/// What a command works with. Each command is a method, in the module that its group has.
+/// The state of one command. Each command is a method, defined in its group's module.
 struct V3Session<'a> {
     client: Client,
     settings: ClientSettings,

@@ -1,5 +1,6 @@
-//! The CNI plugin `flannel`, which this program is under that name. Container runtimes start it with a call in the environment and a
-//! configuration on standard input. It makes no network itself: it gives another plugin, `bridge`, the subnet of this host.
+//! The CNI plugin `flannel`, which runs when this program is called by that name. A container runtime passes the call in the environment,
+//! and the configuration on standard input. The plugin creates no network itself: it delegates to the plugin `bridge`, with this host's
+//! subnet.
 //!
 //! It takes the same configuration as flannel-io/cni-plugin. Under the name `weft` it takes the subnet from overlayd's own CNI list
 //! ([`crate::on_host::cni_list`]).
@@ -26,7 +27,7 @@ use self::state::{Attachment, is_interface, is_name};
 use self::version::VERSIONS;
 use crate::common::exit::Exit;
 
-/// Where the plugin keeps what it has made, unless its configuration has a `dataDir`.
+/// Where the plugin keeps its state, unless its configuration has a `dataDir`.
 pub(crate) const DATA_DIR: &str = "/var/lib/cni/flannel";
 
 /// Answers a call of a container runtime.
@@ -55,7 +56,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Carries out a command. Sets `version` to the configuration's, in which errors are told.
+/// Runs a CNI command. Sets `version` to the configuration's CNI version, which error replies must use.
 fn answer(command: &str, version: &mut String) -> Result<Option<Value>, Failure> {
     let mut input = Vec::new();
     io::stdin()
@@ -94,7 +95,7 @@ fn attachment() -> Result<Attachment, Failure> {
     })
 }
 
-/// The same, of a container that must have a namespace.
+/// The call's attachment, for commands that need the container's network namespace.
 fn live_attachment() -> Result<Attachment, Failure> {
     variable("CNI_NETNS", |path| !path.is_empty(), "the path of a network namespace")?;
     attachment()
@@ -108,7 +109,7 @@ fn variable(name: &str, is_valid: fn(&str) -> bool, wanted: &str) -> Result<Stri
     Err(Failure::new(ENVIRONMENT, format!("{name} is {value:?}, not {wanted}")))
 }
 
-/// What `GC` must leave. A missing list is no empty one: the addresses of running containers would be given out again.
+/// The attachments that `GC` must keep. A missing list is an error: treating it as empty would free the addresses of running containers.
 fn valid_attachments(input: &Value) -> Result<Vec<Attachment>, Failure> {
     const KEY: &str = "cni.dev/valid-attachments";
     // The specification had the second name at first.

@@ -13,12 +13,10 @@ use super::{
     docker_network::{MEMBER_FORMAT, Member, Network, Wanted},
     settings::Layout,
 };
-use crate::{
-    cluster::host::run::stdout,
-    common::{
-        output::{name, say, with_causes},
-        replace::replace,
-    },
+use crate::common::{
+    output::{name, say, with_causes},
+    replace::replace,
+    run::stdout,
 };
 
 /// The containers that are taken out of the network while it is replaced. Whoever is interrupted meanwhile finds them here.

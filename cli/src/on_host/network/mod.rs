@@ -81,7 +81,8 @@ fn read_layout() -> Result<Layout> {
     Layout::new(Settings::parse(&text)?, &fs::read_to_string(SUBNET_ENV).unwrap_or_default())
 }
 
-/// dockerd does not start if it gets an option that its file has too, and that may have been added since the settings were written.
+/// The variables for Docker's unit. They omit options that `daemon.json` has gained since the settings were written, because dockerd does
+/// not start with a duplicate.
 fn docker_variables() -> Result<String> {
     let mut layout = read_layout()?;
     let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();

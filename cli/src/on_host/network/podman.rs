@@ -14,9 +14,10 @@ use overlay::{
 use serde_json::{Value, json};
 
 use super::{NAME, settings::Layout};
-use crate::{
-    cluster::host::run::{LIMIT, said, stdout},
-    common::{output::say, replace::replace},
+use crate::common::{
+    output::say,
+    replace::replace,
+    run::{LIMIT, stdout, try_stdout},
 };
 
 pub(crate) const FILE: &str = "/etc/containers/networks/weft.json";
@@ -119,7 +120,7 @@ pub(super) async fn apply(layout: &Layout, netlink: &Netlink) -> Result<()> {
         say(format_args!("podman: wrote the network {NAME} to {FILE}"));
     }
     // Without nft, netavark's rules are in the chain of iptables in which overlayd's come first.
-    if said(&["nft", "--version"]).await.is_some() {
+    if try_stdout(&["nft", "--version"]).await.is_some() {
         stdout(&["nft", ruleset(layout).as_str()], LIMIT).await.context("nft")?;
     }
     Ok(())
@@ -127,7 +128,7 @@ pub(super) async fn apply(layout: &Layout, netlink: &Netlink) -> Result<()> {
 
 /// Whether somebody has removed our rules, as `nft flush ruleset` does.
 pub(super) async fn lacks_rules() -> bool {
-    said(&["nft", "list", "tables", "inet"]).await.is_some_and(|tables| !tables.contains(TABLE))
+    try_stdout(&["nft", "list", "tables", "inet"]).await.is_some_and(|tables| !tables.contains(TABLE))
 }
 
 async fn remove_dns_bridge(netlink: &Netlink) -> Result<()> {
@@ -141,14 +142,16 @@ async fn remove_dns_bridge(netlink: &Netlink) -> Result<()> {
 pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
     if read().is_ok_and(|found| found.is_some()) {
         let filter = format!("--filter=network={NAME}");
-        for id in
-            said(&["podman", "ps", "--quiet", filter.as_str()]).await.unwrap_or_default().split_whitespace()
+        for id in try_stdout(&["podman", "ps", "--quiet", filter.as_str()])
+            .await
+            .unwrap_or_default()
+            .split_whitespace()
         {
             stdout(&["podman", "stop", id], 6 * LIMIT).await.context("podman stop")?;
         }
         fs::remove_file(FILE).context(FILE)?;
     }
     // There may be no such table, and no nft.
-    said(&["nft", "delete", "table", "inet", TABLE]).await;
+    try_stdout(&["nft", "delete", "table", "inet", TABLE]).await;
     remove_dns_bridge(netlink).await
 }

@@ -1,13 +1,13 @@
 //! `cli watch-containers`: keeps the list of this host's containers in a file, for overlayd.
 //!
-//! It is a process of its own because a runtime's socket is as good as root. It needs no network, only reads, and hands on nothing
+//! It is a separate process because access to a runtime's socket amounts to root. It needs no network, only reads, and passes on nothing
 //! but [`overlay::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
 //! | [`engine`] | follows Docker or podman, by events |
 //! | [`api`] | their HTTP API on a Unix socket |
-//! | [`activation`] | keeps a question from starting a Docker that was stopped |
+//! | [`activation`] | keeps a request from starting a stopped Docker by socket activation |
 //! | [`cni`] | follows what our CNI plugin has noted |
 
 mod activation;
@@ -63,7 +63,7 @@ struct Part {
     is_unreachable: bool,
 }
 
-/// In the order in which they know best: podman also stands in for Docker's socket, and calls CNI plugins.
+/// The runtimes, most authoritative first: podman may also serve Docker's socket, and calls CNI plugins.
 const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
 
 /// A part for each of [`RUNTIMES`], once it is known.

@@ -13,7 +13,7 @@ use super::prefixes::{KeyScope, Prefixes};
 use crate::data::migrate::{SAME_CLUSTER, coordinator::say};
 
 /// How often all keys are compared: watches do not report a refreshed time to live.
-const LOOK_AGAIN: Duration = Duration::from_secs(20);
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a watch is started again: it reports changes of hidden keys only if they came before it.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 /// How many past changes a store keeps.
@@ -45,7 +45,7 @@ pub(super) struct Copying {
     kept: BTreeSet<String>,
     /// The old store's index up to which everything is copied.
     index: u64,
-    next_look: Instant,
+    next_comparison: Instant,
     /// Whether some names were given in order.
     has_order: bool,
     news: Vec<String>,
@@ -81,7 +81,7 @@ impl CopyError {
 }
 
 /// The same key in both stores. An answer without a node means that the store does not have it.
-struct Both {
+struct OldAndNew {
     old: Response,
     new: Response,
 }
@@ -97,7 +97,7 @@ impl Copying {
             cluster_id: String::new(),
             kept: BTreeSet::new(),
             index: 0,
-            next_look: Instant::now(),
+            next_comparison: Instant::now(),
             has_order: false,
             news: Vec::new(),
             written: None,
@@ -121,7 +121,7 @@ impl Copying {
 
     /// Copies all keys. Returns their number. `explain` says what to do about an error of the old store.
     pub(super) async fn begin(&mut self, explain: impl Fn(ClientError) -> anyhow::Error) -> Result<usize> {
-        let mut looks = Vec::new();
+        let mut pairs = Vec::new();
         let begun = match read(&self.new, BEGUN).await {
             // A user who may use only some keys cannot read this one, and has written none.
             Err(ClientError::Api { .. }) => Response::default(),
@@ -145,7 +145,7 @@ impl Copying {
                     "the new store has {there} keys in {place} already: to replace them with those of the old store, use --overwrite"
                 );
             }
-            looks.push(Both { old, new });
+            pairs.push(OldAndNew { old, new });
         }
         // The store may have forgotten the changes by which an earlier run has found hidden keys.
         for name in self.begun.all() {
@@ -155,13 +155,13 @@ impl Copying {
         }
         self.write_marker().await;
         let mut copied = 0;
-        for look in &looks {
-            copied += self.make_equal(look).await?;
+        for pair in &pairs {
+            copied += self.make_equal(pair).await?;
         }
-        self.index = first_index(&looks);
+        self.index = first_index(&pairs);
         copied += self.find_hidden(self.index.saturating_sub(HISTORY)).await?;
         self.keep_order().await?;
-        self.next_look = Instant::now() + LOOK_AGAIN;
+        self.next_comparison = Instant::now() + CHECK_INTERVAL;
         Ok(copied)
     }
 
@@ -178,19 +178,19 @@ impl Copying {
 
     /// Repeats the next change, or compares all keys when it is time for that.
     pub(super) async fn follow(&mut self) -> Result<(), CopyError> {
-        let until = self.next_look.min(Instant::now() + ASK_AGAIN);
+        let until = self.next_comparison.min(Instant::now() + ASK_AGAIN);
         match tokio::time::timeout_at(until, self.next_change()).await {
             Ok(Ok(Some(change))) => {
                 self.repeat(&change).await?;
                 self.index = change.node.map_or(self.index, |node| node.modified_index);
             }
             Ok(Ok(None)) => {}
-            Err(_) if until < self.next_look => {}
+            Err(_) if until < self.next_comparison => {}
             // It is time to compare, or the store no longer has the next change.
             Err(_) | Ok(Err(CopyError { error: ClientError::Api { code: 401, .. }, .. })) => {
                 self.compare().await?;
                 self.write_marker().await;
-                self.next_look = Instant::now() + LOOK_AGAIN;
+                self.next_comparison = Instant::now() + CHECK_INTERVAL;
             }
             Ok(Err(error)) => return Err(error),
         }
@@ -219,7 +219,7 @@ impl Copying {
     async fn repeat(&mut self, change: &Response) -> Result<(), CopyError> {
         let Some(node) = &change.node else { return Ok(()) };
         match self.prefixes.scope_of(&node.key) {
-            KeyScope::Inside => match CopyStep::repeating(change) {
+            KeyScope::Inside => match CopyStep::replayer(change) {
                 Some(step) => self.carry_out(&step).await,
                 None => Ok(()),
             },
@@ -237,13 +237,13 @@ impl Copying {
     /// Reads both stores and makes their keys equal.
     async fn compare(&mut self) -> Result<(), CopyError> {
         let since = self.index;
-        let mut looks = Vec::new();
+        let mut pairs = Vec::new();
         for place in self.prefixes.all().to_vec() {
-            let look = self.look(&place).await?;
-            self.make_equal(&look).await?;
-            looks.push(look);
+            let pair = self.read_both(&place).await?;
+            self.make_equal(&pair).await?;
+            pairs.push(pair);
         }
-        self.index = first_index(&looks);
+        self.index = first_index(&pairs);
         self.find_hidden(since.max(self.index.saturating_sub(HISTORY))).await?;
         Ok(())
     }
@@ -278,40 +278,40 @@ impl Copying {
         if self.kept.contains(&name) || name == BEGUN {
             return Ok(None);
         }
-        let look = self.look(&name).await?;
-        if look.new.node.is_some() && !self.may_replace(&name) {
+        let pair = self.read_both(&name).await?;
+        if pair.new.node.is_some() && !self.may_replace(&name) {
             self.news.push(format!(
                 "{name} is not copied, because the new store has it already: to replace it, use --overwrite"
             ));
             self.kept.insert(name);
             return Ok(None);
         }
-        if look.old.node.is_none() && look.new.node.is_none() {
+        if pair.old.node.is_none() && pair.new.node.is_none() {
             return Ok(None);
         }
         // First, so that it is compared again even if copying fails.
         self.prefixes.add(name);
         self.write_marker().await;
-        self.make_equal(&look).await.map(Some)
+        self.make_equal(&pair).await.map(Some)
     }
 
-    async fn look(&self, place: &str) -> Result<Both, CopyError> {
+    async fn read_both(&self, place: &str) -> Result<OldAndNew, CopyError> {
         let old = read(&self.old, place).await.map_err(CopyError::old)?;
         let new = read(&self.new, place).await.map_err(CopyError::new)?;
-        Ok(Both { old, new })
+        Ok(OldAndNew { old, new })
     }
 
     /// Makes the new keys equal to the old ones. Returns their number.
-    async fn make_equal(&mut self, look: &Both) -> Result<usize, CopyError> {
+    async fn make_equal(&mut self, pair: &OldAndNew) -> Result<usize, CopyError> {
         let nothing = Node::default();
-        let [old, new] = [&look.old, &look.new].map(|response| response.node.as_ref().unwrap_or(&nothing));
+        let [old, new] = [&pair.old, &pair.new].map(|response| response.node.as_ref().unwrap_or(&nothing));
         for step in plan(old, new) {
             self.carry_out(&step).await?;
         }
         // Not keys whose times to live differ only because time has passed.
         let newest = newest(old).filter(|node| node.modified_index > self.index);
         self.written = newest.map(|node| node.key.clone()).or(self.written.take());
-        let kinds = kinds(&look.old);
+        let kinds = kinds(&pair.old);
         self.has_order |= kinds.has_order;
         Ok(kinds.count)
     }
@@ -421,6 +421,6 @@ fn kinds(response: &Response) -> Kinds {
 }
 
 /// The index up to which all answers of the old store are complete.
-fn first_index(looks: &[Both]) -> u64 {
-    looks.iter().map(|look| look.old.etcd_index).min().unwrap_or_default()
+fn first_index(pairs: &[OldAndNew]) -> u64 {
+    pairs.iter().map(|pair| pair.old.etcd_index).min().unwrap_or_default()
 }

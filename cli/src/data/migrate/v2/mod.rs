@@ -1,7 +1,7 @@
-//! Copies the keys of the v2 API: reads both stores, makes the new one equal, and repeats each change.
+//! Copies the keys of the v2 API: reads both stores, makes the new one equal, and then replays each change.
 //!
-//! Listings leave out hidden keys, and so do watches that wait for a change. But a watch that asks for past changes reports them. That
-//! is how hidden keys that have changed lately are found.
+//! Listings omit hidden keys, and so do watches for future changes. A watch for past changes does report them, which is how recently
+//! changed hidden keys are found.
 
 mod copying;
 mod plan;
@@ -14,7 +14,7 @@ use store_client::{Client, ClientError, GetOptions, UsersRequest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::coordinator::{Coordinator, GO_ON, one_line, say, say_all, wait};
-use super::{BESIDES, explain};
+use super::{USERS_TIMEOUT, explain};
 use crate::common::output::name;
 use copying::Copying;
 
@@ -35,7 +35,7 @@ pub(super) struct CopyOptions<'a> {
     pub(super) has_user: bool,
 }
 
-/// Copies the keys, and repeats each change until the command ends. Returns the old store's index up to which they are copied; `None` if
+/// Copies the keys, and replays each change until the command ends. Returns the old store's index up to which they are copied, or `None` if
 /// there are no keys.
 pub(super) async fn run(
     old: &Client,
@@ -78,7 +78,7 @@ pub(super) async fn run(
     Ok(has_keys.then(|| copying.index()))
 }
 
-/// Copies the last changes, and checks that no client writes any more.
+/// Copies the last changes, and checks that all clients have stopped writing.
 async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
     copy_rest(copying).await?;
     let mut until = Instant::now() + GO_ON;
@@ -131,7 +131,7 @@ pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
     Ok(listed.node.is_some_and(|root| !root.nodes.is_empty()))
 }
 
-/// The note about hidden keys, unless the user has named nothing else.
+/// The note about hidden keys. `None` if the user asked for hidden keys only.
 fn about_hidden(prefixes: &Prefixes) -> Option<String> {
     let hidden = prefixes.hidden();
     if hidden.len() == prefixes.all().len() {
@@ -149,9 +149,9 @@ fn about_hidden(prefixes: &Prefixes) -> Option<String> {
     ))
 }
 
-/// The note about users of the old store, if it has any and says so.
+/// The note about the old store's users, if it has any and lists them.
 async fn about_users(old: &Client) -> Option<String> {
-    let users = timeout(BESIDES, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
+    let users = timeout(USERS_TIMEOUT, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
     (!users["users"].is_null()).then(|| {
         "The old store also has users of the v2 API, which are not copied: add them with `ETCDCTL_API=2 cli user add`".to_owned()
     })

@@ -28,7 +28,7 @@ pub(super) enum CopyStep {
 
 impl CopyStep {
     /// The step that repeats a change of the old store; `None` if the change has no key.
-    pub(super) fn repeating(change: &Response) -> Option<Self> {
+    pub(super) fn replayer(change: &Response) -> Option<Self> {
         let node = change.node.as_ref()?;
         Some(if is_gone(change) { Self::Delete(node.key.clone()) } else { Self::writing(node) })
     }
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_change_is_repeated() {
         let change = |action: &str, node: Node| {
-            CopyStep::repeating(&Response {
+            CopyStep::replayer(&Response {
                 action: action.to_owned(),
                 node: Some(node),
                 ..Response::default()

@@ -1,6 +1,6 @@
 //! When to tell the user how far the new store is behind the old one. Pure.
 
-/// The result of the last look at both stores.
+/// The result of the last comparison of both stores.
 #[derive(Debug, Default)]
 pub(super) struct Distance {
     /// The old store's revision then.
@@ -12,8 +12,8 @@ impl Distance {
     /// Compares the revisions of both stores. Returns the line to print, if there is one.
     ///
     /// While clients write, some revisions are always under way. So the new store counts as behind only if it has not reached the old one's
-    /// revision of the last look.
-    pub(super) fn look(&mut self, new: i64, old: i64) -> Option<String> {
+    /// revision at the previous comparison.
+    pub(super) fn update(&mut self, new: i64, old: i64) -> Option<String> {
         let was_behind = self.is_behind;
         self.is_behind = self.goal.replace(old).is_some_and(|goal| new < goal);
         if self.is_behind {
@@ -50,7 +50,7 @@ mod tests {
             (1000, 1010, Some("The new store has caught up, at revision 1000")),
             (1010, 1010, None),
         ] {
-            assert_eq!(distance.look(new, old).as_deref(), said, "{new} of {old}");
+            assert_eq!(distance.update(new, old).as_deref(), said, "{new} of {old}");
         }
     }
 }

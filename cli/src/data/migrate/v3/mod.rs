@@ -1,12 +1,12 @@
-//! The keys of the v3 API: repeats each revision of the old store in the new one, which was restored from a backup of it.
+//! Copies the keys of the v3 API: replays each revision of the old store in the new one, which was restored from its backup.
 //!
 //! | file | job |
 //! |---|---|
-//! | `revision` | which transaction repeats a revision; pure |
+//! | `revision` | builds the transaction that replays a revision; pure |
 //! | `leases` | keeps leases of the new store alive as long as in the old one |
 //! | `difference` | whether both stores have the same keys |
-//! | `distance` | how far the new store is behind, and when that is said; pure |
-//! | `store` | asks one of the stores until it answers, and says what to do about its errors |
+//! | `distance` | how far the new store lags, and when to print that; pure |
+//! | `store` | retries requests to one store, and adds advice to its errors |
 
 mod difference;
 mod distance;
@@ -32,7 +32,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::coordinator::{Coordinator, GO_ON, say};
-use super::{BESIDES, SAME_CLUSTER};
+use super::{SAME_CLUSTER, USERS_TIMEOUT};
 use crate::common::output::name;
 use difference::difference;
 use distance::Distance;
@@ -41,17 +41,17 @@ use revision::{MigratedRevision, revisions, sent_together};
 use store::{StoreAccess, empty_read, is_temporary};
 
 /// How often the leases and the new store's revision are checked.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the user is told how far the new store is behind.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);
 /// How many changes are taken from the watch at once.
 const MOST_TAKEN: usize = 1000;
-/// How many transactions may be under way: one after the other would be too slow for a store with many clients. They are sent in order,
-/// and nearly all arrive in order.
+/// The most transactions in flight. One at a time would be too slow for a busy store. They are sent in order, and nearly all arrive in
+/// order.
 const AT_ONCE: usize = 30;
 /// The revision of a store to which nobody has written.
 const FIRST: i64 = 1;
-/// The first key, and as the end of a range that of all keys.
+/// As a key, the first of all keys. As a range's end, no limit.
 const ALL: [u8; 1] = [0];
 const BEGIN_AGAIN: &str = "start again with a new backup: run `cli backup save` on the old store, `cli backup restore` on each new \
 host, then this command, and start the new members last. To copy only v2 keys, use --only v2";
@@ -64,33 +64,33 @@ struct Stores {
     quick: StoreAccess,
 }
 
-/// What there is to do.
-pub(super) enum Beginning {
+/// How the two stores relate when the command starts.
+pub(super) enum StartState {
     /// Nothing: the old store has never had keys.
     Unused,
-    /// The new store has what the old one had some time ago.
-    Same(Box<Repeating>),
+    /// The new store equals an earlier revision of the old one.
+    Same(Box<Replayer>),
 }
 
-/// Repeats the old store's revisions in the new one.
+/// Replays the old store's revisions in the new one.
 ///
 /// Several tasks renew leases, follow changes and check both stores. None may be suspended while another one waits: it could hold the
 /// lock of a user's token that the other one needs.
-pub(super) struct Repeating {
+pub(super) struct Replayer {
     stores: Rc<Stores>,
     leases: RenewedLeases,
     /// The revision up to which both stores are equal.
     revision: Cell<i64>,
-    /// A condition that is true in the new store since then, unless another client writes there. Only the task that holds the lock may
+    /// A comparison that holds in the new store at that revision, until another client writes there. Only the task that holds this lock may
     /// write keys or revoke leases.
     last: Mutex<Option<Compare>>,
-    /// The last key that was not deleted but written, and at which revision.
+    /// The revision and the key of the last put.
     written: RefCell<Option<(i64, Vec<u8>)>>,
 }
 
 /// Checks whether the new store has the history of the old one. `quick` is a client of the new store with a short timeout; the others
 /// leave time for large answers.
-pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<Beginning> {
+pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<StartState> {
     let stores = Rc::new(Stores {
         old: StoreAccess::old(old),
         new: StoreAccess::new(new),
@@ -109,7 +109,7 @@ pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<Beg
         );
     }
     if old.revision == FIRST && new.revision > FIRST {
-        return Ok(Beginning::Unused);
+        return Ok(StartState::Unused);
     }
     let revision = new.revision;
     if revision > old.revision {
@@ -134,7 +134,7 @@ pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<Beg
         say(&format!("The new store has the v3 keys of the old one up to revision {revision}"))?;
     }
     let (revision, last, written) = (Cell::new(revision), Mutex::default(), RefCell::default());
-    Ok(Beginning::Same(Box::new(Repeating { stores, leases, revision, last, written })))
+    Ok(StartState::Same(Box::new(Replayer { stores, leases, revision, last, written })))
 }
 
 fn other_history(detail: &str) -> anyhow::Error {
@@ -158,12 +158,12 @@ fn history_is_lost(revision: i64) -> anyhow::Error {
     )
 }
 
-impl Repeating {
-    /// Repeats each revision until the command ends. Returns the last one; `None` if there are no keys.
+impl Replayer {
+    /// Replays each revision until the command ends. Returns the last one, or `None` if there are no keys.
     pub(super) async fn run(self, coordinator: &Coordinator) -> Result<Option<i64>> {
         tokio::select! {
             done = self.follow(coordinator) => done,
-            failed = self.look_around() => match failed? {},
+            failed = self.sync_leases() => match failed? {},
             failed = self.report() => match failed? {},
             never = self.leases.keep() => match never {},
         }
@@ -204,11 +204,11 @@ impl Repeating {
 
     /// Grants and revokes leases as in the old store, and checks that no other client writes to the new one. While the old store has no
     /// v3 keys, those of the new one do not matter.
-    async fn look_around(&self) -> Result<Infallible> {
+    async fn sync_leases(&self) -> Result<Infallible> {
         loop {
-            sleep(LOOK_AGAIN).await;
+            sleep(CHECK_INTERVAL).await;
             if self.revision.get() > FIRST {
-                // The old store may take its time.
+                // Ask before taking the lock, because the old store may be slow.
                 let living = self.leases.living().await?;
                 let _turn = self.last.lock().await;
                 self.leases.follow(living).await?;
@@ -229,13 +229,13 @@ impl Repeating {
         loop {
             sleep(REPORT_AGAIN).await;
             let goal = self.stores.old.revision().await?;
-            if let Some(line) = distance.look(self.revision.get(), goal) {
+            if let Some(line) = distance.update(self.revision.get(), goal) {
                 say(&line)?;
             }
         }
     }
 
-    /// Repeats revisions up to `goal` or later.
+    /// Replays revisions until at least `goal`.
     async fn reach(&self, watch: &mut Watch, goal: i64) -> Result<()> {
         while self.revision.get() < goal {
             let events = self.next(watch).await?;
@@ -244,8 +244,8 @@ impl Repeating {
         Ok(())
     }
 
-    /// The next changes of the old store, and all others that have arrived: a watch that has caught up reports each revision alone, and
-    /// repeating one after the other would be too slow.
+    /// Waits for the next changes of the old store, and adds all others that have already arrived. A watch that has caught up reports one
+    /// revision at a time, which would be too slow to replay.
     async fn next(&self, watch: &mut Watch) -> Result<Vec<Event>> {
         let mut events = self.next_told(watch).await?;
         while events.len() < MOST_TAKEN
@@ -284,7 +284,7 @@ impl Repeating {
         Ok(())
     }
 
-    /// Repeats revisions that can be sent together.
+    /// Replays revisions that can be sent together.
     async fn repeat(&self, revisions: &[MigratedRevision]) -> Result<()> {
         let Some(first) = revisions.first() else { return Ok(()) };
         let mut last = self.last.lock().await;
@@ -325,11 +325,11 @@ impl Repeating {
         Ok(())
     }
 
-    /// Sends transactions in their order. Returns how many were carried out before one arrived too early: then those after it were too
-    /// early as well.
+    /// Sends transactions in order. Returns how many were applied before one overtook its predecessor. That one fails its comparison, and
+    /// so do all after it.
     async fn send(&self, requests: &[(&MigratedRevision, TxnRequest)]) -> Result<usize> {
         let sent = requests.iter().take(AT_ONCE).map(|(revision, request)| self.carry_out(revision, request));
-        // Servers may begin with the newest of several requests that arrive together, so the last one is a read that does nothing.
+        // A server may start with the newest of several simultaneous requests, so the last one is a dummy read.
         let (answers, _) = tokio::join!(join_all(sent), self.stores.quick.client.range(at_this_member()));
         let answers: Vec<bool> = answers.into_iter().collect::<Result<_>>()?;
         let count = answers.iter().take_while(|is_done| **is_done).count();
@@ -337,8 +337,8 @@ impl Repeating {
         Ok(count)
     }
 
-    /// Sends a transaction until there is an answer, while those before it may be under way. Returns whether it was carried out,
-    /// and not too early.
+    /// Retries a transaction until it is answered, while earlier ones may still be in flight. Returns `false` if it arrived too early to be
+    /// applied.
     async fn carry_out(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
         let (number, new) = (revision.number, &self.stores.quick);
         let mut is_in_doubt = false;
@@ -363,7 +363,7 @@ impl Repeating {
                 Err(error) if is_temporary(&error) => {
                     is_in_doubt = true;
                     new.wait(&error).await;
-                    // If this was another's request, the next comparison tells.
+                    // If another client made this revision, the next comparison fails.
                     if new.revision().await? >= number {
                         return Ok(true);
                     }
@@ -373,8 +373,8 @@ impl Repeating {
         }
     }
 
-    /// Copies the last revisions, and checks that no client writes any more. Keys that are deleted because their lease has expired are
-    /// no sign of a client.
+    /// Copies the last revisions, and checks that all clients have stopped writing. A deletion by an expired lease does not count as a
+    /// client's write.
     async fn end(&self, watch: &mut Watch, coordinator: &Coordinator) -> Result<Option<i64>> {
         let mut goal = self.stores.old.revision().await?;
         let mut patience = None;
@@ -440,9 +440,9 @@ pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
     Ok(store.range(at_this_member()).await?.header.is_some_and(|header| header.revision > FIRST))
 }
 
-/// Whether a store has users, as far as it tells.
+/// Whether a store has users, as far as it reveals that.
 async fn has_users(store: &Client) -> bool {
-    match timeout(BESIDES, store.user_list(AuthUserListRequest {})).await {
+    match timeout(USERS_TIMEOUT, store.user_list(AuthUserListRequest {})).await {
         Ok(Ok(answer)) => !answer.users.is_empty(),
         Ok(Err(error)) => error.rpc_code() == Some(Code::PermissionDenied),
         Err(_) => false,

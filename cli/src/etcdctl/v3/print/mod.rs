@@ -87,7 +87,7 @@ pub(super) trait PrintAnswer {
 /// Prints `answer`.
 ///
 /// # Errors
-/// If it cannot be had in this format, and those of `out`.
+/// The answer has no form in this format, or writing to `out` fails.
 pub(super) fn print(
     out: &mut dyn Write,
     answer: &(impl PrintAnswer + ?Sized),

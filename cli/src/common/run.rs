@@ -1,13 +1,23 @@
-//! Runs the host's programs, each with a time limit.
+//! Runs other programs, each with a time limit.
 
 use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
 
-use crate::cluster::protocol::{checked::last_line, wire::Output};
+use super::output::last_line;
 
-/// How long a program may take that only tells something.
+/// The time limit for a program that only reports something.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+
+/// How a program ended. Hosts send it to `cli cluster` as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Output {
+    /// `None` if a signal or the time limit has ended it.
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
 
 /// Runs a program to its end, without input.
 pub(crate) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
@@ -28,13 +38,13 @@ pub(crate) async fn output(command: &[impl AsRef<str>], limit: Duration) -> Resu
     Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
 }
 
-/// What a program prints, if it succeeds.
-pub(crate) async fn said(command: &[&str]) -> Option<String> {
+/// A program's standard output, or `None` if it fails.
+pub(crate) async fn try_stdout(command: &[&str]) -> Option<String> {
     let output = output(command, LIMIT).await.ok()?;
     (output.code == Some(0)).then_some(output.stdout)
 }
 
-/// The same. If it fails, its last line is the error.
+/// A program's standard output. If it fails, its last line is the error.
 pub(crate) async fn stdout(command: &[&str], limit: Duration) -> Result<String> {
     let ended = output(command, limit).await?;
     ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
