@@ -18,7 +18,7 @@ pub(crate) enum Exit {
     BadConnection,
     /// Key commands: the store has answered with an error, or not at all.
     ServerError,
-    /// `cluster`: something is in the way, and nothing was changed.
+    /// `cluster`: a problem stopped the command, and nothing was changed.
     Unchanged,
 }
 

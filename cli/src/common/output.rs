@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use store_client::{Printable, printable};
 
-/// How many characters are printed of a text from the store: any client could have written megabytes.
+/// The most characters to print of a text from the store, where any client could have written megabytes.
 pub(crate) const MAX_TEXT: usize = 1000;
 /// How many characters are printed of an error, which may list every endpoint.
 const MAX_ERROR: usize = 16_000;
@@ -31,7 +31,7 @@ pub(crate) enum OutputFormat {
 /// Prints `value` as one JSON object on one line.
 ///
 /// # Errors
-/// Those of `out`.
+/// Writing to `out` fails.
 pub(crate) fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer(&mut *out, value)?;
     writeln!(out)
@@ -52,7 +52,7 @@ fn cut(text: &str, most: usize) -> Cow<'_, str> {
     if text.char_indices().nth(most).is_none() {
         return Cow::Borrowed(text);
     }
-    // With its end it is as long as a text that is not cut again.
+    // The result, including the dots, is short enough not to be cut again.
     let kept = text.chars().take(most - END.len());
     Cow::Owned(kept.chain(END.chars()).collect())
 }
@@ -62,7 +62,7 @@ pub(crate) fn quoted(text: &str) -> String {
     format!("\"{}\"", short(text).replace('"', "'"))
 }
 
-/// The name of a host, a device or a key from the store: quoted if it could be taken for more than a name.
+/// The name of a host, a device or a key from the store. It is quoted if it has unusual characters.
 pub(crate) fn name(text: &str) -> Cow<'_, str> {
     plain_or_quoted(text, "_.:-/@")
 }
@@ -81,13 +81,12 @@ fn plain_or_quoted<'a>(text: &'a str, marks: &str) -> Cow<'a, str> {
     }
 }
 
-/// Where keys and values are printed: `out`, which is standard output. A program that reads them gets every byte, as from etcdctl; on a
-/// terminal, control characters are made visible.
+/// Wraps standard output for keys and values. A pipe gets every byte, as from etcdctl. On a terminal, control characters are made visible.
 pub(crate) fn key_output(out: impl Write + Send + 'static) -> Box<dyn Write + Send> {
     if io::stdout().is_terminal() { Box::new(Printable::text(out)) } else { Box::new(out) }
 }
 
-/// Prints an error, a warning or a note for a person, on standard error. It may quote others.
+/// Prints an error, a warning or a note to standard error. It is sanitized, because it may quote untrusted text.
 pub(crate) fn say(text: impl Display) {
     let _ = writeln!(Printable::text(io::stderr()), "{}", short_error(&text.to_string()));
 }

@@ -1,4 +1,4 @@
-//! Replaces files: text in one step, and what only its owner may read.
+//! Replaces text files atomically, and creates private files.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -10,8 +10,8 @@ use nix::unistd::geteuid;
 /// The mode of a new file.
 const MODE: u32 = 0o644;
 
-/// Replaces a file in one step: a reader sees the whole old text or the whole new one. It keeps its mode, and its owner if this user may
-/// give files away. `-` is standard output. In a directory of another user, that user's links are refused: they could lead anywhere.
+/// Replaces a file atomically. The file keeps its mode, and its owner if this user may change owners. `-` means standard output. A link
+/// that another user owns, in that user's directory, is refused because it could lead anywhere.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     // /dev/stdout may be a link to a log file, which must not be replaced.
     if path == Path::new("/dev/stdout") || path == Path::new("-") {
@@ -49,8 +49,8 @@ pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a file that only its owner may read. A file or link that is there goes first: it may be open to others, or somebody may have
-/// opened it already. A device or a pipe is written to.
+/// Creates a file that only its owner may read. An existing file or link is removed first, because others may be able to read it, or have
+/// it open. A device or a pipe is simply opened.
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     let found = fs::symlink_metadata(path).ok().map(|found| found.file_type());
     if found.is_some_and(|found| !found.is_file() && !found.is_symlink()) {

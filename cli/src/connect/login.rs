@@ -23,8 +23,7 @@ pub(crate) enum GivenLogin {
 }
 
 impl GivenLogin {
-    /// Combines the options and the environment, which is passed in. The password may stand behind the name and a colon, unless there is
-    /// an option for it.
+    /// Combines the options with the given environment. The user may be written as `NAME:PASSWORD`, unless the password has its own option.
     pub(crate) fn new(
         user: Option<&String>,
         password: Option<&String>,

@@ -103,7 +103,7 @@ pub(crate) fn hint(words: &[OsString]) -> Option<String> {
     is_etcdctls.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
 }
 
-/// Runs the command. Returns only if that is not another program's work.
+/// Runs the command. For `status` and `restore`, the program `store` replaces this process.
 pub(crate) fn run(args: BackupArgs) -> Result<Exit> {
     let words: Vec<OsString> = match args.command {
         BackupCommand::Save { file, v2_username, store } => {

@@ -37,11 +37,11 @@ pub(crate) fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// The same text as systemd reads it, if it cannot read `bytes`.
+/// The text in the encoding that systemd reads. `None` if systemd can read `bytes` as they are.
 fn converted(bytes: &[u8]) -> Result<Option<String>, NotText> {
     match text::decode(bytes) {
         Ok(text) => Ok(Some(text).filter(|text| text.as_bytes() != bytes)),
-        // It does not look at comments.
+        // systemd does not decode comments.
         Err(_) if text::utf8(bytes) == bytes && bytes.split(|byte| *byte == b'\n').all(is_readable) => {
             Ok(None)
         }

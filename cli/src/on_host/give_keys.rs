@@ -1,6 +1,6 @@
-//! `cli give-keys`: makes the user of a service the owner of its private keys, which root copies to a host with mode 0600.
-//! Root runs it before each start, with paths from the service's settings. A service must not get another file this way, by a link in a
-//! key's place. So only root may be able to create and replace files in the directories that lead to a key, also through links.
+//! `cli give-keys`: makes a service's user the owner of its private keys, which root copies to a host with mode 0600. Root runs it before
+//! each start, with paths from the service's settings. The service must not gain another file by replacing a key with a link. So every
+//! directory on the way to a key, also through links, must be controlled by root alone.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,7 @@ use nix::{fcntl::OFlag, unistd::User};
 
 use crate::common::{exit::Exit, output::say};
 
-/// How many links lead to a file at most, as for the kernel.
+/// The most links to follow, as in the kernel.
 const MAX_LINKS: usize = 40;
 const WRITABLE_BY_GROUP: u32 = 0o020;
 const WRITABLE_BY_ALL: u32 = 0o002;
@@ -64,7 +64,7 @@ fn give(key: &Path, uid: u32) -> Result<()> {
     Ok(fchown(&file, Some(uid), None)?)
 }
 
-/// The path without links, if only root can have created what is on the way.
+/// Resolves the links in a path. Fails unless root alone controls every entry on the way.
 fn resolve(path: &Path) -> Result<PathBuf> {
     ensure!(path.is_absolute(), "its path must begin with /");
     let mut rest: VecDeque<OsString> = parts(path);
@@ -109,7 +109,7 @@ fn parts(path: &Path) -> VecDeque<OsString> {
 /// Whether only root can have made this entry of a directory, and can replace it.
 fn only_root_controls(dir: &Metadata, entry: &Metadata) -> bool {
     let is_open = dir.mode() & WRITABLE_BY_ALL != 0 || dir.mode() & WRITABLE_BY_GROUP != 0 && dir.gid() != 0;
-    // In one like /tmp everybody makes files, and replaces only his own.
+    // In a sticky directory such as /tmp, users can create files but replace only their own.
     dir.uid() == 0 && (!is_open || dir.mode() & STICKY != 0 && entry.uid() == 0)
 }
 

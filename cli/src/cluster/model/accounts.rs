@@ -1,4 +1,4 @@
-//! Histories that have gone wrong on real hosts, with what the commands are to say.
+//! Scenarios that once went wrong on real hosts, with the output that the commands must give.
 
 use std::{fs, path::Path};
 
@@ -130,7 +130,7 @@ fn a_cluster_ends_with_its_last_host() {
     scene.expect(1, "remove web1", Success, "there is no cluster any more");
 }
 
-/// The files of two hosts, as the release before the roster has left them. There is no key of the CA.
+/// The files of two hosts, as the last release without a roster left them. The CA's key is missing.
 fn sample() -> Scene {
     let mut scene = Scene::new(0, 2);
     for (at, host) in ["web1", "web2"].into_iter().enumerate() {

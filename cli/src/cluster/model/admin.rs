@@ -1,5 +1,5 @@
-//! An admin who runs the real commands against the [`World`]. A command waits before each thing that it does there, so anything can happen between
-//! any two.
+//! An admin who runs the real commands against the [`World`]. A command yields before each operation, so a test can inject anything between
+//! two of them.
 
 use std::{
     cell::{Cell, RefCell},
@@ -64,7 +64,7 @@ impl Admin {
         fs::write(self.0.path().join("weft.hosts"), hosts::print(list)).unwrap();
     }
 
-    /// Gets the keys of the CAs that a colleague has made, and nothing else.
+    /// Copies the keys of the CAs that the other admin has made, and nothing else.
     pub(super) fn copy_keys_of(&self, other: &Self) {
         for folder in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
             let name = folder.file_name().into_string().unwrap();
@@ -75,7 +75,7 @@ impl Admin {
         }
     }
 
-    /// Types `cli cluster WORDS`. `id` tells this command from all others.
+    /// Starts `cli cluster WORDS`. `id` must be unique among all commands.
     pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
         let list = self.0.path().join("weft.hosts");
         let yes = (!words.starts_with("check") && !words.starts_with("backup")).then_some("--yes");
@@ -103,7 +103,7 @@ impl Admin {
     }
 }
 
-/// A command that runs. It is cut off by dropping it.
+/// A running command. Dropping it interrupts it.
 pub(super) struct Command {
     run: Pin<Box<dyn Future<Output = Result<Exit>>>>,
     screen: Rc<Screen>,
@@ -111,7 +111,7 @@ pub(super) struct Command {
 }
 
 impl Command {
-    /// Lets it do the next thing. Returns what it prints, and how it has ended if it has.
+    /// Runs the command's next operation. Returns its output, and its exit code if it has ended.
     pub(super) fn step(&mut self) -> (Vec<String>, Option<Exit>) {
         let polled = self.run.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         let mut lines = self.screen.take_lines();
@@ -167,7 +167,7 @@ impl Simulated {
         act(world, at)
     }
 
-    /// The same for a change, whose answer may get lost.
+    /// Like [`Self::on`], for a change whose answer may get lost.
     async fn change<T>(
         &self,
         machine: &InspectedHost,
@@ -279,7 +279,7 @@ impl Remote for Simulated {
 
     async fn pause(&self) {
         wait_for_turn().await;
-        // Fewer turns of waiting leave more faults for the steps that change something.
+        // A fast clock means fewer waiting steps, so more faults hit the steps that change something.
         self.seconds.set(self.seconds.get() + 4);
     }
 

@@ -1,12 +1,13 @@
 //! Runs the real commands against simulated hosts and store.
 //!
-//! | always | checked in |
+//! | invariant | checked in |
 //! |---|---|
 //! | no member's data is put aside, no second store is founded, no host is installed that is not in the roster, every list can be read | [`world`] |
-//! | what is printed about certificates and members is true at that moment, and "nothing was changed" too | [`Scene::step`] |
+//! | statements about certificates and members, and "nothing was changed", are true when they are printed | [`Scene::step`] |
 //! | when the faults end, `up` ends with a working cluster | [`Scene::assert_works`] |
 //!
-//! [`seeded`] makes up histories, and [`accounts`] has those that have happened to people. [`recovery`] has backups, and a store that stops.
+//! [`seeded`] generates random histories, and [`accounts`] replays those that happened on real hosts. [`recovery`] tests backups, and
+//! commands that stop the store.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -40,9 +41,9 @@ struct Scene {
     world: Rc<RefCell<World>>,
     admins: [Admin; 2],
     commands: usize,
-    /// The command that restores a backup, if admins are to type that too.
+    /// The command that restores a backup, if this history includes restores.
     restore: Option<String>,
-    /// All that has happened, which is shown if the test fails.
+    /// The history so far, which is printed if the test fails.
     log: Vec<String>,
 }
 
@@ -79,7 +80,7 @@ impl Scene {
         self.admins[admin].types(&self.world, self.commands, &words.replace(" @", " root@10.91.0."))
     }
 
-    /// Lets a command do its next thing, and checks what it prints.
+    /// Runs a command's next operation, and checks its output.
     fn step(&mut self, admin: usize, command: &mut Command) -> Option<Exit> {
         let (lines, exit) = command.step();
         for line in lines {
@@ -133,7 +134,7 @@ impl Scene {
         }
     }
 
-    /// Runs a command to its end. Returns that, and what it has printed.
+    /// Runs a command to its end. Returns its exit code and its output.
     fn run(&mut self, admin: usize, words: &str) -> (Exit, String) {
         let begin = self.log.len();
         let mut command = self.start(admin, words);
@@ -144,7 +145,7 @@ impl Scene {
         }
     }
 
-    /// The same for one that must end so, and print these words.
+    /// Runs a command, which must end with `exit` and print `says`.
     #[track_caller]
     fn expect(&mut self, admin: usize, words: &str, exit: Exit, says: &str) {
         let (ended, said) = self.run(admin, words);
@@ -213,7 +214,7 @@ impl Scene {
         }
     }
 
-    /// Every host of the roster has what it needs and no more rights, and nothing is left of the others.
+    /// Asserts that every host of the roster works and has no more rights than it needs, and that nothing is left of the others.
     fn assert_works(&self) {
         let mut world = self.world();
         let roster = world.roster().unwrap();

@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Scene {
-    /// Cuts a command off after so many steps, and checks something after each. Returns whether it has ended before.
+    /// Interrupts a command after `steps` steps, and runs `check` after each. Returns whether the command ended by itself first.
     fn cut_off(&mut self, words: &str, steps: usize, check: impl Fn(&Self)) -> bool {
         let mut command = self.start(0, words);
         (0..steps).any(|_| {
@@ -248,7 +248,7 @@ fn a_list_is_refused_for_another_cluster_on_the_same_hosts() {
     scene.expect(1, "up @1", Success, "");
     scene.assert_works();
 
-    // On hosts that are in no cluster, an old list makes a new one, and is then that one's.
+    // On hosts that are in no cluster, an old list makes a new cluster, and then belongs to it.
     end_cluster(&mut scene);
     scene.expect(1, "up", Success, "make a new cluster");
     scene.expect(1, "check", Success, "");

@@ -128,7 +128,7 @@ impl Scene {
         self.log.push(format!("# @{} {what}", at + 1));
     }
 
-    /// Without most disks, no command can bring a store back.
+    /// Whether this computer's disk may be wiped. No command can recover a store that has lost most of its disks.
     fn may_lose_disk(&self, at: usize) -> bool {
         let world = self.world();
         if world.computers.iter().any(|computer| !computer.file(files::JOURNAL).is_empty()) {
@@ -146,7 +146,7 @@ impl Scene {
         !world.is_member(&world.computers[at]) || 2 * others.count() > world.store.members.len()
     }
 
-    /// The host that an admin names whose list has no member of the cluster any more.
+    /// The host that an admin must name if their `weft.hosts` no longer lists any member.
     fn contact(&self, admin: usize) -> String {
         let world = self.world();
         let is_restoring = |computer: &Computer| !computer.file(files::JOURNAL).is_empty();
@@ -194,7 +194,7 @@ impl Scene {
         }
     }
 
-    /// The faults end, and one admin does as the commands advise.
+    /// Ends the faults, and lets one admin follow the commands' advice.
     fn recover(&mut self, first: &str) {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;

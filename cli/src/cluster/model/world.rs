@@ -38,7 +38,7 @@ pub(super) enum Release {
     This,
 }
 
-/// All that a new installation wipes.
+/// Everything that reinstalling the computer wipes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) programs: Option<Release>,
@@ -47,9 +47,9 @@ pub(super) struct Disk {
     pub(super) keys: BTreeMap<String, String>,
     /// The member whose data it has.
     pub(super) data: Option<u64>,
-    /// What was made from a backup, and is not in use yet.
+    /// A restored backup that is not in use yet.
     pub(super) staged: Option<Store>,
-    /// What that member has learnt.
+    /// The revocations that this computer's member has applied.
     pub(super) revoked: BTreeSet<Revocation>,
     /// The release of the store that runs.
     pub(super) store: Option<Release>,
@@ -96,7 +96,7 @@ pub(super) struct Voter {
     pub(super) url: String,
     /// Empty until it has started with a majority.
     pub(super) name: String,
-    /// Whether it counts for the majority. One that is added does when it has started.
+    /// Whether it counts for the majority. An added member does once it has started.
     pub(super) votes: bool,
     pub(super) has_had_data: bool,
 }
@@ -106,7 +106,7 @@ pub(super) struct Store {
     /// The `ETCD_INITIAL_CLUSTER` of its founders.
     pub(super) founders: String,
     pub(super) members: Vec<Voter>,
-    /// From then on it may have keys of its users.
+    /// Once it has worked, it may hold users' data.
     pub(super) has_worked: bool,
     pub(super) roster: Option<String>,
     pub(super) revision: i64,
@@ -123,7 +123,7 @@ pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) computers: Vec<Computer>,
     pub(super) store: Store,
-    /// The file of a backup has its place in this list.
+    /// A backup's file contains its index in this list.
     pub(super) backups: Vec<Store>,
     /// Whether answers get lost, and members lag.
     pub(super) has_faults: bool,
@@ -202,7 +202,7 @@ impl World {
         })
     }
 
-    /// Lets the members do what they do by themselves.
+    /// Lets the members make the progress that needs no command.
     pub(super) fn settle(&mut self) {
         if !self.has_majority() {
             return;

@@ -1,5 +1,5 @@
-//! On the admin's machine, `weft.hosts` says where the store is, and the CA's key signs a certificate for this one command. That certificate
-//! and its key are only in memory, so there is nothing more to keep, renew or lose.
+//! Logs in from the admin's machine: `weft.hosts` locates the store, and the CA's key signs a certificate for this one command. That
+//! certificate and its key exist only in memory, so there is nothing to keep, renew or lose.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -38,7 +38,7 @@ use crate::{
 const LIMIT: Duration = Duration::from_secs(3);
 const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
 
-/// The store of the list in the working directory. It is looked for once.
+/// The store that `weft.hosts` in the working directory names. It is looked up once.
 static FOUND: OnceLock<Option<Access>> = OnceLock::new();
 
 struct Access {
@@ -50,7 +50,7 @@ struct Access {
 /// A file that the store's client can open.
 struct PemFile {
     path: String,
-    /// Keeps one that is only in memory.
+    /// Keeps an in-memory file alive.
     memory: Option<File>,
 }
 
@@ -63,7 +63,8 @@ impl PemFile {
     }
 }
 
-/// The endpoints, and unless the command `has_files` of its own, those of the CA, a certificate and its key. `None` without a list of hosts.
+/// The endpoints, followed by the paths of the CA, a certificate and its key, unless the command `has_files` of its own. `None` without a
+/// list of hosts.
 pub(super) fn settings(has_files: bool) -> Option<Vec<String>> {
     let Access { endpoints, files } = FOUND.get_or_init(|| find(has_files)).as_ref()?;
     Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect())
@@ -74,7 +75,7 @@ pub(crate) fn is_found() -> bool {
     matches!(FOUND.get(), Some(Some(_)))
 }
 
-/// Whether this file was made for this command, and ends with it.
+/// Whether this is one of the in-memory files of this command.
 pub(crate) fn is_made_here(path: &Path) -> bool {
     let mut files = FOUND.get().into_iter().flatten().flat_map(|access| &access.files);
     files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
@@ -102,7 +103,7 @@ fn find(has_files: bool) -> Option<Access> {
 /// Finds the CA that has signed a member's certificate, and signs an admin's. That member becomes the first endpoint.
 fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
     let spec = ClusterSpec { hosts: vec![pki::host::Host::parse("localhost")?], key: KEY, expiry: EXPIRY };
-    // A client needs some CA, also if it verifies nothing.
+    // A client needs a CA even if it verifies nothing.
     let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
     let (at, der) = first_certificate(endpoints, &any_ca.path).context(
         "this machine reaches no member of the store at port 2379. Run this command on one of the hosts, or `cli cluster check`, which uses ssh",
@@ -130,7 +131,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])
 }
 
-/// Which endpoint shows its certificate first, and that certificate.
+/// The index of the first endpoint to present its certificate, and that certificate.
 fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
     let ask = async || {
         let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };

@@ -1,5 +1,5 @@
-//! Lets the copying of v2 keys and that of v3 keys end together: both copy all keys, then follow the changes until the clients of the old
-//! store have stopped.
+//! Makes the v2 copy and the v3 copy finish together. Both first copy all keys, and then follow changes until the old store's clients have
+//! stopped.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -18,19 +18,19 @@ use crate::common::output::name;
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
 /// The clients of the old store count as stopped when none has written for this long.
-const AT_REST: Duration = Duration::from_secs(3);
+const QUIET_TIME: Duration = Duration::from_secs(3);
 /// The same with `--once`: the clients should have stopped before the command was started.
-const AT_REST_ONCE: Duration = Duration::from_millis(200);
-/// How long clients may go on writing before the user is told.
-pub(super) const GO_ON: Duration = Duration::from_secs(10);
+const QUIET_TIME_ONCE: Duration = Duration::from_millis(200);
+/// How long clients may keep writing before the command warns.
+pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// How far both copies are, and when they may end.
+/// The progress of both copies, and when they may end.
 pub(super) struct Coordinator {
     /// How many of the two copies do not have all keys yet.
     behind: watch::Sender<usize>,
     is_over: watch::Sender<bool>,
     /// Whether clients have stopped writing v2 keys. Until then v3 keys are followed, and their leases renewed.
-    v2_rests: watch::Sender<bool>,
+    is_v2_quiet: watch::Sender<bool>,
     /// Whether all v3 keys are copied.
     v3_is_done: watch::Sender<bool>,
     pub(super) once: bool,
@@ -42,7 +42,7 @@ impl Coordinator {
         Self {
             behind: watch::Sender::new(usize::from(with_v2) + usize::from(with_v3)),
             is_over: watch::Sender::new(once),
-            v2_rests: watch::Sender::new(!with_v2),
+            is_v2_quiet: watch::Sender::new(!with_v2),
             v3_is_done: watch::Sender::new(!with_v3),
             once,
         }
@@ -55,7 +55,7 @@ impl Coordinator {
 
     /// The clients of the old store count as stopped when none has written for this long.
     pub(super) fn quiet_time(&self) -> Duration {
-        if self.once { AT_REST_ONCE } else { AT_REST }
+        if self.once { QUIET_TIME_ONCE } else { QUIET_TIME }
     }
 
     /// Waits until the copy of v2 keys should end.
@@ -66,12 +66,12 @@ impl Coordinator {
     /// Waits until the copy of v3 keys should end.
     pub(super) async fn v3_may_end(&self) {
         until(&self.is_over).await;
-        until(&self.v2_rests).await;
+        until(&self.is_v2_quiet).await;
     }
 
     /// Called when clients have stopped writing v2 keys. Waits until all v3 keys are copied.
     pub(super) async fn v2_finished(&self) {
-        self.v2_rests.send_replace(true);
+        self.is_v2_quiet.send_replace(true);
         until(&self.v3_is_done).await;
     }
 
@@ -107,11 +107,11 @@ impl Coordinator {
 }
 
 async fn until(signal: &watch::Sender<bool>) {
-    // The sender is here, so there is no error.
+    // `self` holds the sender, so the channel cannot close.
     let _ = signal.subscribe().wait_for(|is_so| *is_so).await;
 }
 
-/// Waits before a store is asked again, and says why, unless the user knows already.
+/// Pauses before a retry. Prints the reason unless it `is_known`.
 pub(super) async fn wait(why: &str, is_known: bool) -> Result<()> {
     if !is_known {
         say(&format!("{why}; trying again"))?;
@@ -154,11 +154,11 @@ mod tests {
             (coordinator.v2_may_end().now_or_never(), coordinator.v3_may_end().now_or_never()),
             (Some(()), None)
         );
-        let mut v2_rests = pin!(coordinator.v2_finished());
-        assert_eq!(v2_rests.as_mut().now_or_never(), None);
+        let mut is_v2_quiet = pin!(coordinator.v2_finished());
+        assert_eq!(is_v2_quiet.as_mut().now_or_never(), None);
         assert_eq!(coordinator.v3_may_end().now_or_never(), Some(()));
         coordinator.v3_finished();
-        assert_eq!(v2_rests.now_or_never(), Some(()));
+        assert_eq!(is_v2_quiet.now_or_never(), Some(()));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use store_client::{Client, ClientError, DeleteOptions, GetOptions, Node, PutOptions, Response};
 use tokio::time::Instant;
 
-use super::plan::{CopyStep, Kinds, is_gone, newest, plan};
+use super::plan::{CopyStep, KeyStats, is_gone, newest, plan};
 use super::prefixes::{KeyScope, Prefixes};
 use crate::data::migrate::{SAME_CLUSTER, coordinator::say};
 
@@ -18,18 +18,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 /// How many past changes a store keeps.
 const HISTORY: u64 = 1000;
-/// How many of them one task asks for.
-const IN_TURN: u64 = 32;
-/// How long to wait for a past change. If there is none, the store does not answer.
-const TELLS_WITHIN: Duration = Duration::from_secs(2);
+/// How many past changes one task requests.
+const CHANGES_PER_TASK: u64 = 32;
+/// The timeout for a watch of a past change. If there is no such change, the store never answers.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many requests may be under way at the same time.
 const AT_ONCE: usize = 64;
 /// A key that is written again and again to raise the index.
 const COUNTER: &str = "/_cli-migrate";
 /// The marker: a key in the new store that says what is being copied, and from which cluster. It is removed at the end.
-const BEGUN: &str = "/_cli-migrate-begun";
-/// How long the marker stays after the command was interrupted. Later the new store may be in use.
-const BEGUN_TTL_S: u64 = 3600;
+const MARKER: &str = "/_cli-migrate-begun";
+/// How long the marker outlives an interrupted command. After that the new store may be in use.
+const MARKER_TTL_S: u64 = 3600;
 
 /// Copies v2 keys from the old store to the new one.
 pub(super) struct Copying {
@@ -46,9 +46,9 @@ pub(super) struct Copying {
     /// The old store's index up to which everything is copied.
     index: u64,
     next_comparison: Instant,
-    /// Whether some names were given in order.
+    /// Whether any in-order keys were seen.
     has_order: bool,
-    news: Vec<String>,
+    notes: Vec<String>,
     /// A key that was written since the last call of [`Copying::end`].
     written: Option<String>,
 }
@@ -99,7 +99,7 @@ impl Copying {
             index: 0,
             next_comparison: Instant::now(),
             has_order: false,
-            news: Vec::new(),
+            notes: Vec::new(),
             written: None,
         }
     }
@@ -115,14 +115,14 @@ impl Copying {
     }
 
     /// Notes for the user since the last call.
-    pub(super) fn news(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.news)
+    pub(super) fn notes(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.notes)
     }
 
     /// Copies all keys. Returns their number. `explain` says what to do about an error of the old store.
     pub(super) async fn begin(&mut self, explain: impl Fn(ClientError) -> anyhow::Error) -> Result<usize> {
         let mut pairs = Vec::new();
-        let begun = match read(&self.new, BEGUN).await {
+        let begun = match read(&self.new, MARKER).await {
             // A user who may use only some keys cannot read this one, and has written none.
             Err(ClientError::Api { .. }) => Response::default(),
             answer => answer.map_err(CopyError::new)?,
@@ -139,7 +139,7 @@ impl Copying {
             if old.cluster_id == new.cluster_id && !old.cluster_id.is_empty() {
                 bail!(SAME_CLUSTER);
             }
-            let there = kinds(&new).count;
+            let there = stats(&new).count;
             if there > 0 && !self.may_replace(place) {
                 bail!(
                     "the new store has {there} keys in {place} already: to replace them with those of the old store, use --overwrite"
@@ -172,11 +172,11 @@ impl Copying {
     /// Writes the marker, so that the command can be run again after an interruption. If that fails, the next run needs `--overwrite`.
     async fn write_marker(&self) {
         let value = Some(self.prefixes.to_marker(&self.cluster_id));
-        let options = PutOptions { value, ttl: Some(BEGUN_TTL_S), ..PutOptions::default() };
-        let _ = self.new.put(BEGUN, options).await;
+        let options = PutOptions { value, ttl: Some(MARKER_TTL_S), ..PutOptions::default() };
+        let _ = self.new.put(MARKER, options).await;
     }
 
-    /// Repeats the next change, or compares all keys when it is time for that.
+    /// Replays the next change, or compares all keys when that is due.
     pub(super) async fn follow(&mut self) -> Result<(), CopyError> {
         let until = self.next_comparison.min(Instant::now() + ASK_AGAIN);
         match tokio::time::timeout_at(until, self.next_change()).await {
@@ -197,7 +197,7 @@ impl Copying {
         Ok(())
     }
 
-    /// Copies what has changed since. Returns a key that a client has written, if there is one.
+    /// Copies the remaining changes. Returns a key that a client has written since the last call, if there is one.
     pub(super) async fn end(&mut self) -> Result<Option<String>, CopyError> {
         self.compare().await?;
         self.keep_order().await?;
@@ -212,14 +212,14 @@ impl Copying {
         if change.as_ref().is_none_or(is_next) {
             return Ok(change);
         }
-        // There may be changes of hidden keys before it. Now that they have passed, the watch reports them.
+        // Hidden keys may have changed before it. Those changes are now in the past, so a second watch reports them.
         self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)
     }
 
     async fn repeat(&mut self, change: &Response) -> Result<(), CopyError> {
         let Some(node) = &change.node else { return Ok(()) };
         match self.prefixes.scope_of(&node.key) {
-            KeyScope::Inside => match CopyStep::replayer(change) {
+            KeyScope::Inside => match CopyStep::replaying(change) {
                 Some(step) => self.carry_out(&step).await,
                 None => Ok(()),
             },
@@ -254,8 +254,8 @@ impl Copying {
         let mut parts = Vec::new();
         let mut from = since + 1;
         while from < until {
-            parts.push(changed_keys(&self.old, &watched, from, until.min(from + IN_TURN)));
-            from += IN_TURN;
+            parts.push(changed_keys(&self.old, &watched, from, until.min(from + CHANGES_PER_TASK)));
+            from += CHANGES_PER_TASK;
         }
         let keys: Vec<BTreeSet<String>> =
             stream::iter(parts).buffered(AT_ONCE).try_collect().await.map_err(CopyError::old)?;
@@ -275,12 +275,12 @@ impl Copying {
     /// Copies a hidden key from now on. Returns the number of keys in it; `None` if it is not copied.
     async fn copy_hidden(&mut self, name: String) -> Result<Option<usize>, CopyError> {
         // The old store may have been the new store of an earlier migration.
-        if self.kept.contains(&name) || name == BEGUN {
+        if self.kept.contains(&name) || name == MARKER {
             return Ok(None);
         }
         let pair = self.read_both(&name).await?;
         if pair.new.node.is_some() && !self.may_replace(&name) {
-            self.news.push(format!(
+            self.notes.push(format!(
                 "{name} is not copied, because the new store has it already: to replace it, use --overwrite"
             ));
             self.kept.insert(name);
@@ -308,12 +308,12 @@ impl Copying {
         for step in plan(old, new) {
             self.carry_out(&step).await?;
         }
-        // Not keys whose times to live differ only because time has passed.
+        // Only a new modification counts as a write, not a TTL that has run down.
         let newest = newest(old).filter(|node| node.modified_index > self.index);
         self.written = newest.map(|node| node.key.clone()).or(self.written.take());
-        let kinds = kinds(&pair.old);
-        self.has_order |= kinds.has_order;
-        Ok(kinds.count)
+        let stats = stats(&pair.old);
+        self.has_order |= stats.has_order;
+        Ok(stats.count)
     }
 
     async fn carry_out(&self, step: &CopyStep) -> Result<(), CopyError> {
@@ -378,7 +378,7 @@ impl Copying {
 
 /// Removes the marker from the new store, because everything is copied. If that fails, the marker expires.
 pub(in crate::data::migrate) async fn remove_marker(new: &Client) {
-    let _ = new.delete(BEGUN, DeleteOptions::default()).await;
+    let _ = new.delete(MARKER, DeleteOptions::default()).await;
 }
 
 /// Reads a key with all below it. The answer has no node if the store has no such key.
@@ -392,7 +392,7 @@ async fn read(store: &Client, place: &str) -> Result<Response, ClientError> {
     }
 }
 
-/// The keys below a directory, also hidden ones, that changed at an index from `next` to before `end`, if the store still knows.
+/// The keys below a directory, including hidden ones, that changed at an index in `next..end`, as far as the store's history reaches.
 async fn changed_keys(
     store: &Client,
     directory: &str,
@@ -402,7 +402,7 @@ async fn changed_keys(
     let mut keys = BTreeSet::new();
     while next < end {
         let change = store.watch_once(directory, Some(next), true);
-        match tokio::time::timeout(TELLS_WITHIN, change).await {
+        match tokio::time::timeout(HISTORY_TIMEOUT, change).await {
             Ok(Ok(Some(Response { node: Some(node), .. }))) if node.modified_index < end => {
                 next = node.modified_index + 1;
                 keys.insert(node.key);
@@ -416,8 +416,8 @@ async fn changed_keys(
     Ok(keys)
 }
 
-fn kinds(response: &Response) -> Kinds {
-    response.node.as_ref().map(Kinds::of).unwrap_or_default()
+fn stats(response: &Response) -> KeyStats {
+    response.node.as_ref().map(KeyStats::of).unwrap_or_default()
 }
 
 /// The index up to which all answers of the old store are complete.

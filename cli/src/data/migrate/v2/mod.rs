@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use store_client::{Client, ClientError, GetOptions, UsersRequest};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::coordinator::{Coordinator, GO_ON, one_line, say, say_all, wait};
+use super::coordinator::{Coordinator, WARN_AFTER, one_line, say, say_all, wait};
 use super::{USERS_TIMEOUT, explain};
 use crate::common::output::name;
 use copying::Copying;
@@ -45,7 +45,7 @@ pub(super) async fn run(
 ) -> Result<Option<u64>> {
     let mut copying = Copying::new(old.clone(), new.clone(), wanted.prefixes, wanted.overwrites);
     let copied = copying.begin(|error| explain(error, wanted.has_user)).await?;
-    say_all(copying.news())?;
+    say_all(copying.notes())?;
     if copied > 0 {
         say(&format!("Copied {copied} v2 keys, up to index {} of the old store", copying.index()))?;
         say_all(about_hidden(copying.prefixes()))?;
@@ -58,7 +58,7 @@ pub(super) async fn run(
             followed = copying.follow() => followed,
             () = coordinator.v2_may_end() => break,
         };
-        say_all(copying.news())?;
+        say_all(copying.notes())?;
         match followed {
             Ok(()) => is_cut_off = false,
             Err(error) if error.is_temporary() => {
@@ -81,13 +81,13 @@ pub(super) async fn run(
 /// Copies the last changes, and checks that all clients have stopped writing.
 async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
     copy_rest(copying).await?;
-    let mut until = Instant::now() + GO_ON;
+    let mut until = Instant::now() + WARN_AFTER;
     loop {
         sleep(coordinator.quiet_time()).await;
         let Some(key) = copy_rest(copying).await? else { break };
         if Instant::now() >= until {
             coordinator.report_writer(&key)?;
-            until = Instant::now() + GO_ON;
+            until = Instant::now() + WARN_AFTER;
         }
     }
     coordinator.v2_finished().await;
@@ -106,7 +106,7 @@ async fn copy_rest(copying: &mut Copying) -> Result<Option<String>> {
     let mut is_cut_off = false;
     loop {
         let done = copying.end().await;
-        say_all(copying.news())?;
+        say_all(copying.notes())?;
         match done {
             Err(error) if error.is_temporary() && error.is_new() => {
                 wait(&one_line(&error), mem::replace(&mut is_cut_off, true)).await?;

@@ -27,8 +27,8 @@ pub(super) enum CopyStep {
 }
 
 impl CopyStep {
-    /// The step that repeats a change of the old store; `None` if the change has no key.
-    pub(super) fn replayer(change: &Response) -> Option<Self> {
+    /// The step that replays a change of the old store. `None` if the change has no key.
+    pub(super) fn replaying(change: &Response) -> Option<Self> {
         let node = change.node.as_ref()?;
         Some(if is_gone(change) { Self::Delete(node.key.clone()) } else { Self::writing(node) })
     }
@@ -97,16 +97,16 @@ pub(super) fn newest(root: &Node) -> Option<&Node> {
     below(root).into_values().max_by_key(|node| node.modified_index)
 }
 
-/// What a key, or all keys in a directory, are like.
+/// Statistics of a key, or of all keys in a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Kinds {
+pub(super) struct KeyStats {
     /// How many there are.
     pub(super) count: usize,
     /// Whether there are in-order keys, whose names the store has chosen.
     pub(super) has_order: bool,
 }
 
-impl Kinds {
+impl KeyStats {
     pub(super) fn of(root: &Node) -> Self {
         let is_in_order = |key: &str| {
             let name = key.rsplit('/').next().unwrap_or_default();
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_change_is_repeated() {
         let change = |action: &str, node: Node| {
-            CopyStep::replayer(&Response {
+            CopyStep::replaying(&Response {
                 action: action.to_owned(),
                 node: Some(node),
                 ..Response::default()
@@ -209,8 +209,8 @@ mod tests {
 
     #[test]
     fn names_in_order_are_known() {
-        let kinds = |key: &str| Kinds::of(&dir("", 0, vec![file(key, "", 1)]));
-        assert!(kinds("/q/00000000000000000007").has_order && !kinds("/q/7").has_order);
-        assert_eq!(kinds("/q").count, 1);
+        let stats = |key: &str| KeyStats::of(&dir("", 0, vec![file(key, "", 1)]));
+        assert!(stats("/q/00000000000000000007").has_order && !stats("/q/7").has_order);
+        assert_eq!(stats("/q").count, 1);
     }
 }

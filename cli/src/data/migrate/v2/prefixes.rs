@@ -23,7 +23,7 @@ impl Prefixes {
     /// The prefixes that the user has named.
     pub(super) fn new(named: &[String]) -> Self {
         let mut prefixes = Self::default();
-        // Shorter ones first, because they may show the others.
+        // Shorter ones first, because they may contain the longer ones.
         let mut named: Vec<String> = named.iter().map(|path| clean(path)).collect();
         named.sort_by_key(String::len);
         for path in named {

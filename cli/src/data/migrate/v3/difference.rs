@@ -1,7 +1,6 @@
-//! Whether both stores have the same keys at a revision.
-//! The hashes that stores compute do not help: etcd's covers the history since the last compaction, and `store` uses another one. So all
-//! keys are compared by name, lease, revisions and version, and those that were written last by value too. This finds a difference even
-//! between two new clusters that were set up in the same way.
+//! Compares both stores' keys at a revision. The stores' own hashes do not help: etcd's covers the history since the last compaction, and
+//! `store` uses a different one. So all keys are compared by name, lease, revisions and version, and the most recently written ones by
+//! value too. That distinguishes even two new clusters that were set up in the same way.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +14,8 @@ use super::{ALL, Stores, history_is_lost};
 
 /// Keys in one answer, without their values.
 const PAGE: usize = 10_000;
-/// Keys whose values are compared.
-const LOOKED_INTO: usize = 64;
+/// How many keys are also compared by value.
+const VALUES_COMPARED: usize = 64;
 
 /// The first key in which the stores differ.
 pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<Vec<u8>>> {
@@ -37,7 +36,7 @@ pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<
         }
         for kv in &old {
             last_written.insert((kv.mod_revision, kv.key.clone()));
-            if last_written.len() > LOOKED_INTO {
+            if last_written.len() > VALUES_COMPARED {
                 last_written.pop_first();
             }
         }

@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep};
 use super::Stores;
 use super::store::StoreAccess;
 
-/// How often due renewals are looked for. The shortest lease of etcd has 2 seconds.
+/// How often to check for due renewals. etcd's shortest lease lasts 2 seconds.
 const TICK: Duration = Duration::from_millis(200);
 /// A pause before a renewal is tried again.
 const RETRY: Duration = Duration::from_millis(500);
 /// Requests at the same time.
 const AT_ONCE: usize = 64;
-/// Time to live of a lease that has ended in the old store, but is needed to repeat changes from before.
+/// The TTL for a lease that has ended in the old store, but is needed to replay earlier changes.
 const ENDED_TTL_S: i64 = 60;
 
 /// The leases of the new store.
@@ -116,7 +116,7 @@ impl RenewedLeases {
         }
     }
 
-    /// Grants a lease with the time that it was granted in the old store, so that its owner can go on renewing it.
+    /// Grants a lease with its original TTL from the old store, so that its owner can keep renewing it.
     async fn grant(&self, id: i64) -> Result<()> {
         let ttl = match time_to_live(&self.stores.old, id, false).await?.granted_ttl {
             0 => ENDED_TTL_S,
@@ -154,7 +154,7 @@ async fn time_to_live(store: &StoreAccess, id: i64, keys: bool) -> Result<LeaseT
         .map_err(|error| store.explain(error))
 }
 
-/// The leases of a store; `None` if it does not tell, as etcd before 3.3.
+/// The ids of a store's leases. `None` if it cannot list them, like etcd before 3.3.
 async fn ids(store: &StoreAccess) -> Result<Option<BTreeSet<i64>>> {
     match store.ask(|| store.client.lease_leases(LeaseLeasesRequest {})).await {
         Ok(answer) => Ok(Some(answer.leases.into_iter().map(|lease| lease.id).collect())),

@@ -31,7 +31,7 @@ use store_client::{
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::coordinator::{Coordinator, GO_ON, say};
+use super::coordinator::{Coordinator, WARN_AFTER, say};
 use super::{SAME_CLUSTER, USERS_TIMEOUT};
 use crate::common::output::name;
 use difference::difference;
@@ -382,7 +382,7 @@ impl Replayer {
             let asked = Instant::now();
             self.reach(watch, goal).await?;
             self.check_equal().await?;
-            let until = *patience.get_or_insert_with(|| Instant::now() + GO_ON);
+            let until = *patience.get_or_insert_with(|| Instant::now() + WARN_AFTER);
             sleep_until(asked + coordinator.quiet_time()).await;
             let now = self.stores.old.revision().await?;
             self.reach(watch, now).await?;

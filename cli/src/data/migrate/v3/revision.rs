@@ -1,9 +1,8 @@
-//! Makes the transactions that repeat revisions of one store in another. Pure.
-//! All changes of a transaction get the same revision, and each transaction with changes gets the next number. So if a store gets one
-//! transaction for each revision of another, its keys have the same revisions and versions.
+//! Builds the transactions that replay one store's revisions in another. Pure. All changes of a transaction share one revision, and each
+//! transaction with changes takes the next number. So one transaction for each revision gives the keys the same revisions and versions.
 //!
-//! The conditions of a transaction make sure that it takes effect only once, and only after the revision before it. So several can be
-//! under way: one that arrives too early, twice or after another client's write does nothing.
+//! A transaction's comparisons let it take effect only once, and only after the previous revision. So several can be in flight: one that
+//! arrives too early, twice, or after another client's write does nothing.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -48,8 +47,8 @@ pub(super) fn revisions(events: Vec<Event>) -> Vec<MigratedRevision> {
 
 /// How many of these revisions can be under way at the same time, so that each takes effect only after the one before.
 ///
-/// One with [very many changes](Revision::range_of_many) has to be the first. One that deletes a key which another of them has created
-/// has to be the last: the key is missing before and after, so that says nothing about the order.
+/// One with [very many changes](MigratedRevision::range_of_many) must be the first. One that deletes a key which another of them created
+/// must be the last: the key is missing both before and after, so its absence proves no order.
 pub(super) fn sent_together(revisions: &[MigratedRevision]) -> usize {
     let mut created = BTreeSet::new();
     for (at, revision) in revisions.iter().enumerate() {
@@ -72,7 +71,8 @@ impl MigratedRevision {
         self.changes.iter().map(|change| change.kv.lease).filter(|lease| *lease != 0).collect()
     }
 
-    /// A key that it changes twice: in etcd a transaction can delete a range of keys and then put one of them. This cannot be repeated.
+    /// A key that this revision changes twice. In etcd a transaction can delete a range and then put one of its keys, which cannot be
+    /// replayed.
     pub(super) fn key_changed_twice(&self) -> Option<&[u8]> {
         let mut keys = BTreeSet::new();
         self.changes.iter().map(|change| &*change.kv.key).find(|key| !keys.insert(*key))
@@ -121,8 +121,8 @@ impl MigratedRevision {
         })
     }
 
-    /// The transaction that repeats it, if the condition `before` is true. `present` are the keys that the store has in the [range of
-    /// many changes](Revision::range_of_many).
+    /// The transaction that replays this revision if `before` holds. `present` are the store's keys in the [range of many
+    /// changes](Self::range_of_many).
     pub(super) fn request(&self, before: Option<&Compare>, present: &[KeyValue]) -> TxnRequest {
         TxnRequest {
             compare: before.cloned().into_iter().chain(self.next_condition()).collect(),
@@ -186,8 +186,8 @@ fn compare(kv: &KeyValue, target: CompareTarget, result: CompareResult, wanted: 
     }
 }
 
-/// Packs operations into nested transactions if there are more than `most`. A nested transaction may have `most` less the operations of
-/// the one around it.
+/// Packs operations into nested transactions if there are more than `most`. A nested transaction's limit is `most` minus the operations of
+/// its parent.
 fn nested(mut operations: Vec<RequestOp>, most: usize) -> Vec<RequestOp> {
     let groups = most / 2;
     if operations.len() <= most || groups == 0 {

@@ -20,7 +20,7 @@ pub(super) struct StoreAccess {
     is_cut_off: Cell<bool>,
 }
 
-/// How far a store is.
+/// A summary of a store's contents.
 pub(super) struct StoreState {
     pub(super) cluster_id: u64,
     pub(super) revision: i64,
@@ -37,7 +37,7 @@ impl StoreAccess {
         Self { client, is_old: false, is_cut_off: Cell::default() }
     }
 
-    /// Asks until there is an answer, or an error that does not pass.
+    /// Retries until there is an answer or a permanent error.
     pub(super) async fn ask<T, F>(&self, asking: impl Fn() -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, ClientError>>,
@@ -126,7 +126,7 @@ pub(super) fn empty_read() -> RangeRequest {
     RangeRequest { key: ALL.to_vec().into(), count_only: true, ..RangeRequest::default() }
 }
 
-/// Whether it may help to ask again. A write may have been carried out all the same.
+/// Whether a retry may help. A write may have been applied despite the error.
 pub(super) fn is_temporary(error: &ClientError) -> bool {
     match error {
         ClientError::Unavailable { .. } | ClientError::Unanswered { .. } => true,
