@@ -11,6 +11,7 @@
 //! | [`net`] | reads and changes the kernel's state |
 //! | [`backend`] | sets up and repairs the backend that the network config names: VXLAN, host-gw, ... |
 //! | [`datapath`] | loads the BPF programs of [`overlay_bpf`], or carries VXLAN in user space on hosts without BPF |
+//! | [`status_socket`] | answers `cli overlay datapath` |
 //! | [`shortcut`] | attaches the BPF programs that let established flows bypass the bridge, packet filter and routing |
 //! | [`runtimes`] | how Docker, podman and CNI share the host's subnet, and how each takes a new subnet or MTU |
 //! | [`containers`] | the list of this host's containers, and their names |
@@ -26,7 +27,7 @@
 //! [`config`], [`lease`], [`masq`], [`mesh`], [`netconf`], [`plan`], [`runtimes`], [`types`], [`underlay`] and [`wire`] do no I/O and read no
 //! clock.
 
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 #![allow(
     missing_docs,
     reason = "a comment that repeats a name says nothing; what a reader needs to know is there"
@@ -36,7 +37,6 @@ pub mod backend;
 pub mod config;
 pub mod containers;
 pub mod daemon;
-pub mod datapath;
 mod diagnosis;
 pub mod exchange;
 pub mod health;
@@ -52,8 +52,11 @@ pub mod probe;
 pub mod registry;
 pub mod runtimes;
 pub mod shortcut;
+pub mod status_socket;
 mod system;
 mod telemetry;
-pub mod types;
 pub mod underlay;
 pub mod wire;
+
+// Crates of their own, so that only the data path is compiled as one unit.
+pub use {overlay_datapath as datapath, overlay_types as types};

@@ -13,7 +13,8 @@ use weft_tests::{command, programs};
 fn every_file_of_a_test_program_is_one_of_its_modules() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut programs = 0;
-    for tests in ["tests", "cli/tests", "overlay/tests", "pki/tests", "store/tests"] {
+    for tests in ["tests", "cli/tests", "overlay/tests", "overlay/datapath/tests", "pki/tests", "store/tests"]
+    {
         for folder in std::fs::read_dir(root.join(tests))? {
             let folder = folder?.path();
             let Ok(main) = std::fs::read_to_string(folder.join("main.rs")) else { continue };

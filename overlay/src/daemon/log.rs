@@ -47,7 +47,8 @@ impl Log {
         let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
         let lines = Lines(Arc::new(Mutex::new(Memory::new(earlier, &starting, now()))));
 
-        // Libraries log warnings and errors only. Warnings are for `cli health` too, whatever the level is.
+        // Libraries log warnings and errors only; a target is a prefix, so "overlay" covers `overlay_datapath`.
+        // Warnings are for `cli health` too, whatever the level is.
         let level = config.log_level.max(tracing::Level::WARN);
         let targets = Targets::new()
             .with_default(tracing::Level::WARN)

@@ -159,7 +159,8 @@ mod tests {
 
     use super::*;
     use crate::datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
-    use crate::datapath::status::{Engine, Share, doubles};
+    use crate::datapath::status::{Engine, Share};
+    use crate::status_socket::doubles;
 
     #[test]
     fn every_number_has_its_line() {

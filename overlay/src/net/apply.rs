@@ -17,8 +17,8 @@ use super::netlink::{Netlink, NetlinkError, failed};
 use super::requests::Requests;
 use super::tunnel;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
+use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Subnet, ipv4};
-use crate::wire::vxlan::LINUX_PORT;
 
 impl Netlink {
     /// Makes one change to the device of `spec`, whose interface index is `index` (unused by

@@ -37,6 +37,7 @@ use tracing::{debug, info, warn};
 
 pub use self::watch::watch;
 pub use self::way::Prober;
+use crate::datapath::rate_limit::RateLimit;
 use crate::exchange::{Exchange, Request};
 use crate::masq::FirewallConfig;
 use crate::mesh::heard::Senders;
@@ -45,7 +46,6 @@ use crate::mesh::{
     VERSION,
 };
 use crate::net::netlink::{Netlink, NetlinkError};
-use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::repeated_warning::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 use crate::underlay::networks::is_overlay_device;

@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
+use crate::datapath::rate_limit::RateLimit;
 use crate::mesh::port_test::{PortProbe, PortTest, QUESTION};
 use crate::mesh::{MAGIC, MAX_DURATION};
 use crate::net::probe_table::ProbeTable;
 use crate::net::trace_events::IP_IN_IP;
 use crate::system::mutex::lock;
-use crate::telemetry::rate_limit::RateLimit;
 use crate::types::Family;
 
 /// Time between two datagrams to the same host.

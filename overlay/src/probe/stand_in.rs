@@ -19,6 +19,7 @@ use tracing::debug;
 use super::{BURST, Identity, REPLIES_PER_S};
 use crate::backend::claim::is_of_another_network;
 use crate::datapath::kernel::tap::{self, TapError};
+use crate::datapath::rate_limit::RateLimit;
 use crate::mesh::crossing::Crossings;
 use crate::mesh::heard::Senders;
 use crate::mesh::node_report::DOCKER_BRIDGE;
@@ -30,7 +31,6 @@ use crate::net::netlink::Netlink;
 use crate::net::sysctl;
 use crate::runtimes::slices::{is_named_bridge, last_gateway};
 use crate::system::mutex::lock;
-use crate::telemetry::rate_limit::RateLimit;
 use crate::types::{Family, Subnet};
 
 /// How long a container that has the address may take to say so.

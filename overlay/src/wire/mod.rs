@@ -1,5 +1,5 @@
 //! The formats that overlayd reads and writes: lease keys and values, refusals, `subnet.env` and what is saved of it, the CNI configuration, the
-//! variables of files that a shell sources, the handover file, the VXLAN header. No I/O.
+//! variables of files that a shell sources, the handover file. No I/O.
 //!
 //! Files and keys that flannel also uses have its format, byte for byte; each module lists its departures.
 
@@ -13,4 +13,3 @@ pub mod lease_key;
 pub mod refusal;
 pub mod saved_subnet;
 pub mod shell;
-pub mod vxlan;

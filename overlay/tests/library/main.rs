@@ -1,10 +1,5 @@
-//! The library from outside, without a kernel: recorded packets, and the fuzzer's corpus.
+//! The library from outside, without a kernel: the fuzzer's corpus.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "../packets/mod.rs"]
-mod packets;
-
-mod captures;
-mod fuzz_corpus;
 mod parsers_corpus;

@@ -18,11 +18,11 @@ use overlay::names::message::{Query, Transport};
 use overlay::names::records;
 use overlay::names::table::Table;
 use overlay::netconf::NetworkConfig;
+use overlay::types::vxlan;
 use overlay::types::{Mtu, Subnet, Vni};
 use overlay::wire::env::{Previous, SubnetEnv, variables};
 use overlay::wire::handover::Handover;
 use overlay::wire::lease::{self, LeaseValue};
-use overlay::wire::vxlan;
 
 /// The readers, in the order of the first byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [

@@ -2,9 +2,9 @@
 
 #![no_main]
 
-#[path = "../../../overlay/tests/packets/mod.rs"]
+#[path = "../../../overlay/datapath/tests/packets/mod.rs"]
 mod packets;
-#[path = "../../../overlay/tests/packets/properties.rs"]
+#[path = "../../../overlay/datapath/tests/packets/properties.rs"]
 mod properties;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| properties::encap(data));

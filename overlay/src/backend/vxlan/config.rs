@@ -3,9 +3,9 @@
 use serde_json::{Map, Value};
 
 use crate::backend::{self, BackendError};
+use crate::types::vxlan::LINUX_PORT;
 use crate::types::{DatapathChoice, Mtu, Vni};
 use crate::wire::gojson;
-use crate::wire::vxlan::LINUX_PORT;
 
 /// Options of the `vxlan` backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

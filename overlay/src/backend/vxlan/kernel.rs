@@ -39,9 +39,9 @@ use crate::plan::{KindSpec, LinkSpec, VxlanSpec};
 use crate::shortcut::Reach;
 use crate::system::mutex::lock;
 use crate::telemetry::repeated_warning::should_log;
+use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use crate::underlay::iface::External;
-use crate::wire::vxlan::LINUX_PORT;
 
 /// A `flannel.<VNI>` device and what hangs on it.
 pub struct KernelVxlan {

@@ -1,0 +1,184 @@
+//! Starts and stops the worker threads, one for each queue of the device.
+
+mod outbox;
+pub mod packet_io;
+mod spin;
+mod worker;
+
+use std::fmt;
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use overlay_types::{Mtu, Vni, VtepMac};
+use tracing::{error, info, warn};
+
+use self::packet_io::Sockets;
+use self::worker::{Common, Worker};
+use crate::capture::Capture;
+use crate::counters::Counters;
+use crate::kernel::tap::Tap;
+use crate::kernel::wait::{EventFd, pin_this_thread};
+use crate::packet::decap::DecapSettings;
+use crate::packet::encap::EncapSettings;
+use crate::packet::forwarding::Shared;
+
+/// Datagrams that one send may carry: `UDP_MAX_SEGMENTS` of kernels before 6.9.
+const SEGMENTS: u16 = 64;
+
+#[derive(Debug, Clone)]
+pub struct EngineSettings {
+    pub vni: Vni,
+    /// The peers' UDP port.
+    pub port: u16,
+    pub mac: VtepMac,
+    pub mtu: Mtu,
+    /// The most time a worker looks for packets before it sleeps; zero means never.
+    pub spin: Duration,
+    /// CPUs for the workers in turn; empty leaves them to the scheduler.
+    pub cpus: Vec<usize>,
+    /// Whether frames must come from a known VTEP's hardware address and that VTEP's underlay address.
+    pub source_check: bool,
+    /// Whether the sockets split bursts (`UDP_SEGMENT`).
+    pub split_bursts: bool,
+    /// Whether the TAP takes UDP super-frames.
+    pub udp_super_frames: bool,
+}
+
+/// One queue of the device and its sockets; one worker each.
+#[derive(Debug)]
+pub struct Queue {
+    pub tap: Tap,
+    pub sockets: Sockets,
+}
+
+impl Queue {
+    /// What has to stay open for packets to wait in it. The other files are closed.
+    pub fn into_files(self) -> impl Iterator<Item = OwnedFd> {
+        std::iter::once(self.tap.into()).chain(self.sockets.receive.into_files())
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        std::iter::once(self.tap.as_fd()).chain(self.sockets.receive.files())
+    }
+}
+
+/// A running data plane. Dropping it stops and joins the workers; the device stays.
+pub struct Engine {
+    workers: Vec<Handle>,
+    stop: Arc<AtomicBool>,
+    /// The queues of workers that were told to stop.
+    left: Receiver<Queue>,
+}
+
+struct Handle {
+    thread: JoinHandle<()>,
+    wake: Arc<EventFd>,
+    counters: Arc<Counters>,
+}
+
+impl Engine {
+    /// Starts a worker for each queue.
+    ///
+    /// # Errors
+    /// No threads or file descriptors are left.
+    pub fn start(
+        settings: &EngineSettings,
+        queues: Vec<Queue>,
+        table: &Arc<Shared>,
+        capture: &Arc<Capture>,
+    ) -> io::Result<Engine> {
+        let (leave, left) = mpsc::channel();
+        let mut engine = Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default(), left };
+        for (number, queue) in queues.into_iter().enumerate() {
+            let common = Common { table: table.clone(), capture: capture.clone(), stop: engine.stop.clone() };
+            let (counters, wake) = (Arc::new(Counters::default()), Arc::new(EventFd::new()?));
+            let cpu = settings.cpus.get(number % settings.cpus.len().max(1)).copied();
+            let encap = EncapSettings {
+                vni: settings.vni,
+                mtu: settings.mtu,
+                mac: settings.mac,
+                sockets: u32::try_from(queue.sockets.transmit.len()).unwrap_or(1).max(1),
+                segments: if settings.split_bursts { SEGMENTS } else { 1 },
+            };
+            let decap = DecapSettings {
+                vni: settings.vni,
+                mtu: settings.mtu,
+                mac: settings.mac,
+                source_check: settings.source_check,
+                udp_super_frames: settings.udp_super_frames,
+            };
+            let (spin, port) = (settings.spin, settings.port);
+            let shared = (counters.clone(), wake.clone());
+            let leave = leave.clone();
+            let name = format!("datapath-{number}");
+            let thread = thread::Builder::new().name(name).spawn(move || {
+                pin(number, cpu);
+                // Made here, so that its memory is local to the CPU it runs on.
+                let ports = (queue.tap, queue.sockets);
+                let worker = Worker::new(ports, encap, decap, (spin, port), common, shared);
+                match worker.run() {
+                    // Nobody may want it.
+                    Ok((tap, sockets)) => drop(leave.send(Queue { tap, sockets })),
+                    Err(error) => error!(worker = number, "a worker of the data path has stopped: {error}"),
+                }
+            })?;
+            engine.workers.push(Handle { thread, wake, counters });
+        }
+        info!(workers = engine.workers.len(), "data path running");
+        Ok(engine)
+    }
+
+    /// Stops and joins the workers. Returns their queues, in which packets wait from now on; none if a worker has not ended as it
+    /// should.
+    pub fn stop(&mut self) -> Vec<Queue> {
+        self.stop.store(true, Ordering::Relaxed);
+        for worker in &self.workers {
+            worker.wake.wake();
+        }
+        let workers = self.workers.len();
+        for worker in self.workers.drain(..) {
+            let _ = worker.thread.join(); // a panic has been reported by its thread
+        }
+        let queues: Vec<Queue> = self.left.try_iter().collect();
+        if queues.len() == workers { queues } else { Vec::new() }
+    }
+
+    /// False once a worker has ended, because its device was deleted.
+    pub fn is_running(&self) -> bool {
+        self.workers.iter().all(|worker| !worker.thread.is_finished())
+    }
+
+    /// The counters of each worker.
+    pub fn counters(&self) -> Vec<Arc<Counters>> {
+        self.workers.iter().map(|worker| worker.counters.clone()).collect()
+    }
+}
+
+fn pin(worker: usize, cpu: Option<usize>) {
+    if let Some(cpu) = cpu
+        && let Err(error) = pin_this_thread(cpu)
+    {
+        warn!(
+            worker,
+            cpu,
+            "flag -datapath-cpus: worker {worker} cannot be pinned to CPU {cpu} and runs on any: {error}"
+        );
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Engine").field("workers", &self.workers.len()).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

@@ -1,0 +1,137 @@
+//! Sends the bursts of a batch through the sockets and counts the results. When the kernel refuses to split a burst,
+//! its datagrams are sent one by one.
+
+use std::io::IoSlice;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use overlay_types::vxlan;
+
+use super::packet_io::Underlay;
+use crate::counters::{Counters, DropReason, bump};
+use crate::kernel::message::BATCH;
+use crate::kernel::socket::{Message, SendRefusal};
+use crate::packet::chain::recycle;
+use crate::packet::encap::{Burst, Encap};
+use crate::packet::forwarding::ForwardingTable;
+
+/// What is to be sent.
+pub(crate) struct Batch<'a> {
+    pub(crate) encap: &'a Encap,
+    pub(crate) frames: &'a [Box<[u8]>],
+    pub(crate) table: &'a ForwardingTable,
+}
+
+/// Keeps the allocations between batches.
+pub(crate) struct Outbox {
+    slices: Vec<IoSlice<'static>>,
+    messages: Vec<Message<'static>>,
+    port: u16,
+}
+
+impl Outbox {
+    /// To peers' `port`.
+    pub(crate) fn new(port: u16) -> Self {
+        Self { slices: Vec::with_capacity(4096), messages: Vec::with_capacity(256), port }
+    }
+
+    /// Sends everything, in the order of each flow: a flow has one socket.
+    pub(crate) fn send<U: Underlay>(&mut self, underlay: &mut U, batch: &Batch<'_>, counters: &Counters) {
+        let bursts = batch.encap.bursts();
+        let mut slices = recycle(std::mem::take(&mut self.slices));
+        for burst in bursts {
+            batch.encap.chains().gather(burst.chain, batch.frames, &mut slices);
+        }
+        for socket in 0..underlay.sockets() {
+            let mine = |burst: &&Burst| burst.socket == socket;
+            if !bursts.iter().any(|burst| mine(&burst)) {
+                continue;
+            }
+            let mut messages = recycle_messages(std::mem::take(&mut self.messages));
+            let plain = bursts.iter().filter(mine);
+            let mut at = 0;
+            for burst in bursts {
+                let parts = &slices[at..at + burst.chain.slices];
+                at += burst.chain.slices;
+                if burst.socket == socket {
+                    messages.push(self.message(burst, batch.table, parts));
+                }
+            }
+            hand_over(underlay, socket, &messages, plain, batch.table, counters);
+            self.messages = recycle_messages(messages);
+        }
+        self.slices = recycle(slices);
+    }
+
+    fn message<'a>(&self, burst: &Burst, table: &ForwardingTable, parts: &'a [IoSlice<'a>]) -> Message<'a> {
+        Message {
+            to: SocketAddr::new(table.entry(burst.peer).underlay, self.port),
+            parts,
+            segment: (burst.datagrams > 1).then_some(burst.segment),
+            ecn: burst.ecn,
+        }
+    }
+}
+
+fn hand_over<'a, U: Underlay>(
+    underlay: &mut U,
+    socket: u32,
+    mut messages: &[Message<'_>],
+    mut bursts: impl Iterator<Item = &'a Burst>,
+    table: &ForwardingTable,
+    counters: &Counters,
+) {
+    while !messages.is_empty() {
+        bump(&counters.sends, messages.len().div_ceil(BATCH) as u64);
+        let (taken, error) = underlay.send(socket, messages);
+        for burst in bursts.by_ref().take(taken) {
+            sent(burst, burst.datagrams.into(), table, counters);
+        }
+        messages = &messages[taken..];
+        let (Some(error), Some(refused)) = (error, messages.first()) else { continue };
+        let Some(burst) = bursts.next() else { return };
+        messages = &messages[1..];
+        if SendRefusal::of(&error, refused) == SendRefusal::Segmentation {
+            bump(&counters.gso_fallbacks, 1);
+            bump(&counters.sends, u64::from(burst.datagrams).div_ceil(BATCH as u64));
+            let (taken, error) = underlay.send_plain(socket, refused);
+            sent(burst, taken, table, counters);
+            let lost = usize::from(burst.datagrams) - taken.min(burst.datagrams.into());
+            if let Some(error) = error {
+                let plain = Message { segment: None, ..*refused };
+                dropped(burst, lost, SendRefusal::of(&error, &plain), table, counters);
+            }
+        } else {
+            dropped(burst, burst.datagrams.into(), SendRefusal::of(&error, refused), table, counters);
+        }
+    }
+}
+
+fn sent(burst: &Burst, datagrams: usize, table: &ForwardingTable, counters: &Counters) {
+    if datagrams == 0 {
+        return;
+    }
+    // All but the last are equally long; how a part of them adds up need not be exact.
+    let all = usize::from(burst.datagrams);
+    let bytes = (burst.chain.bytes - all * vxlan::HEADER_BYTES) * datagrams / all;
+    count_sent(burst, datagrams, bytes, table, counters);
+}
+
+/// `bytes` of inner frames, as they are on the wire.
+fn count_sent(burst: &Burst, datagrams: usize, bytes: usize, table: &ForwardingTable, counters: &Counters) {
+    counters.encap.add(datagrams as u64, bytes as u64);
+    counters.segments_per_send.record(datagrams);
+    table.entry(burst.peer).counters.sent(datagrams as u64, bytes as u64);
+}
+
+fn dropped(burst: &Burst, datagrams: usize, why: SendRefusal, table: &ForwardingTable, counters: &Counters) {
+    let reason = if why == SendRefusal::Full { DropReason::SendFull } else { DropReason::SendFailed };
+    counters.count_drop(reason, datagrams as u64);
+    table.entry(burst.peer).counters.count_drop(datagrams as u64);
+}
+
+/// As [`recycle`].
+fn recycle_messages<'a>(mut messages: Vec<Message<'_>>) -> Vec<Message<'a>> {
+    messages.clear();
+    let none = || Message { to: (Ipv4Addr::UNSPECIFIED, 0).into(), parts: &[], segment: None, ecn: 0 };
+    messages.into_iter().map(|_| none()).collect()
+}

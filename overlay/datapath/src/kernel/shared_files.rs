@@ -1,0 +1,136 @@
+//! Gives open files to other processes of the same user, and root's, that ask for them at an abstract Unix socket. Anybody may make
+//! and find such a socket, so both sides learn from the kernel who the other one is.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use nix::sys::socket::{
+    AddressFamily, ControlMessage, MsgFlags, Shutdown, SockFlag, SockType, UnixAddr, connect, getsockopt,
+    sendmsg, shutdown, socket, sockopt,
+};
+use nix::unistd::geteuid;
+
+use super::sys;
+
+/// How long a process may take to give its files, which it has at hand.
+const ANSWER: Duration = Duration::from_secs(1);
+
+/// Files that others may have while this lives.
+#[derive(Debug)]
+pub(super) struct SharedFiles {
+    listener: Arc<UnixListener>,
+    giving: Option<JoinHandle<()>>,
+}
+
+impl SharedFiles {
+    /// Gives `files` to those who ask at the socket `name`.
+    ///
+    /// # Errors
+    /// `AddrInUse` when another process has the name.
+    pub(super) fn offer(name: &str, files: Vec<OwnedFd>) -> io::Result<Self> {
+        let listener = Arc::new(UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?);
+        let asked = Arc::clone(&listener);
+        let giving = thread::Builder::new().name("shared-files".to_owned()).spawn(move || {
+            loop {
+                match asked.accept() {
+                    // Whoever has gone meanwhile needs them no more.
+                    Ok((asking, _)) if is_trusted(&asking) => drop(give(&asking, &files)),
+                    Ok(_) => {}
+                    // The listener was shut down.
+                    Err(error) if error.kind() == ErrorKind::InvalidInput => return,
+                    // Too many open files, for example.
+                    Err(_) => thread::sleep(ANSWER),
+                }
+            }
+        })?;
+        Ok(Self { listener, giving: Some(giving) })
+    }
+}
+
+impl Drop for SharedFiles {
+    fn drop(&mut self) {
+        let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
+        if let Some(giving) = self.giving.take() {
+            let _ = giving.join();
+        }
+    }
+}
+
+fn give(asking: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
+    let files: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
+    let with = [ControlMessage::ScmRights(&files)];
+    // Files travel with at least one byte.
+    sendmsg::<()>(asking.as_raw_fd(), &[IoSlice::new(&[0])], &with, MsgFlags::MSG_NOSIGNAL, None)
+}
+
+/// The files that the process behind the socket `name` offers.
+///
+/// # Errors
+/// `PermissionDenied` when it is another user's; otherwise when nobody answers there.
+pub(super) fn ask(name: &str) -> io::Result<Vec<OwnedFd>> {
+    let asked = UnixStream::from(reach(name)?);
+    if !is_trusted(&asked) {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
+    asked.set_nonblocking(false)?;
+    asked.set_read_timeout(Some(ANSWER))?;
+    sys::receive_files(asked.as_fd())
+}
+
+/// Connects to an abstract socket without waiting: a process that takes no connections stops nobody.
+fn reach(name: &str) -> nix::Result<OwnedFd> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let asking = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    connect(asking.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
+    Ok(asking)
+}
+
+/// Whether the abstract socket `name` takes connections, and belongs to this user or to root.
+pub fn is_ours(name: &str) -> bool {
+    reach(name).is_ok_and(|asked| is_trusted(&asked))
+}
+
+/// Whether the process at the other end is this user's or root's.
+fn is_trusted(socket: &impl std::os::fd::AsFd) -> bool {
+    getsockopt(socket, sockopt::PeerCredentials)
+        .is_ok_and(|other| other.uid() == 0 || other.uid() == geteuid().as_raw())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::fs::File;
+    use std::io::{Read as _, Seek as _, Write as _};
+
+    use super::*;
+
+    #[test]
+    fn files_are_given_to_whoever_asks_until_they_are_withdrawn() {
+        let name = format!("weft/test/{}", std::process::id());
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"here").unwrap();
+        let offered = SharedFiles::offer(&name, vec![file.into()]).unwrap();
+        for _ in 0..2 {
+            let [given] = <[OwnedFd; 1]>::try_from(ask(&name).unwrap()).unwrap();
+            let (mut given, mut text) = (File::from(given), String::new());
+            given.rewind().unwrap();
+            given.read_to_string(&mut text).unwrap();
+            assert_eq!(text, "here");
+        }
+        assert_eq!(SharedFiles::offer(&name, Vec::new()).unwrap_err().kind(), ErrorKind::AddrInUse);
+        drop(offered);
+        assert_eq!(ask(&name).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn who_takes_no_connections_stops_nobody() {
+        let name = format!("weft/test/idle/{}", std::process::id());
+        let _idle = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+        assert_eq!(ask(&name).unwrap_err().kind(), ErrorKind::WouldBlock);
+    }
+}

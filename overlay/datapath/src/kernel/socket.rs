@@ -1,0 +1,464 @@
+//! The UDP sockets on the underlay, all of one address family. Each queue has one that receives at the VXLAN port and several that send.
+//!
+//! The sending sockets differ in their source port, which must vary with the inner flow, so that the underlay can
+//! spread flows over paths and queues (RFC 7348 section 4, "source port"). Each has an ephemeral port, and the worker
+//! selects one by the flow's hash. Nothing is read from them.
+//!
+//! A system call transfers many messages (`sendmmsg`, `recvmmsg`), and a message holds many datagrams of equal length
+//! (`UDP_SEGMENT` since Linux 4.18, `UDP_GRO` since 5.0).
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
+use overlay_types::{Family, Vni};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tracing::debug;
+
+use super::message::BATCH;
+pub use super::message::{MAX_MESSAGE_BYTES, MAX_SEGMENTS, MAX_SLICES, Message, Received};
+use super::port::SharedPort;
+use super::socket_holder::{self, SocketHolder};
+use super::sys;
+use crate::packet::chain::recycle;
+use crate::packet::split::Splitter;
+
+/// Sending sockets of one queue, and so outer source ports.
+pub const SENDERS: usize = 8;
+
+/// A receive buffer of this many bytes takes every datagram and every run of datagrams.
+pub const DATAGRAM_BUFFER_BYTES: usize = 65_536;
+
+/// Asked for behind the receiving socket: 70 ms at 1 Gbit/s.
+const RECEIVE_QUEUE_BYTES: usize = 8 << 20;
+/// Asked for behind each sending socket.
+const SEND_QUEUE_BYTES: usize = 4 << 20;
+/// Errors of earlier datagrams that one call of [`Receive::receive`] passes over.
+const STALE_ERRORS: usize = 16;
+
+/// Why there is no socket; each text says what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum SocketError {
+    #[error(
+        "UDP port {port} is taken by {holder}; stop it or remove the device, or give this network another port \
+         (Backend.Port in the network config)"
+    )]
+    PortTaken { port: u16, holder: SocketHolder },
+    /// The address to send from is not ours.
+    #[error(
+        "{0} is not an address of this machine (any more), so nothing can be sent from it; see -iface and -public-ip"
+    )]
+    NotLocal(IpAddr),
+    #[error("underlay socket ({address}): {call}: {source}")]
+    Kernel {
+        /// Where it is bound, or was to be.
+        address: SocketAddr,
+        call: &'static str,
+        source: io::Error,
+    },
+}
+
+/// What a refused message means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SendRefusal {
+    /// No room now: the message is dropped, as a network card with a full queue would.
+    Full,
+    /// The kernel does not split this message (segments longer than the interface's MTU, no checksum offload, `IPsec`,
+    /// an old kernel): [`Transmit::send_plain`] sends it without the kernel's help.
+    Segmentation,
+    /// This message cannot be sent: no route, forbidden by a packet filter, too long.
+    Unsendable,
+}
+
+impl SendRefusal {
+    /// Whether the error means that a queue is full at the moment.
+    pub fn is_full(error: &io::Error) -> bool {
+        matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM))
+    }
+
+    /// Classifies the error with which [`Transmit::send`] refused a message.
+    pub fn of(error: &io::Error, message: &Message<'_>) -> Self {
+        match error.raw_os_error() {
+            _ if Self::is_full(error) => Self::Full,
+            Some(libc::EINVAL | libc::EMSGSIZE | libc::EIO | libc::EOPNOTSUPP | libc::ENOPROTOOPT)
+                if message.segment.is_some() =>
+            {
+                Self::Segmentation
+            }
+            _ => Self::Unsendable,
+        }
+    }
+}
+
+/// A socket that sends. Its port is its own; what arrives there is not read.
+#[derive(Debug)]
+pub struct Transmit {
+    socket: Socket,
+    sender: sys::Sender,
+    segmentation: bool,
+    /// Memory of [`Transmit::send_plain`]'s slices between calls; always empty.
+    slices: Vec<IoSlice<'static>>,
+}
+
+impl Transmit {
+    fn open(local: IpAddr) -> Result<Self, SocketError> {
+        let address = SocketAddr::new(local, 0);
+        let failed = |call| move |source| SocketError::Kernel { address, call, source };
+        let socket = udp(address).map_err(failed("socket"))?;
+        socket.bind(&address.into()).map_err(|source| match source.raw_os_error() {
+            Some(libc::EADDRNOTAVAIL) => SocketError::NotLocal(local),
+            _ => failed("bind")(source),
+        })?;
+        sys::allow_fragments(socket.as_fd(), Family::of(local)).map_err(failed("MTU_DISCOVER"))?;
+        // The kernel rounds it up to the least it allows.
+        socket.set_recv_buffer_size(0).map_err(failed("SO_RCVBUF"))?;
+        if setsockopt(&socket, sockopt::SndBufForce, &SEND_QUEUE_BYTES).is_err() {
+            socket.set_send_buffer_size(SEND_QUEUE_BYTES).map_err(failed("SO_SNDBUF"))?;
+        }
+        // Only tests whether the kernel has the option; 0 is its default.
+        let segmentation = setsockopt(&socket, sockopt::UdpGsoSegment, &0).is_ok();
+        Ok(Self { socket, sender: sys::Sender::new(), segmentation, slices: Vec::new() })
+    }
+
+    /// Whether the kernel knows [`Message::segment`]. It may still refuse single messages, see [`SendRefusal`].
+    pub fn segmentation(&self) -> bool {
+        self.segmentation
+    }
+
+    /// The outer source address and port.
+    ///
+    /// # Errors
+    /// None in practice: the socket is bound.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        local_addr(&self.socket)
+    }
+
+    /// Sends messages in their order. Returns how many of them the kernel accepted, and the error for the next one;
+    /// `None` if it accepted all. [`SendRefusal`] says what to do with the refused message; those after it were not tried.
+    /// Never blocks or allocates.
+    pub fn send(&mut self, messages: &[Message<'_>]) -> (usize, Option<io::Error>) {
+        let mut done = 0;
+        while done < messages.len() {
+            match self.sender.send(self.socket.as_fd(), &messages[done..]) {
+                Ok(count) => done += count,
+                Err(error) => return (done, Some(error)),
+            }
+        }
+        (done, None)
+    }
+
+    /// Sends the datagrams of one message one by one. Returns how many of them the kernel accepted, and the error for
+    /// the next one; those after it were not tried. The kernel fragments datagrams that are longer than the MTU.
+    pub fn send_plain(&mut self, message: &Message<'_>) -> (usize, Option<io::Error>) {
+        let Some(length) = message.segment.map(usize::from).filter(|length| *length > 0) else {
+            return self.send(&[Message { segment: None, ..*message }]);
+        };
+        let mut slices = recycle(std::mem::take(&mut self.slices));
+        let mut datagrams = Splitter::new(message.parts);
+        let mut done = 0;
+        let error = loop {
+            let mut ends = [0; BATCH];
+            let mut count = 0;
+            slices.clear();
+            while count < ends.len() && datagrams.next(length, &mut slices) > 0 {
+                ends[count] = slices.len();
+                count += 1;
+            }
+            if count == 0 {
+                break None;
+            }
+            let datagrams: [Message<'_>; BATCH] = std::array::from_fn(|n| {
+                let start = n.checked_sub(1).map_or(0, |before| ends[before]);
+                Message { parts: slices.get(start..ends[n]).unwrap_or_default(), segment: None, ..*message }
+            });
+            let (sent, error) = self.send(&datagrams[..count]);
+            done += sent;
+            if error.is_some() {
+                break error;
+            }
+        };
+        self.slices = recycle(slices);
+        (done, error)
+    }
+}
+
+impl AsFd for Transmit {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// A socket that receives at the VXLAN port.
+#[derive(Debug)]
+pub struct Receive {
+    socket: Socket,
+    receiver: sys::Receiver,
+    coalescing: bool,
+    queue_bytes: usize,
+    /// What the kernel had dropped when this data path began.
+    dropped_before: u32,
+    /// Held by the first socket of a data path, for all of them.
+    shared: Option<SharedPort>,
+}
+
+impl Receive {
+    fn open(family: Family, port: u16, share: bool) -> Result<Self, SocketError> {
+        let address = SocketAddr::new(family.unspecified(), port);
+        let failed = |call| move |source| SocketError::Kernel { address, call, source };
+        let socket = udp(address).map_err(failed("socket"))?;
+        if share {
+            socket.set_reuse_port(true).map_err(failed("SO_REUSEPORT"))?;
+        }
+        socket.bind(&address.into()).map_err(|source| match source.kind() {
+            ErrorKind::AddrInUse => {
+                SocketError::PortTaken { port, holder: socket_holder::of_udp_port(port, family) }
+            }
+            _ => failed("bind")(source),
+        })?;
+        let with_ecn = match family {
+            Family::V4 => socket.set_recv_tos_v4(true),
+            Family::V6 => socket.set_recv_tclass_v6(true),
+        };
+        with_ecn.map_err(failed("RECVTOS"))?;
+        if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_QUEUE_BYTES).is_err() {
+            socket.set_recv_buffer_size(RECEIVE_QUEUE_BYTES).map_err(failed("SO_RCVBUF"))?;
+        }
+        Self::bound(socket).map_err(failed("SO_RCVBUF"))
+    }
+
+    fn bound(socket: Socket) -> io::Result<Self> {
+        // The kernel doubles what is asked for, and reports that.
+        let queue_bytes = socket.recv_buffer_size()? / 2;
+        let coalescing = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
+        let dropped_before = sys::dropped_by(socket.as_fd()).unwrap_or(0);
+        let receiver = sys::Receiver::new();
+        Ok(Self { socket, receiver, coalescing, queue_bytes, dropped_before, shared: None })
+    }
+
+    /// What the next data path needs to go on with what waits here: the socket, and the maps of the port if it is shared.
+    pub fn into_files(self) -> impl Iterator<Item = OwnedFd> {
+        let maps = self.shared.map(SharedPort::into_maps).into_iter().flatten();
+        std::iter::once(self.socket.into()).chain(maps)
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let maps = self.shared.iter().flat_map(SharedPort::maps);
+        std::iter::once(self.socket.as_fd()).chain(maps)
+    }
+
+    /// Whether the kernel knows [`Received::segment`].
+    pub fn coalescing(&self) -> bool {
+        self.coalescing
+    }
+
+    /// Room for datagrams that wait, in bytes of kernel memory: 8 MiB were asked for.
+    pub fn queue_bytes(&self) -> usize {
+        self.queue_bytes
+    }
+
+    /// How many datagrams the kernel has dropped because that room was full, from the data path's start, modulo
+    /// 2^32. A system call.
+    ///
+    /// `SO_RXQ_OVFL` would say it with each datagram, but a kernel with hardened usercopy (seen with Linux 6.18) kills
+    /// the thread for it when the datagram is another local namespace's TCP in the kernel's vxlan: the buffers of TCP
+    /// are not meant to be read like that.
+    pub fn overflows(&self) -> u32 {
+        sys::dropped_by(self.socket.as_fd()).unwrap_or(0).wrapping_sub(self.dropped_before)
+    }
+
+    /// Where it listens.
+    ///
+    /// # Errors
+    /// None in practice: the socket is bound.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        local_addr(&self.socket)
+    }
+
+    /// Receives what is there, one datagram (or run) per buffer and 64 at most; the n-th entry of `out` describes the
+    /// n-th buffer. Returns how many, 0 when there is nothing now. Buffers are to have [`DATAGRAM_BUFFER_BYTES`].
+    ///
+    /// # Errors
+    /// Those of the socket itself. Errors that earlier datagrams brought about (ICMP) are passed over.
+    pub fn receive(&mut self, buffers: &mut [Box<[u8]>], out: &mut Vec<Received>) -> io::Result<usize> {
+        let mut stale = 0;
+        loop {
+            match self.receiver.receive(self.socket.as_fd(), buffers, out) {
+                Ok(()) => return Ok(out.len()),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(0),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if stale < STALE_ERRORS && is_stale(&error) => stale += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl AsFd for Receive {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// Whether an error is about a datagram that was sent earlier, not about the socket.
+fn is_stale(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(
+            libc::ECONNREFUSED
+                | libc::EHOSTUNREACH
+                | libc::ENETUNREACH
+                | libc::EHOSTDOWN
+                | libc::ENETDOWN
+                | libc::EMSGSIZE
+                | libc::EPROTO
+                | libc::ENOPROTOOPT
+                | libc::EACCES
+                | libc::EPERM
+        )
+    )
+}
+
+/// Opens the sockets of `queues` queues: each one that receives at `port` on every address, and
+/// [`SENDERS`] that send from `local`. Datagrams are spread over the receiving sockets by their outer addresses and
+/// ports, so that a flow stays on one.
+///
+/// Data paths of other networks may have the port as well: each gets the datagrams with its VNI.
+///
+/// # Errors
+/// See [`SocketError`].
+pub fn open(
+    local: impl Into<IpAddr>,
+    port: u16,
+    vni: Vni,
+    queues: usize,
+) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
+    let local = local.into();
+    let (mut receive, shared) = open_port((Family::of(local), port), vni, queues)?;
+    receive[0].shared = shared;
+    with_senders(local, receive)
+}
+
+/// As [`open`], with the sockets that a data path has left open at this port, the datagrams that wait in them, and the maps of
+/// the port if it was shared.
+///
+/// # Errors
+/// See [`SocketError`].
+pub fn adopt(
+    local: impl Into<IpAddr>,
+    port: u16,
+    vni: Vni,
+    sockets: Vec<OwnedFd>,
+    maps: Vec<OwnedFd>,
+) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
+    let local = local.into();
+    let (address, at) = (SocketAddr::new(local, port), (Family::of(local), port));
+    let failed = |call| move |source| SocketError::Kernel { address, call, source };
+    let receive = sockets.into_iter().map(|socket| Receive::bound(socket.into())).collect::<io::Result<_>>();
+    let mut receive: Vec<Receive> = receive.map_err(failed("SO_RCVBUF"))?;
+    let shared = if let Some(mut shared) = SharedPort::adopt(at, maps) {
+        shared.offer(vni).map_err(failed("sharing the port"))?;
+        Some(shared)
+    } else {
+        // systemd before 246 does not keep them.
+        let found = SharedPort::find(at).and_then(|found| found.map_or_else(|| SharedPort::make(at), Ok));
+        let entered = found.and_then(|shared| enter(shared, vni, &receive));
+        entered.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port")).ok()
+    };
+    if let Some(first) = receive.first_mut() {
+        first.shared = shared;
+    }
+    with_senders(local, receive)
+}
+
+/// Whether this file is a socket that receives at `port`.
+pub(super) fn is_receiver(file: BorrowedFd<'_>, (family, port): (Family, u16)) -> bool {
+    let expected = SocketAddr::new(family.unspecified(), port);
+    SockRef::from(&file).local_addr().is_ok_and(|address| address.as_socket() == Some(expected))
+}
+
+fn with_senders(local: IpAddr, receive: Vec<Receive>) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
+    let senders = || (0..SENDERS).map(|_| Transmit::open(local)).collect::<Result<_, _>>();
+    receive.into_iter().map(|receive| Ok((receive, senders()?))).collect()
+}
+
+fn enter(mut shared: SharedPort, vni: Vni, sockets: &[Receive]) -> io::Result<SharedPort> {
+    let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(|receive| receive.socket.as_fd()).collect();
+    shared.enter(vni, &sockets)?;
+    Ok(shared)
+}
+
+/// Opens the receiving sockets, and shares the port if that is possible.
+fn open_port(
+    at: (Family, u16),
+    vni: Vni,
+    queues: usize,
+) -> Result<(Vec<Receive>, Option<SharedPort>), SocketError> {
+    let (family, port) = at;
+    let address = SocketAddr::new(family.unspecified(), port);
+    let more = |sockets: &mut Vec<Receive>| {
+        while sockets.len() < queues {
+            sockets.push(Receive::open(family, port, true)?);
+        }
+        Ok::<_, SocketError>(())
+    };
+    // Without SO_REUSEPORT, so that it fails if somebody else has the port.
+    match Receive::open(family, port, false) {
+        Ok(first) => {
+            let shared = first.socket.set_reuse_port(true);
+            shared.map_err(|source| SocketError::Kernel { address, call: "SO_REUSEPORT", source })?;
+            let mut sockets = vec![first];
+            more(&mut sockets)?;
+            // The kernel makes the group when a second socket comes, which need not stay.
+            let second = if queues == 1 { Some(Receive::open(family, port, true)?) } else { None };
+            let shared = SharedPort::make(at).and_then(|shared| enter(shared, vni, &sockets));
+            drop(second);
+            let shared =
+                shared.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port"));
+            Ok((sockets, shared.ok()))
+        }
+        Err(taken @ SocketError::PortTaken { .. }) => {
+            let found = SharedPort::find(at).unwrap_or_else(|error| {
+                debug!(port, %error, "the UDP port cannot be shared");
+                None
+            });
+            let Some(shared) = found else { return Err(taken) };
+            let mut sockets = Vec::with_capacity(queues);
+            more(&mut sockets)?;
+            let directed =
+                shared.direct(sockets[0].socket.as_fd()).and_then(|()| enter(shared, vni, &sockets));
+            match directed {
+                Ok(shared) => Ok((sockets, Some(shared))),
+                Err(source) if source.kind() == ErrorKind::AddrInUse => Err(taken), // by a data path with our VNI
+                Err(source) => Err(SocketError::Kernel { address, call: "sharing the port", source }),
+            }
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the kernel's VXLAN devices can have a port, which they share with each other, but with no process.
+///
+/// # Errors
+/// [`SocketError::PortTaken`] when a process has it.
+pub fn check_for_device(port: u16) -> Result<(), SocketError> {
+    match socket_holder::of_udp_port(port, Family::V4) {
+        holder @ SocketHolder::Process { .. } => Err(SocketError::PortTaken { port, holder }),
+        SocketHolder::Kernel | SocketHolder::Unknown => Ok(()),
+    }
+}
+
+fn udp(address: SocketAddr) -> io::Result<Socket> {
+    let socket =
+        Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        // The port is free for IPv4 then, where others may have it.
+        socket.set_only_v6(true)?;
+    }
+    Ok(socket)
+}
+
+fn local_addr(socket: &Socket) -> io::Result<SocketAddr> {
+    socket.local_addr()?.as_socket().ok_or_else(|| ErrorKind::AddrNotAvailable.into())
+}

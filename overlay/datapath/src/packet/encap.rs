@@ -1,0 +1,292 @@
+//! Encapsulation, from the device to the sockets: takes frames read from the TAP (with a virtio-net header, perhaps
+//! super-frames), finds the peer for each in the forwarding table, and builds bursts of VXLAN datagrams.
+//!
+//! The results are those of the kernel's VXLAN device: the outer ECN bits come from the inner packet (RFC 6040), outer
+//! packets have no DF bit, frames to unknown MACs are counted and dropped. Departure: a frame that is longer than the
+//! device's MTU and must not be fragmented is answered with "fragmentation needed".
+//!
+//! A burst holds datagrams to one peer through one socket, all of the same length (the last may be shorter). The flow's
+//! hash selects the socket, so the outer source port differs between flows (RFC 7348 section 5) and the packets of a
+//! flow stay in order.
+
+use overlay_types::vxlan;
+use overlay_types::{Mtu, Vni, VtepMac};
+
+use super::chain::{Chain, Chains, SliceSource};
+use super::checksum::Sum;
+use super::forwarding::ForwardingTable;
+use super::frame::{Frame, Network, Transport, put16};
+use super::segment::{self, Segment};
+use super::too_big::too_big;
+use super::vnet::{Gso, LEN as VNET_BYTES, Vnet};
+use crate::counters::DropReason;
+
+/// A buffer that the TAP reads into: virtio-net header, Ethernet header with two tags, the longest IP packet.
+pub const BUFFER_BYTES: usize = VNET_BYTES + 22 + 65_535;
+/// Most bytes of a burst over IPv4: the longest UDP payload. IPv6 would allow 20 bytes more.
+const SEND_BYTES: usize = 65_507;
+/// Segments of one super-frame: what the longest one makes at the kernel's `TCP_MIN_SND_MSS` of 48 bytes. UDP's may be
+/// shorter, but there the kernel allows 128 of them (`UDP_MAX_SEGMENTS`).
+const SEGMENTS_MAX: usize = 65_535 / 48;
+/// Headers of a super-frame, in bytes. Longer ones do not occur; IPv6 extension headers would have to be many.
+const HEADERS_MAX_BYTES: usize = 256;
+/// What the headers of one super-frame take in the arena at most.
+const ARENA_WORST_BYTES: usize = SEGMENTS_MAX * (HEADERS_MAX_BYTES + vxlan::HEADER_BYTES);
+const ARENA_BYTES: usize = ARENA_WORST_BYTES + 64 * 1024;
+/// How many of the last bursts are searched for one to append to.
+const LOOK_BACK: usize = 16;
+
+/// What an encapsulator needs to know.
+#[derive(Debug, Clone, Copy)]
+pub struct EncapSettings {
+    pub vni: Vni,
+    /// The device's MTU, of inner IP packets.
+    pub mtu: Mtu,
+    /// The device's hardware address: where answers come from.
+    pub mac: VtepMac,
+    /// Transmit sockets to spread flows over, at least 1.
+    pub sockets: u32,
+    /// Most datagrams in a burst: 64 with `UDP_SEGMENT`, 1 without.
+    pub segments: u16,
+}
+
+/// Datagrams to one peer, sent as one message that the kernel splits.
+#[derive(Debug, Clone, Copy)]
+pub struct Burst {
+    /// The peer's index in the table.
+    pub peer: u32,
+    pub socket: u32,
+    /// ECN bits of the outer header.
+    pub ecn: u8,
+    /// Length of each datagram in bytes, but perhaps of the last.
+    pub segment: u16,
+    pub datagrams: u16,
+    pub chain: Chain,
+    /// Whether the last datagram is shorter, so that no other may follow.
+    closed: bool,
+}
+
+/// What became of a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pushed {
+    /// It is in a burst.
+    Queued,
+    /// It was too long: [`Encap::reply`] holds an ICMP error for its sender, to be written to the device.
+    TooBig,
+    Dropped(DropReason),
+}
+
+pub struct Encap {
+    settings: EncapSettings,
+    header: [u8; vxlan::HEADER_BYTES],
+    chains: Chains,
+    bursts: Vec<Burst>,
+    reply: Vec<u8>,
+}
+
+/// Where a frame goes: peer and socket, with the outer ECN bits.
+#[derive(Clone, Copy)]
+struct Destination {
+    peer: u32,
+    socket: u32,
+    ecn: u8,
+}
+
+impl Encap {
+    /// Allocates all the memory that it will need.
+    pub fn new(settings: EncapSettings) -> Self {
+        Self {
+            settings,
+            header: vxlan::encode(settings.vni),
+            chains: Chains::with_capacity(4096, ARENA_BYTES),
+            bursts: Vec::with_capacity(256),
+            reply: Vec::with_capacity(2048),
+        }
+    }
+
+    pub fn clear(&mut self) {
+        self.chains.clear();
+        self.bursts.clear();
+    }
+
+    /// Whether there is room for another frame of any kind; if not, the batch must be sent first.
+    pub fn has_room(&self) -> bool {
+        self.chains.arena_bytes() <= ARENA_BYTES - ARENA_WORST_BYTES
+    }
+
+    /// What to send, in the order of each flow.
+    pub fn bursts(&self) -> &[Burst] {
+        &self.bursts
+    }
+
+    /// The slices of the bursts.
+    pub fn chains(&self) -> &Chains {
+        &self.chains
+    }
+
+    /// The Ethernet frame to write to the device, after [`Pushed::TooBig`].
+    pub fn reply(&self) -> &[u8] {
+        &self.reply
+    }
+
+    /// Takes the frame that buffer `index` holds in its first `length` bytes, virtio-net header first. The buffer
+    /// must stay as it is until the batch is sent.
+    pub fn push(&mut self, table: &ForwardingTable, buffer: &mut [u8], index: u32, length: usize) -> Pushed {
+        let Some((head, frame)) = buffer[..length].split_first_chunk_mut::<VNET_BYTES>() else {
+            return Pushed::Dropped(DropReason::Malformed);
+        };
+        let Ok(vnet) = Vnet::decode(head) else { return Pushed::Dropped(DropReason::UnknownGso) };
+        let Some(layout) = Frame::parse(frame) else { return Pushed::Dropped(DropReason::Malformed) };
+        if frame[0] & 1 == 1 {
+            return Pushed::Dropped(DropReason::Flood);
+        }
+        let mac = [frame[0], frame[1], frame[2], frame[3], frame[4], frame[5]];
+        let Some(peer) = table.by_mac(mac) else { return Pushed::Dropped(DropReason::UnknownDestination) };
+        let destination =
+            Destination { peer, socket: layout.flow % self.settings.sockets, ecn: outer_ecn(layout.tos) };
+        if vnet.gso == Gso::None || layout.payload_bytes() == 0 {
+            self.single(table, &vnet, &layout, (head, frame), index, destination)
+        } else {
+            self.super_frame(table, &vnet, &layout, frame, index, destination)
+        }
+    }
+
+    fn single(
+        &mut self,
+        table: &ForwardingTable,
+        vnet: &Vnet,
+        layout: &Frame,
+        (head, frame): (&mut [u8; VNET_BYTES], &mut [u8]),
+        index: u32,
+        destination: Destination,
+    ) -> Pushed {
+        if layout.network_bytes() > usize::from(self.settings.mtu.get())
+            && self.reply_too_big(table, destination, frame)
+        {
+            return Pushed::TooBig;
+        }
+        if frame.len() + vxlan::HEADER_BYTES > SEND_BYTES {
+            return Pushed::Dropped(DropReason::TooBig);
+        }
+        if vnet.needs_csum && !fill_checksum(frame, vnet.csum_start.into(), vnet.csum_offset.into()) {
+            return Pushed::Dropped(DropReason::Malformed);
+        }
+        // The VXLAN header goes where the virtio-net header was, so the datagram is one piece.
+        head[VNET_BYTES - vxlan::HEADER_BYTES..].copy_from_slice(&self.header);
+        let start = VNET_BYTES - vxlan::HEADER_BYTES;
+        self.datagram(destination, (0, 0), (index, start, vxlan::HEADER_BYTES + frame.len()));
+        Pushed::Queued
+    }
+
+    fn super_frame(
+        &mut self,
+        table: &ForwardingTable,
+        vnet: &Vnet,
+        layout: &Frame,
+        frame: &[u8],
+        index: u32,
+        destination: Destination,
+    ) -> Pushed {
+        let kind = matches!(
+            (vnet.gso, layout.network, layout.transport),
+            (Gso::TcpV4, Network::V4, Transport::Tcp)
+                | (Gso::TcpV6, Network::V6, Transport::Tcp)
+                | (Gso::UdpL4, Network::V4 | Network::V6, Transport::Udp)
+        );
+        let size = usize::from(vnet.gso_size);
+        if !kind || layout.payload_at > HEADERS_MAX_BYTES || size == 0 {
+            return Pushed::Dropped(DropReason::UnknownGso);
+        }
+        let payload = &frame[layout.payload_at..layout.end];
+        if payload.len().div_ceil(size) > SEGMENTS_MAX {
+            return Pushed::Dropped(DropReason::UnknownGso);
+        }
+        let on_the_wire = layout.payload_at - layout.network_at + size.min(payload.len());
+        if on_the_wire > usize::from(self.settings.mtu.get()) && self.reply_too_big(table, destination, frame)
+        {
+            return Pushed::TooBig;
+        }
+        let headers = &frame[..layout.payload_at];
+        if vxlan::HEADER_BYTES + headers.len() + size.min(payload.len()) > SEND_BYTES {
+            return Pushed::Dropped(DropReason::TooBig);
+        }
+        for (n, part) in payload.chunks(size).enumerate() {
+            let segment =
+                Segment { index: n, offset: n * size, last: n * size + part.len() == payload.len() };
+            let (at, written) = self.chains.store(&[&self.header, headers]);
+            segment::rewrite(&mut written[vxlan::HEADER_BYTES..], layout, segment, part);
+            let head = (at, vxlan::HEADER_BYTES + headers.len());
+            self.datagram(
+                destination,
+                head,
+                (index, VNET_BYTES + layout.payload_at + segment.offset, part.len()),
+            );
+        }
+        Pushed::Queued
+    }
+
+    /// Appends a datagram to the last burst to the same destination if it fits there, else begins a new burst.
+    fn datagram(&mut self, destination: Destination, head: (usize, usize), body: (u32, usize, usize)) {
+        let bytes = head.1 + body.2;
+        let same = |s: &&mut Burst| (s.peer, s.socket) == (destination.peer, destination.socket);
+        let last = self.bursts.iter_mut().rev().take(LOOK_BACK).find(same).filter(|burst| {
+            !burst.closed
+                && burst.ecn == destination.ecn
+                && burst.datagrams < self.settings.segments
+                && bytes <= usize::from(burst.segment)
+                && burst.chain.bytes + bytes <= SEND_BYTES
+        });
+        let mut fresh = Burst {
+            peer: destination.peer,
+            socket: destination.socket,
+            ecn: destination.ecn,
+            segment: u16::try_from(bytes).unwrap_or(u16::MAX), // at most SEND_BYTES
+            datagrams: 0,
+            chain: Chain::EMPTY,
+            closed: false,
+        };
+        let (burst, new) = match last {
+            Some(burst) => (burst, false),
+            None => (&mut fresh, true),
+        };
+        self.chains.push(&mut burst.chain, SliceSource::Arena, head.0, head.1);
+        self.chains.push(&mut burst.chain, SliceSource::Buffer(body.0), body.1, body.2);
+        burst.datagrams += 1;
+        burst.closed = bytes < usize::from(burst.segment);
+        if new {
+            self.bursts.push(fresh);
+        }
+    }
+
+    /// Builds the ICMP error for a frame that is too long. Its source is the peer's VTEP, the next hop, because the
+    /// host drops packets that come from one of its own addresses.
+    fn reply_too_big(&mut self, table: &ForwardingTable, destination: Destination, frame: &[u8]) -> bool {
+        let Self { settings, reply, .. } = self;
+        too_big(frame, settings.mtu.get(), settings.mac, table.entry(destination.peer).vtep, reply)
+    }
+}
+
+/// RFC 6040 section 4.1, normal mode, as Linux does it: the inner bits, but "congestion experienced" goes out as
+/// ECT(0), since the inner header keeps it.
+fn outer_ecn(tos: u8) -> u8 {
+    match tos & 3 {
+        3 => 2,
+        bits => bits,
+    }
+}
+
+/// Completes a checksum of which the kernel has written only the pseudo-header's sum.
+fn fill_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
+    let field = start + offset;
+    if start >= frame.len() || field + 2 > frame.len() {
+        return false;
+    }
+    let checksum = Sum::default().add(&frame[start..]).checksum();
+    put16(frame, field, if checksum == 0 { 0xffff } else { checksum });
+    true
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "encap_tests.rs"]
+mod tests;

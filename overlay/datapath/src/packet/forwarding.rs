@@ -1,0 +1,267 @@
+//! The forwarding table: decides which peer a frame goes to, by the VTEP MAC that it is addressed to
+//! ([`ForwardingTable::by_mac`]). The leases decide which peers are in it.
+//!
+//! A table never changes; [`Shared`] replaces it as a whole. Each worker keeps an `Arc<ForwardingTable>` and calls
+//! [`Shared::refresh`] once per batch, which is one atomic load unless there is a new table. So a lookup takes no lock,
+//! and publishing a table does not wait for packets.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use overlay_types::{Subnet, VtepMac, VxlanPeer};
+
+use crate::counters::PeerCounters;
+
+#[derive(Debug, Clone)]
+pub struct Entry {
+    /// The subnet it leases, which identifies it.
+    pub subnet: Subnet,
+    /// Its VTEP's hardware address: the destination of inner frames to it.
+    pub mac: VtepMac,
+    /// Its address on the underlay: the destination of outer packets to it.
+    pub underlay: IpAddr,
+    /// Its VTEP's address, the base of its subnet.
+    pub vtep: IpAddr,
+    /// What is counted for it.
+    pub counters: Arc<PeerCounters>,
+}
+
+impl Entry {
+    /// The entry of a lease, with counters at zero.
+    pub fn new(subnet: Subnet, peer: VxlanPeer) -> Self {
+        Self {
+            subnet,
+            mac: peer.mac,
+            underlay: peer.public_ip,
+            vtep: subnet.base(),
+            counters: Arc::default(),
+        }
+    }
+}
+
+/// All peers, immutable. Entries are addressed by index, which is valid for this table only.
+///
+/// Two peers may briefly claim the same MAC or address (a host that came back under a new subnet). Both have their
+/// entry, and lookups find the later one.
+///
+/// Tables that grow share most of their entries, so that one more takes no longer with thousands of others.
+#[derive(Debug, Default, Clone)]
+pub struct ForwardingTable {
+    first: Arc<Part>,
+    /// The entries after those. Most tables have none.
+    last: Part,
+}
+
+/// Entries, and their places among all.
+#[derive(Debug, Default, Clone)]
+struct Part {
+    entries: Vec<Entry>,
+    by_mac: HashMap<u64, u32, BuildHasherDefault<MacHasher>>,
+}
+
+impl Part {
+    /// Adds an entry, whose place among all is `index`.
+    fn add(&mut self, index: usize, entry: Entry) {
+        let index = u32::try_from(index).unwrap_or(u32::MAX);
+        self.by_mac.insert(mac_key(entry.mac.octets()), index);
+        self.entries.push(entry);
+    }
+}
+
+/// How many entries the last part of a table may have before they go to the first one, at least. With more entries there it may have as
+/// many as the square root of their number: then both the copies of the last part and those of the first take the least time.
+const LAST: usize = 64;
+
+impl ForwardingTable {
+    /// The table of these peers. Peers of the previous table keep their counters, recognised by their subnets.
+    pub fn build(
+        peers: impl Iterator<Item = (Subnet, VxlanPeer)>,
+        previous: &ForwardingTable,
+    ) -> ForwardingTable {
+        let known: BTreeMap<Subnet, &Arc<PeerCounters>> =
+            previous.iter().map(|entry| (entry.subnet, &entry.counters)).collect();
+        Self::from_entries(peers.map(|(subnet, peer)| {
+            let mut entry = Entry::new(subnet, peer);
+            if let Some(counters) = known.get(&subnet) {
+                entry.counters = Arc::clone(counters);
+            }
+            entry
+        }))
+    }
+
+    /// The table of these entries, in this order.
+    pub fn from_entries(entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
+        let entries = entries.into_iter();
+        let expected = entries.size_hint().0;
+        let mut first = Part {
+            entries: Vec::with_capacity(expected),
+            by_mac: HashMap::with_capacity_and_hasher(expected, BuildHasherDefault::default()),
+        };
+        for (index, entry) in entries.enumerate() {
+            first.add(index, entry);
+        }
+        ForwardingTable { first: Arc::new(first), last: Part::default() }
+    }
+
+    /// The same table with more entries, which come last.
+    #[must_use]
+    pub fn with_more(&self, entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
+        let mut table = self.clone();
+        for entry in entries {
+            table.last.add(table.len(), entry);
+        }
+        let (first, last) = (table.first.entries.len(), table.last.entries.len());
+        if last > LAST.max(first.isqrt()) {
+            let ForwardingTable { first, last } = &mut table;
+            let first = Arc::make_mut(first);
+            for entry in std::mem::take(last).entries {
+                first.add(first.entries.len(), entry);
+            }
+        }
+        table
+    }
+
+    /// The peer whose VTEP has this hardware address.
+    #[inline]
+    pub fn by_mac(&self, mac: [u8; 6]) -> Option<u32> {
+        self.find(|part| part.by_mac.get(&mac_key(mac)))
+    }
+
+    /// Looks into the last part first, because later entries count.
+    #[inline]
+    fn find<'a>(&'a self, look: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
+        let last = if self.last.entries.is_empty() { None } else { look(&self.last) };
+        last.or_else(|| look(&self.first)).copied()
+    }
+
+    /// The entry at an index that a lookup in this same table returned.
+    ///
+    /// # Panics
+    /// When the index is of another table and past this one's end.
+    #[inline]
+    pub fn entry(&self, index: u32) -> &Entry {
+        let (index, first) = (index as usize, &self.first.entries);
+        first.get(index).unwrap_or_else(|| &self.last.entries[index - first.len()])
+    }
+
+    pub fn len(&self) -> usize {
+        self.first.entries.len() + self.last.entries.len()
+    }
+
+    /// Whether there is no peer.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn iter(&self) -> Entries<'_> {
+        self.first.entries.iter().chain(&self.last.entries)
+    }
+}
+
+/// All entries of a table, in order.
+pub type Entries<'a> = std::iter::Chain<std::slice::Iter<'a, Entry>, std::slice::Iter<'a, Entry>>;
+
+impl<'a> IntoIterator for &'a ForwardingTable {
+    type Item = &'a Entry;
+    type IntoIter = Entries<'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+#[inline]
+fn mac_key(mac: [u8; 6]) -> u64 {
+    let [high @ .., c, d, e, f] = mac;
+    u64::from(u16::from_ne_bytes(high)) << 32 | u64::from(u32::from_ne_bytes([c, d, e, f]))
+}
+
+/// A hash of one multiplication. It need not resist deliberate collisions: the MACs come from the store, and whoever
+/// can write there can redirect the packets anyway.
+#[derive(Debug, Default, Clone, Copy)]
+struct MacHasher(u64);
+
+impl Hasher for MacHasher {
+    #[inline]
+    fn write_u64(&mut self, key: u64) {
+        // 2^64 / golden ratio, odd. The table takes the position from the low bits of the hash and a tag from the high
+        // ones; both halves of the product together depend, everywhere, on every bit of the key.
+        let product = u128::from(self.0 ^ key) * 0x9e37_79b9_7f4a_7c15;
+        #[allow(clippy::cast_possible_truncation, reason = "the two halves")]
+        let (high, low) = ((product >> 64) as u64, product as u64);
+        self.0 = high ^ low;
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        for byte in bytes {
+            self.write_u64(u64::from(*byte));
+        }
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+/// Where the current table is kept. It is replaced as a whole; each worker refreshes its own copy once per batch.
+#[derive(Debug)]
+pub struct Shared {
+    /// Counts publications, so that a worker sees without the lock whether there is something new.
+    generation: AtomicU64,
+    /// Held for as long as it takes to copy or swap a pointer.
+    table: Mutex<Arc<ForwardingTable>>,
+}
+
+impl Shared {
+    /// Starts with this table, generation 0.
+    pub fn new(table: ForwardingTable) -> Self {
+        Self { generation: AtomicU64::new(0), table: Mutex::new(Arc::new(table)) }
+    }
+
+    /// Makes this the current table.
+    pub fn publish(&self, table: ForwardingTable) {
+        let table = Arc::new(table);
+        let mut current = self.lock();
+        let previous = std::mem::replace(&mut *current, table);
+        self.generation.fetch_add(1, Ordering::Release);
+        drop(current);
+        drop(previous); // freeing thousands of entries is not done under the lock
+    }
+
+    pub fn current(&self) -> Arc<ForwardingTable> {
+        Arc::clone(&self.lock())
+    }
+
+    /// The number of publications so far. A caller that reads this first and [`Shared::current`] then holds a table at
+    /// least as new.
+    #[inline]
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Brings a worker's copy up to date; `seen` is the generation it was taken at. Returns whether it was replaced.
+    #[inline]
+    pub fn refresh(&self, seen: &mut u64, table: &mut Arc<ForwardingTable>) -> bool {
+        let generation = self.generation();
+        if generation == *seen {
+            return false;
+        }
+        *seen = generation;
+        *table = self.current();
+        true
+    }
+
+    /// Ignores poison: a panic cannot leave the pointer half replaced.
+    fn lock(&self) -> MutexGuard<'_, Arc<ForwardingTable>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "forwarding_tests.rs"]
+mod tests;

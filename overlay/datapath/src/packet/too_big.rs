@@ -1,0 +1,181 @@
+//! Tells the sender of a packet that is too long for the overlay, with an ICMP error, which path MTU discovery needs.
+//!
+//! A frame that was read from the device goes in; the frame to write back comes out, without a virtio-net header and
+//! with complete checksums. It has the VLAN tags of the frame that it is about. The caller limits the rate (RFC 1812 section 4.3.2.8,
+//! RFC 4443 section 2.4 (f)).
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use overlay_types::VtepMac;
+
+use super::checksum::{Sum, pseudo_v6};
+use super::frame::{Frame, ICMPV6, Network};
+
+const IPV6_HEADER_BYTES: usize = 40;
+/// The longest ICMPv4 error, its IP header included (RFC 1812 section 4.3.2.3).
+const ERROR_V4_MAX_BYTES: usize = 576;
+/// The longest ICMPv6 error, and the least MTU of IPv6 (RFC 4443 section 2.4 (c), RFC 8200 section 5).
+const ERROR_V6_MAX_BYTES: usize = 1280;
+
+/// Tells the sender of a packet that it is too long: ICMPv4 "fragmentation needed" with the next hop's MTU (RFC 792,
+/// RFC 1191 section 4) or ICMPv6 "packet too big" (RFC 4443 section 3.2). `mtu` is what would fit, in bytes of the IP
+/// packet; IPv6 is never told less than 1280, which its senders would ignore. Whether the packet is too long is for the
+/// caller to find out. The message goes to the hardware address the frame came from, and comes from `own`.
+///
+/// `from` is the source of the message. It must not be an address of this host: the kernel drops what comes
+/// in from a device with one of its own addresses as source ("martian"). The VTEP of the peer that the frame was for is
+/// right; it is the next hop, and reverse path filters find it behind this device. In a network of IPv4 that has no IPv6 address, so there
+/// ICMPv6 messages carry the destination of the packet as source, as those of the kernel's own tunnels do: a link-local address would not be
+/// forwarded to a container.
+///
+/// Returns whether there is something to send; `out` holds it then and is empty otherwise. No error is sent about (RFC
+/// 1122 section 3.2.2, RFC 4443 section 2.4 (e)): an IPv4 packet that may be fragmented, an ICMP error or redirect, a
+/// fragment other than the first, a packet sent to a group (also by its hardware address), or one whose source does not
+/// name one host.
+pub fn too_big(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> bool {
+    out.clear();
+    error(frame, mtu, own, from, out).is_some()
+}
+
+fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> Option<()> {
+    let layout = Frame::parse(frame)?;
+    let sender = VtepMac::try_from(octets::<6>(frame, 6)?).ok()?.octets();
+    let packet = frame.get(layout.network_at..layout.end)?;
+    let head = &frame[12..layout.network_at];
+    if frame[0] & 1 == 1 {
+        return None; // to a group on the link
+    }
+    match layout.network {
+        Network::V4 => {
+            let IpAddr::V4(from) = from else { return None };
+            let to = addressee_v4(packet).filter(|_| is_host_v4(from.octets()))?;
+            ethernet(out, sender, own.octets(), head);
+            fragmentation_needed(out, packet, mtu, from.octets(), to);
+        }
+        Network::V6 => {
+            let (destination, to) = addressee_v6(packet)?;
+            let from = match from {
+                IpAddr::V4(_) => destination,
+                IpAddr::V6(from) => from.octets(),
+            };
+            ethernet(out, sender, own.octets(), head);
+            let mut message = [2, 0, 0, 0, 0, 0, 0, 0];
+            message[4..].copy_from_slice(&u32::from(mtu).max(1280).to_be_bytes());
+            let quote = &packet[..packet.len().min(ERROR_V6_MAX_BYTES - IPV6_HEADER_BYTES - message.len())];
+            icmp_v6(out, from, to, 64, &mut message, quote);
+        }
+        Network::Other => return None,
+    }
+    Some(())
+}
+
+/// The receiver of an ICMP error about this packet; `None` if none may be sent.
+fn addressee_v4(packet: &[u8]) -> Option<[u8; 4]> {
+    const DONT_FRAGMENT: u16 = 0x4000;
+    const FRAGMENT_OFFSET: u16 = 0x1fff;
+    let fragmentation = u16::from_be_bytes(octets(packet, 6)?);
+    let (source, destination) = (octets::<4>(packet, 12)?, octets::<4>(packet, 16)?);
+    let may_answer = fragmentation & DONT_FRAGMENT != 0
+        && fragmentation & FRAGMENT_OFFSET == 0
+        && is_host_v4(source)
+        && is_host_v4(destination)
+        && (packet[9] != 1 || is_icmp_query(packet));
+    may_answer.then_some(source)
+}
+
+/// Whether an ICMPv4 packet is known to be no error: echo, router discovery, timestamp, information, address mask,
+/// extended echo. Redirects count as errors; so does, as in the kernel, what is not known.
+fn is_icmp_query(packet: &[u8]) -> bool {
+    let kind = packet.get(usize::from(packet[0] & 0x0f) * 4);
+    matches!(kind, Some(0 | 8..=10 | 13..=18 | 42 | 43))
+}
+
+/// Appends the IPv4 packet behind the Ethernet header.
+fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4], to: [u8; 4]) {
+    let quote = &packet[..packet.len().min(ERROR_V4_MAX_BYTES - 28)];
+    #[allow(clippy::cast_possible_truncation, reason = "at most 576")]
+    let total = (28 + quote.len()) as u16;
+    // Precedence "internetwork control" (RFC 1812 section 4.3.2.5). Not to be fragmented, so it needs no
+    // identification.
+    let mut header = [0x45, 0xc0, 0, 0, 0, 0, 0x40, 0, 64, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    header[2..4].copy_from_slice(&total.to_be_bytes());
+    header[12..16].copy_from_slice(&from);
+    header[16..].copy_from_slice(&to);
+    let checksum = Sum::default().add(&header).checksum();
+    header[10..12].copy_from_slice(&checksum.to_be_bytes());
+
+    let mut message = [3, 4, 0, 0, 0, 0, 0, 0];
+    message[6..].copy_from_slice(&mtu.to_be_bytes());
+    let checksum = Sum::default().add(&message).add(quote).checksum();
+    message[2..4].copy_from_slice(&checksum.to_be_bytes());
+    for part in [&header[..], &message, quote] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// Destination and source of this packet, about which an ICMPv6 error goes to the source; `None` if none may be sent.
+fn addressee_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
+    let (source, destination) = (octets(packet, 8)?, octets(packet, 24)?);
+    let may_answer = is_host_v6(source) && is_host_v6(destination) && !may_be_icmp_v6_error(packet);
+    may_answer.then_some((destination, source))
+}
+
+/// Whether the packet is an ICMPv6 error or redirect, or that is unknown: a fragment other than the first, or extension
+/// headers that do not end within the packet (RFC 8200 section 4, RFC 4302 section 2).
+fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
+    const REDIRECT: u8 = 137;
+    let (mut next, mut at) = (packet[6], IPV6_HEADER_BYTES);
+    while let Some(head) = packet.get(at..) {
+        let length = match (next, head) {
+            (0 | 43 | 60 | 135 | 139 | 140, [_, length, ..]) => (usize::from(*length) + 1) * 8,
+            (44, [_, _, high, low, ..]) if u16::from_be_bytes([*high, *low]) & 0xfff8 == 0 => 8,
+            (51, [_, length, ..]) => (usize::from(*length) + 2) * 4,
+            (ICMPV6, [kind, ..]) => return *kind < 128 || *kind == REDIRECT,
+            (0 | 43 | 44 | 51 | 60 | 135 | 139 | 140 | ICMPV6, _) => return true,
+            _ => return false,
+        };
+        (next, at) = (head[0], at + length);
+    }
+    true
+}
+
+/// Appends an ICMPv6 packet: header, `message` with its checksum filled in, `quote`.
+fn icmp_v6(out: &mut Vec<u8>, from: [u8; 16], to: [u8; 16], hops: u8, message: &mut [u8], quote: &[u8]) {
+    #[allow(clippy::cast_possible_truncation, reason = "at most 1240")]
+    let length = (message.len() + quote.len()) as u16;
+    let sum = pseudo_v6(from, to, ICMPV6, length.into()).add(message).add(quote);
+    message[2..4].copy_from_slice(&sum.checksum().to_be_bytes());
+    let [high, low] = length.to_be_bytes();
+    for part in [&[0x60, 0, 0, 0, high, low, ICMPV6, hops][..], &from, &to, message, quote] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// Appends an Ethernet header; `head` is the tags and the type of the frame that is answered.
+fn ethernet(out: &mut Vec<u8>, to: [u8; 6], from: [u8; 6], head: &[u8]) {
+    for part in [&to[..], &from, head] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// The `N` bytes at an offset, if they are there.
+fn octets<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+/// Whether an IPv4 address may be one host's: not of network 0 or loopback, not multicast, class E or broadcast (RFC
+/// 1122 section 3.2.1.3). Broadcast addresses of subnets look like any other.
+fn is_host_v4(address: [u8; 4]) -> bool {
+    !matches!(address[0], 0 | 127 | 224..)
+}
+
+/// Whether an IPv6 address may be one host's on the network: not unspecified, loopback or multicast.
+fn is_host_v6(address: [u8; 16]) -> bool {
+    let address = Ipv6Addr::from(address);
+    !address.is_unspecified() && !address.is_loopback() && !address.is_multicast()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "too_big_tests.rs"]
+mod tests;

@@ -1,0 +1,43 @@
+//! Limits how often something is done within a second. The caller passes the time.
+
+use std::time::{Duration, Instant};
+
+/// Allows a number of events in each second.
+#[derive(Debug)]
+pub struct RateLimit {
+    per_second: u32,
+    since: Instant,
+    used: u32,
+}
+
+impl RateLimit {
+    /// Allows this many events a second, from `now` on.
+    pub fn new(per_second: u32, now: Instant) -> Self {
+        Self { per_second, since: now, used: 0 }
+    }
+
+    /// Whether one more event is allowed at `now`; if so, it is counted.
+    pub fn take(&mut self, now: Instant) -> bool {
+        if now - self.since >= Duration::from_secs(1) {
+            (self.since, self.used) = (now, 0);
+        }
+        let allowed = self.used < self.per_second;
+        self.used += u32::from(allowed);
+        allowed
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_second_has_its_own_share() {
+        let start = Instant::now();
+        let mut limit = RateLimit::new(200, start);
+        assert_eq!((0..1000).filter(|_| limit.take(start)).count(), 200);
+        assert!(!limit.take(start + Duration::from_millis(999)));
+        assert!(limit.take(start + Duration::from_secs(1)));
+    }
+}
