@@ -17,6 +17,7 @@ pub mod claim;
 mod device;
 mod host_gw;
 mod ipip;
+mod options;
 mod routed;
 mod status;
 mod tunnel;
@@ -33,6 +34,7 @@ use futures_util::future::{BoxFuture, ready};
 use serde_json::{Map, Value};
 
 pub use self::device::DeviceError;
+pub use self::options::DatapathOptions;
 pub use self::routed::remove_devices;
 pub use self::status::DualStack;
 use self::vxlan::Vxlan;

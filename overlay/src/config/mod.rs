@@ -23,15 +23,15 @@ mod known;
 mod kube;
 mod names;
 
-pub use datapath::DatapathOptions;
 pub use help::usage;
 pub use known::FLAGS;
 use known::{REFUSED, asks_for_nothing, flag};
 pub use kube::{KubeOptions, NodeName};
 pub use names::NamesOptions;
 
+use crate::backend::DatapathOptions;
 use crate::types::Family;
-use crate::underlay::iface::public_ip_flag;
+use crate::underlay::iface::{InterfaceChoice, public_ip_flag};
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
 pub const ENV_PREFIX: &str = "FLANNELD";
@@ -96,17 +96,6 @@ pub enum EtcdApi {
     Auto,
     V2,
     V3,
-}
-
-/// Which interface carries the traffic between hosts.
-#[derive(Debug, Clone, Default)]
-pub struct InterfaceChoice {
-    /// Names or addresses, in order.
-    pub names: Vec<String>,
-    /// Tried after the names.
-    pub regexes: Vec<Regex>,
-    /// Tried last.
-    pub can_reach: Option<IpAddr>,
 }
 
 /// A user and password. Has no `Debug`, so that it cannot end up in a log.

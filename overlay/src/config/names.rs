@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use flags::Parsed;
 
 use super::{UsageError, text, value};
-use crate::names::PORT;
-use crate::names::resolvers::MOST_SERVERS;
+use crate::wire::dns::{MOST_SERVERS, PORT};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamesOptions {

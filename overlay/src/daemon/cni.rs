@@ -14,10 +14,10 @@ use tracing::{debug, info, warn};
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::mesh::node_report::DOCKER_BRIDGE;
 use crate::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
+use crate::runtimes::slices::DOCKER_BRIDGE;
 use crate::system::file::{read, remove, write_atomically};
 use crate::telemetry::repeated_warning::{RepeatedWarning, log_warn};
 use crate::wire::cni::{CniNetwork, own_list_path, roots_list};

@@ -37,7 +37,6 @@ mod start;
 mod surroundings;
 mod tunnel_filter;
 pub mod twin;
-mod upkeep;
 
 use std::time::Duration;
 

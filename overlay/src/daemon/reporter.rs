@@ -11,7 +11,7 @@ use tracing::{debug, warn};
 
 use crate::backend::claim::is_of_another_network;
 use crate::exchange::Exchange;
-use crate::mesh::node_report::{Containers, DOCKER_BRIDGE, NodeReport, REPORT_TTL_S};
+use crate::mesh::node_report::{NodeReport, REPORT_TTL_S};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
@@ -20,6 +20,8 @@ use crate::probe::forwarding::shut_devices;
 use crate::probe::watch::in_words;
 use crate::probe::{Identity, encryption};
 use crate::runtimes::Runtime;
+use crate::runtimes::slices::Containers;
+use crate::runtimes::slices::DOCKER_BRIDGE;
 use crate::runtimes::slices::{self, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::telemetry::recent_warnings;
 use crate::telemetry::repeated_warning::standing;

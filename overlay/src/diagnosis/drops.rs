@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::net::trace_events::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
+use crate::diagnosis::trace::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
 use crate::types::{Family, Subnet, Wrapping};
 
 /// What does not get through, in the order in which a container needs it.

@@ -13,3 +13,4 @@ pub(crate) mod drops;
 pub(crate) mod interface;
 pub(crate) mod legacy;
 pub(crate) mod rule;
+pub(crate) mod trace;

@@ -55,10 +55,10 @@
 //! Departures: flannel v0.10 leaves the `-d S` rule of an earlier subnet, the rules of an earlier network, and all
 //! rules when `-ip-masq` is taken away; overlayd removes them. It also restores the order of its rules.
 
-use crate::names;
 use crate::runtimes::slices;
 use crate::types::{DeviceName, Subnet, Vni};
 use crate::underlay::networks::is_overlay_device;
+use crate::wire::dns;
 
 pub mod basis;
 #[cfg(test)]
@@ -132,9 +132,9 @@ impl FirewallConfig {
     }
 
     fn dns_rules(&self) -> Vec<String> {
-        let address = Subnet::host(names::server_address(self.subnet));
+        let address = Subnet::host(dns::server_address(self.subnet));
         let rule =
-            |protocol| format!("-d {address} -p {protocol} -m {protocol} --dport {} -j ACCEPT", names::PORT);
+            |protocol| format!("-d {address} -p {protocol} -m {protocol} --dport {} -j ACCEPT", dns::PORT);
         ["udp", "tcp"].map(|protocol| marked(self.network, &rule(protocol))).into()
     }
 }

@@ -28,8 +28,9 @@ use serde::{Deserialize, Serialize};
 
 use super::nftables;
 use crate::lease::alloc::Range;
+use crate::runtimes::RUNTIME_BRIDGES;
 use crate::types::Subnet;
-use crate::underlay::networks::{HostNetworks, RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device};
+use crate::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 
 /// The table of nftables, in the families `ip` and `ip6`.
 pub const TABLE: &str = "overlayd-tunnel-only";

@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::{Encryption, requests_dir};
+use crate::runtimes::slices::Containers;
 use crate::types::Subnet;
 use crate::wire::lease::{TTL_S, subnet_key};
 
@@ -26,8 +27,6 @@ pub const REPORT_TTL_S: u64 = TTL_S;
 pub const STOPPED: &str = "overlayd was stopped there";
 /// What one has said last that has ended by itself, before the reason.
 pub const ENDED: &str = "overlayd has ended there: ";
-/// The bridge that dockerd makes.
-pub const DOCKER_BRIDGE: &str = "docker0";
 
 /// A node as its overlayd sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +45,7 @@ pub struct NodeReport {
     pub mtu: u16,
     /// Whether the kernel forwards IPv4 packets; `None` if that cannot be read.
     pub ip_forward: Option<bool>,
-    /// The bridge of this subnet's containers, which is [`DOCKER_BRIDGE`] or has a name.
+    /// The bridge of this subnet's containers, which is docker0 or has a name.
     pub docker0: Option<Containers>,
     /// What is wrong and overlayd cannot mend: packet filters of others, entries that the kernel refuses, an address that is
     /// gone. Each says what to do.
@@ -78,29 +77,6 @@ pub struct Warning {
     /// How long ago it was logged last, in seconds; `None` if it is known to hold now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_s: Option<u64>,
-}
-
-/// A bridge and the containers behind it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Containers {
-    /// The bridge, if it is not [`DOCKER_BRIDGE`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// Its IPv4 addresses with the lengths of their networks.
-    pub addresses: Vec<String>,
-    /// The largest MTU of a container there; `None` without containers.
-    pub containers_mtu: Option<u32>,
-}
-
-impl Containers {
-    /// The bridge's network, if that is `subnet` or a [slice](crate::runtimes::slices) of it.
-    pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
-        let networks = self.addresses.iter().filter_map(|address| address.parse::<Subnet>().ok());
-        let mut inside = networks.filter(|network| subnet.contains_subnet(*network));
-        inside.find(|network| {
-            *network == subnet || crate::runtimes::slices::has_size_of_slice(*network, subnet.len())
-        })
-    }
 }
 
 pub fn request_key(prefix: &str) -> String {

@@ -15,6 +15,7 @@ use etherparse::{
 };
 
 use super::{ECHO_BYTES, Echo, PORT};
+use crate::runtimes::slices::probe_address;
 use crate::types::{Family, Subnet, ipv4, ipv6, number};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
@@ -71,13 +72,11 @@ impl Station {
     /// few addresses. The hardware address is the one that dockerd would make of it, so that neighbour entries that are
     /// left behind are right for a container that gets the address later.
     pub fn of(subnet: Subnet) -> Option<Self> {
-        let family = subnet.family();
-        let number = number(subnet.last()).checked_sub(1)?;
-        let [.., a, b, c, d] = number.to_be_bytes();
+        let ip = probe_address(subnet)?;
+        let [.., a, b, c, d] = number(ip).to_be_bytes();
         // A bridge has a stand-in for each family.
-        let maker = if family == Family::V4 { 0x42 } else { 0x46 };
-        let station = Self { ip: family.address(number), mac: [0x02, maker, a, b, c, d] };
-        (subnet.len() <= family.bits() - 3).then_some(station)
+        let maker = if ip.is_ipv4() { 0x42 } else { 0x46 };
+        Some(Self { ip, mac: [0x02, maker, a, b, c, d] })
     }
 
     /// Asks who has the address, without claiming it (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).

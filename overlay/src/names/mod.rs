@@ -33,21 +33,12 @@ pub mod table;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
 
-use std::net::IpAddr;
-
 pub use self::records::HostContainers;
 pub(crate) use self::service::Names;
 pub use self::store::{Publisher, follow, read};
-use crate::types::Subnet;
+pub use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
 pub const ZONE: &str = "weft.internal";
-/// The port of DNS.
-pub const PORT: u16 = 53;
 /// The variable in `subnet.env` with the address at which overlayd answers, if it does.
 pub const ENV_VARIABLE: &str = "WEFT_DNS";
-
-/// Where the host with this subnet answers queries: at the address of its containers' bridge.
-pub fn server_address(subnet: Subnet) -> IpAddr {
-    subnet.first_host()
-}

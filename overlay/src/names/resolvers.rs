@@ -8,9 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 use resolv_conf::{Config, ScopedIp};
 
 use super::PORT;
-
-/// How many name servers are asked, as in resolv.conf(5).
-pub const MOST_SERVERS: usize = 3;
+use crate::wire::dns::MOST_SERVERS;
 
 /// Where systemd-resolved answers.
 const STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);

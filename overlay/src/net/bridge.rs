@@ -9,7 +9,7 @@ use rtnetlink::{LinkBridge, LinkUnspec};
 use super::decode::{interface, link_state, local_address};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
-use crate::mesh::node_report::Containers;
+use crate::runtimes::slices::Containers;
 use crate::types::{Subnet, VtepMac};
 
 /// A bridge of this host.

@@ -22,7 +22,7 @@ mod requests;
 mod sources;
 pub mod sysctl;
 pub(crate) mod trace;
-pub(crate) mod trace_events;
+mod trace_events;
 pub mod traffic_control;
 mod tunnel;
 pub mod wireguard;

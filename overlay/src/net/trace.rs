@@ -19,7 +19,8 @@ use super::nftables::{ARP, BRIDGE, DEVICE, INET};
 use super::probe_table::{
     ARP_OUT, IN, OUT, ProbeTable, attribute, equal, expression, is, load, meta, nested, number,
 };
-use super::trace_events::{IP_IN_IP, NEIGHBOUR_DISCOVERY, TCP, TraceEvent, UDP, event, icmp};
+use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
+use crate::diagnosis::trace::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 use crate::mesh::PORT;
 use crate::mesh::station::ip_header_bytes;
 use crate::types::{Family, Vni, Wrapping};

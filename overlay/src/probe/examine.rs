@@ -20,11 +20,12 @@ use tracing::debug;
 
 use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
 use super::outside::Outside;
+use super::prober::Prober;
 use super::stand_in::{self, StandIn, StandIns};
-use super::way::Prober;
 use super::{probe, underlay};
 use crate::diagnosis::counters::{Counts, explain, full_table};
 use crate::diagnosis::drops::{Here, Stage, drops};
+use crate::diagnosis::trace::{RuleId, TraceEvent};
 use crate::diagnosis::{legacy, rule};
 use crate::mesh::station::least;
 use crate::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
@@ -32,7 +33,6 @@ use crate::net::bridge::Bridge;
 use crate::net::firewall::named;
 use crate::net::sysctl;
 use crate::net::trace::{TraceScope, Tracing};
-use crate::net::trace_events::{RuleId, TraceEvent};
 use crate::telemetry::repeated_warning::standing;
 use crate::types::{Family, Routing, Subnet, VtepMac};
 

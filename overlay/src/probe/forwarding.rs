@@ -12,8 +12,9 @@ use crate::mesh::{Fault, UNTIL_BOOT};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::sysctl;
+use crate::runtimes::is_runtime_bridge;
 use crate::types::{Family, Subnet};
-use crate::underlay::networks::{ReachedBy, is_runtime_bridge};
+use crate::underlay::networks::ReachedBy;
 
 /// What there is to say where the kernel forwards nothing.
 pub(super) fn not_forwarding(family: Family) -> Fault {

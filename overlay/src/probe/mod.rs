@@ -12,6 +12,7 @@ pub(crate) mod examine;
 pub(crate) mod forwarding;
 mod outside;
 mod port_test;
+mod prober;
 mod refusals;
 mod shortcut;
 mod stand_in;
@@ -35,8 +36,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+pub use self::prober::Prober;
 pub use self::watch::watch;
-pub use self::way::Prober;
 use crate::datapath::rate_limit::RateLimit;
 use crate::exchange::{Exchange, Request};
 use crate::masq::FirewallConfig;

@@ -19,10 +19,10 @@ use tracing::debug;
 
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
 use crate::datapath::rate_limit::RateLimit;
+use crate::diagnosis::trace::IP_IN_IP;
 use crate::mesh::port_test::{PortProbe, PortTest, QUESTION};
 use crate::mesh::{MAGIC, MAX_DURATION};
 use crate::net::probe_table::ProbeTable;
-use crate::net::trace_events::IP_IN_IP;
 use crate::system::mutex::lock;
 use crate::types::Family;
 

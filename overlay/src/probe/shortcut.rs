@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::prober::Prober;
 use super::stand_in::{self, StandIn};
-use super::way::Prober;
 use crate::mesh::Crossing;
 use crate::types::Subnet;
 

@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::seq::IteratorRandom as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::way::Prober;
+use super::prober::{Prober, choose};
 use crate::mesh::{FIX, Fault, ProbeTarget, with_purpose};
 use crate::net::hooks;
 use crate::telemetry::repeated_warning::{Trouble, log_warn, standing};
@@ -23,8 +22,6 @@ const SPACING: Duration = Duration::from_secs(10);
 const AGAIN: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
 /// How many looks may come one soon after the other.
 const QUICK: u32 = 5;
-/// Peers that are asked for answers.
-const PEERS: usize = 3;
 
 /// Looks until the task is aborted.
 pub async fn watch(prober: Arc<Prober>) {
@@ -76,12 +73,6 @@ pub async fn watch(prober: Arc<Prober>) {
         }
     };
     tokio::join!(hooks::watch(changed), look);
-}
-
-/// A few of those that can be reached: one stands for all.
-pub(super) fn choose(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
-    let reachable = targets.iter().filter(|target| target.skip.is_none());
-    reachable.sample(&mut rand::rng(), PEERS).into_iter().cloned().collect()
 }
 
 async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Vec<String> {

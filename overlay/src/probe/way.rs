@@ -5,17 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::debug;
 
 use super::encryption::{self, Sessions};
 use super::examine::Findings;
-use super::port_test::{self, Listeners, Tester};
-use super::stand_in::{Place, StandIn, StandIns};
-use super::watch::choose;
-use super::{Identity, ProbeContext, underlay};
-use crate::datapath::status::Source;
+use super::port_test::{self, Tester};
+use super::prober::{Prober, choose};
+use super::stand_in::StandIn;
+use super::underlay;
 use crate::mesh::station::Station;
 use crate::mesh::{Crossing, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::types::{Family, Routing, Subnet, Wrapping};
@@ -26,20 +24,6 @@ const CROSSING: Duration = Duration::from_millis(1300);
 const DELAY: Duration = Duration::from_secs(1);
 /// Peers to whom the way is probed once more.
 const EXAMINED: usize = 3;
-
-/// What probes by one address family, and what it needs for that.
-pub struct Prober {
-    pub(super) me: Identity,
-    pub(super) surroundings: ProbeContext,
-    /// Tells of the shortcut.
-    pub(super) status: Arc<dyn Source>,
-    pub(super) stand_ins: StandIns,
-    /// For docker0, where the other one is at the bridge of the network `weft`.
-    first_stand_ins: StandIns,
-    listeners: Listeners,
-    /// Held while a path is examined, because the kernel's counters are for all.
-    pub(super) examining: Mutex<()>,
-}
 
 /// What the port test has shown, by the bases of the peers' subnets.
 #[derive(Default)]
@@ -69,17 +53,6 @@ fn take_worse(crossings: &mut BTreeMap<Subnet, Crossing>, other: &BTreeMap<Subne
 }
 
 impl Prober {
-    pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
-        let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
-        let first_stand_ins = StandIns::at(Place::First);
-        Self { me, surroundings, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
-    }
-
-    /// The other hosts, as far as they are known.
-    pub(super) fn targets(&self) -> Vec<ProbeTarget> {
-        self.surroundings.targets.borrow().clone().unwrap_or_default()
-    }
-
     /// This host, with what was found to be wrong.
     async fn state(
         &self,

@@ -2,12 +2,19 @@
 
 pub mod slices;
 
-use crate::mesh::node_report::DOCKER_BRIDGE;
-use crate::runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use crate::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Subnet;
-use crate::underlay::networks::is_runtime_bridge;
 
 const RESTART_PODMANS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
+
+/// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
+pub const RUNTIME_BRIDGES: [&str; 6] =
+    [DOCKER_BRIDGE, "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
+
+/// Whether it is one of [`RUNTIME_BRIDGES`], or that of a further network ([`crate::wire::cni`]).
+pub fn is_runtime_bridge(name: &str) -> bool {
+    RUNTIME_BRIDGES.contains(&name) || name.starts_with("cni-")
+}
 
 /// What starts a host's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,9 +20,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::config::InterfaceChoice;
 use crate::types::Family;
-use crate::underlay::iface::{External, Interface, InterfaceError, external, select};
+use crate::underlay::iface::{External, Interface, InterfaceChoice, InterfaceError, external, select};
 use crate::underlay::networks::{Reached, ReachedBy};
 
 /// How long a new address must stay the one to use before it is: programs that configure a network remove and add

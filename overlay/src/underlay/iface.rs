@@ -17,8 +17,18 @@
 
 use std::net::IpAddr;
 
-use crate::config::InterfaceChoice;
 use crate::types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
+
+/// Which interface carries the traffic between hosts.
+#[derive(Debug, Clone, Default)]
+pub struct InterfaceChoice {
+    /// Names or addresses, in order.
+    pub names: Vec<String>,
+    /// Tried after the names.
+    pub regexes: Vec<regex::Regex>,
+    /// Tried last.
+    pub can_reach: Option<IpAddr>,
+}
 
 /// A network interface with its addresses in the kernel's order, deprecated ones last.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,16 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE, has_size_of_slice};
+use crate::runtimes::is_runtime_bridge;
+use crate::runtimes::slices::has_size_of_slice;
 use crate::types::{Peer, Subnet};
-
-/// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
-pub const RUNTIME_BRIDGES: [&str; 6] = ["docker0", "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
-
-/// Whether it is one of [`RUNTIME_BRIDGES`], or that of a further network ([`crate::wire::cni`]).
-pub fn is_runtime_bridge(name: &str) -> bool {
-    RUNTIME_BRIDGES.contains(&name) || name.starts_with("cni-")
-}
 
 /// Something that this host reaches without the overlay.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::env::{Previous, variables};
-use crate::mesh::station::Station;
+use crate::runtimes::slices::probe_address;
 use crate::types::{Family, Mtu, Subnet, Vni, number};
 
 /// The plugin that takes the subnet from the list of an overlayd that is not root.
@@ -75,8 +75,8 @@ impl CniNetwork {
         let ipv6 = ipv6.map_or_else(String::new, |ipv6| format!(", [{{\"subnet\": \"{ipv6}\"}}]"));
         // `cli ping-mesh` sends its probes from the last address, which in IPv6 no container ever gets.
         let last =
-            Station::of(*subnet).filter(|station| station.ip.is_ipv4()).map_or_else(String::new, |station| {
-                format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(station.ip) - 1))
+            probe_address(*subnet).filter(std::net::IpAddr::is_ipv4).map_or_else(String::new, |probe| {
+                format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
             });
         let (name, bridge) = (self.name(), self.bridge());
         format!(

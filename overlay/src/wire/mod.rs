@@ -5,6 +5,7 @@
 
 pub mod cni;
 pub mod config_keys;
+pub mod dns;
 pub mod env;
 pub(crate) mod gojson;
 pub mod handover;

@@ -10,9 +10,9 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 use overlay::backend::DataPath;
-use overlay::config::InterfaceChoice;
 use overlay::net::netlink::Netlink;
 use overlay::types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
+use overlay::underlay::iface::InterfaceChoice;
 use overlay::underlay::iface::{self, External};
 
 /// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay::underlay::networks::{RUNTIME_BRIDGES, is_overlay_device};
+use overlay::runtimes::RUNTIME_BRIDGES;
+use overlay::underlay::networks::is_overlay_device;
 use pki::identity::HostIdentity;
 
 use super::steps::Cluster;

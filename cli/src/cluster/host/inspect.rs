@@ -16,9 +16,10 @@ use nix::sys::statvfs::statvfs;
 use overlay::{
     net::{netlink::Netlink, sysctl, wireguard},
     plan::KindState,
+    runtimes::RUNTIME_BRIDGES,
     types::{Family, Subnet},
     underlay::endpoint::{Wishes, choose},
-    underlay::networks::{RUNTIME_BRIDGES, Reached, ReachedBy, is_overlay_device},
+    underlay::networks::{Reached, ReachedBy, is_overlay_device},
     wire::saved_subnet::SavedSubnet,
 };
 

@@ -9,8 +9,9 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use overlay::{
-    mesh::node_report::{DOCKER_BRIDGE, NodeReport, request_key},
+    mesh::node_report::{NodeReport, request_key},
     runtimes::Runtime,
+    runtimes::slices::DOCKER_BRIDGE,
     types::Subnet,
     wire::lease::{Lease, TTL_S},
 };

@@ -2,7 +2,8 @@
 //! What is said of nodes.
 
 use overlay::{
-    mesh::node_report::{Containers, STOPPED, Warning},
+    mesh::node_report::{STOPPED, Warning},
+    runtimes::slices::Containers,
     wire::lease::LeaseValue,
 };
 use time::macros::datetime;

@@ -7,8 +7,8 @@
 use overlay::{
     mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
     netconf::NetworkConfig,
+    runtimes::RUNTIME_BRIDGES,
     types::{Subnet, Wrapping},
-    underlay::networks::RUNTIME_BRIDGES,
 };
 
 use crate::common::output::quoted;

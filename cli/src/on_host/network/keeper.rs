@@ -4,8 +4,8 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use overlay::{
-    mesh::node_report::DOCKER_BRIDGE,
     net::netlink::Netlink,
+    runtimes::slices::DOCKER_BRIDGE,
     runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
 };
 

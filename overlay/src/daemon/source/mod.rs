@@ -5,6 +5,7 @@
 
 mod kube;
 mod store;
+mod store_upkeep;
 
 use std::pin::pin;
 

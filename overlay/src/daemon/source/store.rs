@@ -5,11 +5,11 @@ use store_client::v3::Client;
 use tokio::sync::mpsc;
 use tracing::info;
 
+use super::store_upkeep::StoreUpkeep;
 use super::{Acquired, Connected, LeaseSource, Leases};
 use crate::config::Config;
 use crate::daemon::network_config::{client, wait_for_config};
 use crate::daemon::twin::{self, Claim, TwinError};
-use crate::daemon::upkeep::StoreUpkeep;
 use crate::daemon::{DaemonError, last_report, saved_subnet};
 use crate::exchange::{Exchange, StoreKeys};
 use crate::lease::{KeeperSettings, peers};

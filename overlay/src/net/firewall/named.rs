@@ -18,10 +18,10 @@ use tracing::debug;
 use super::program::{find, run};
 use crate::diagnosis::legacy;
 use crate::diagnosis::rule::Rule;
+use crate::diagnosis::trace::RuleId;
 use crate::masq;
 use crate::mesh::{Fault, UNTIL_BOOT};
 use crate::net::nftables;
-use crate::net::trace_events::RuleId;
 use crate::types::Family;
 
 /// What `iptables` and its files are called for one address family.

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 
-use super::DaemonError;
-use super::source::{Acquired, Upkeep};
+use super::{Acquired, Upkeep};
+use crate::daemon::DaemonError;
 use crate::lease::events::{InvalidKey, LeaseEvent, Listing};
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss, Reply, Seen};

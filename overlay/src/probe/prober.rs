@@ -1,0 +1,48 @@
+//! The state that all probes of one address family share. The other files of this folder add its methods.
+
+use std::sync::Arc;
+
+use rand::seq::IteratorRandom as _;
+use tokio::sync::Mutex;
+
+use super::port_test::Listeners;
+use super::stand_in::{Place, StandIns};
+use super::{Identity, ProbeContext};
+use crate::datapath::status::Source;
+use crate::mesh::ProbeTarget;
+
+/// Peers that are asked for answers.
+const PEERS: usize = 3;
+
+/// What probes by one address family, and what it needs for that.
+pub struct Prober {
+    pub(super) me: Identity,
+    pub(super) surroundings: ProbeContext,
+    /// Tells of the shortcut.
+    pub(super) status: Arc<dyn Source>,
+    pub(super) stand_ins: StandIns,
+    /// For docker0, where the other one is at the bridge of the network `weft`.
+    pub(super) first_stand_ins: StandIns,
+    pub(super) listeners: Listeners,
+    /// Held while a path is examined, because the kernel's counters are for all.
+    pub(super) examining: Mutex<()>,
+}
+
+impl Prober {
+    pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
+        let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
+        let first_stand_ins = StandIns::at(Place::First);
+        Self { me, surroundings, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
+    }
+
+    /// The other hosts, as far as they are known.
+    pub(super) fn targets(&self) -> Vec<ProbeTarget> {
+        self.surroundings.targets.borrow().clone().unwrap_or_default()
+    }
+}
+
+/// A few of those that can be reached: one stands for all.
+pub(super) fn choose(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
+    let reachable = targets.iter().filter(|target| target.skip.is_none());
+    reachable.sample(&mut rand::rng(), PEERS).into_iter().cloned().collect()
+}
