@@ -1,8 +1,8 @@
-//! Reads overlayd's flags and environment variables and checks them into a [`Config`]. No I/O: the caller passes the
-//! arguments and the environment.
+//! Parses overlayd's flags and environment variables into a [`Config`]. No I/O: the caller passes the arguments and the
+//! environment.
 //!
-//! overlayd knows every flag of flanneld v0.10 and its successors. It supports the flag, or refuses it with an error
-//! that says what to do instead, unless the value asks for nothing; it ignores none.
+//! overlayd knows every flag of flanneld v0.10 and its successors, and ignores none. It either supports a flag, or refuses
+//! it with an error that says what to do instead. An unsupported flag is accepted if its value has no effect.
 //!
 //! Departures from flanneld: a wrong flag ends overlayd with a failure (flanneld exits 0); a variable whose value does
 //! not parse is an error (flanneld ignores the variable); an argument that is not a flag is an error (`-ip-masq true`
@@ -48,7 +48,7 @@ pub struct Config {
     pub login: Option<Login>,
     /// Key prefix, without a trailing slash. [`crate::registry::find`] says where it is in which keyspace.
     pub prefix: String,
-    /// By which API the store is asked.
+    /// Which etcd API to use.
     pub etcd_api: EtcdApi,
     /// With `-kube-subnet-mgr`; the settings for the store are unused then.
     pub kube: Option<KubeOptions>,
@@ -69,7 +69,7 @@ pub struct Config {
     pub iptables_resync: Duration,
     /// Where `subnet.env` goes.
     pub subnet_file: PathBuf,
-    /// Where the subnet is kept over a reboot, if it is.
+    /// Where the subnet is saved for after a reboot, if anywhere.
     pub saved_subnet_file: Option<PathBuf>,
     /// Where the CNI configuration goes, if container runtimes are to have one.
     pub cni_conf: Option<PathBuf>,
@@ -92,7 +92,7 @@ pub struct Config {
 /// Which of etcd's APIs is used. Each has a keyspace of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdApi {
-    /// The one in whose keyspace the network is.
+    /// The one whose keyspace holds the network.
     Auto,
     V2,
     V3,
@@ -145,7 +145,7 @@ pub enum UsageError {
     /// flanneld's words for a margin outside 1 to 1439.
     #[error("Invalid subnet-lease-renew-margin option, out of acceptable range: {0} (1 to 1439 minutes)")]
     RenewMargin(u64),
-    /// flanneld's words for an address that is none.
+    /// flanneld's words for an invalid address.
     #[error("invalid public IP address: {given} (flag {} wants an {family} address)", public_ip_flag(*family))]
     PublicIp { given: String, family: Family },
     #[error("flag -{0} is for subnets from Kubernetes: add -kube-subnet-mgr, or remove it")]
@@ -288,13 +288,13 @@ impl Config {
         beside(&self.subnet_file, ending)
     }
 
-    /// The path of a file of this network that is to outlive a reboot, where a file may.
+    /// The path of a file of this network that should survive a reboot, if `-saved-subnet-file` allows it.
     pub fn kept(&self, ending: &str) -> PathBuf {
         beside(self.saved_subnet_file.as_ref().unwrap_or(&self.subnet_file), ending)
     }
 }
 
-/// In a directory, which ends with a slash, each network of a host has a file with the name of its `subnet.env`.
+/// If `given` ends with a slash it is a directory, in which each network has a file named like its `subnet.env`.
 fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
     match subnet_file.file_name() {
         Some(name) if given.ends_with('/') => Path::new(given).join(name),
@@ -313,7 +313,7 @@ fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
     subnet_file.with_file_name(name)
 }
 
-/// Runtimes take files with other endings for the configuration of a single plugin, or for none.
+/// Runtimes read files with other extensions as the configuration of a single plugin, or ignore them.
 fn cni_conf(parsed: &Parsed) -> Result<Option<PathBuf>, UsageError> {
     match parsed.value("cni-conf") {
         Some(path) if !path.ends_with(".conflist") => Err(value(

@@ -19,11 +19,11 @@ use crate::types::Subnet;
 pub enum Request {
     /// A [`crate::mesh::node_report`]. The number tells one request from the next.
     Report(u64),
-    /// Probes, by a [`crate::mesh::ProbeRequest`] that is not checked yet. It may come more than once.
+    /// Probes. `text` is an unparsed [`crate::mesh::ProbeRequest`]. The same request may arrive more than once.
     Probes { id: u64, text: String },
 }
 
-/// One of the two ways.
+/// The channel to `cli`: the store or Kubernetes.
 #[derive(Clone)]
 pub enum Exchange {
     Store(StoreKeys),
@@ -39,7 +39,7 @@ impl Exchange {
         }
     }
 
-    /// Hands over this host's node report.
+    /// Publishes this host's node report.
     ///
     /// # Errors
     /// When the store refuses it, or does not answer.
@@ -61,16 +61,16 @@ impl Exchange {
         }
     }
 
-    /// Says that the result of these probes will come.
+    /// Announces that a result for these probes will follow.
     pub async fn started(&self, id: u64, subnet: Subnet) {
         match self {
             Self::Store(store) => store.started(id, subnet).await,
-            // It says so of every request that it has seen.
+            // The port announces every request that this host has seen.
             Self::Kube(_) => {}
         }
     }
 
-    /// Hands over the result of probes.
+    /// Publishes the result of probes.
     pub async fn result(&self, id: u64, subnet: Subnet, json: String) {
         match self {
             Self::Store(store) => store.result(id, subnet, json).await,

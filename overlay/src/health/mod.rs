@@ -33,7 +33,7 @@ impl Health {
     /// Binds the address.
     ///
     /// # Errors
-    /// When it is taken or not ours.
+    /// When the address is in use or not one of this host's.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         Ok(Self { listener: TcpListener::bind(address).await? })
     }
@@ -46,8 +46,8 @@ impl Health {
         self.listener.local_addr()
     }
 
-    /// Serves until the task is aborted. `datapath` holds what carries packets, once it is chosen; `netlink` is asked for
-    /// what the kernel's device has counted.
+    /// Serves until the task is aborted. `datapath` holds the data path's status once there is one; `netlink` reads the
+    /// counters of the kernel's device.
     pub async fn serve(
         self,
         ready: watch::Receiver<bool>,

@@ -1,9 +1,9 @@
 //! The network config, the JSON at `<prefix>/config`. It is checked as flannel v0.10 checks it: the same defaults, the
 //! same order, the same error texts.
 //!
-//! Departures: `Network` is required (with `{}` flannel v0.10 leases from 0.0.1.0 upwards; newer flannels require it
-//! too) and must be free for containers, an option that overlayd does not support is refused by name, and without
-//! `Backend` the backend is `vxlan`, where flannel has `udp`.
+//! Departures: `Network` is required, and must be a range that containers can use (given `{}`, flannel v0.10 leases from
+//! 0.0.1.0 upwards; newer flannels require it too). An option that overlayd does not support is refused by name. The default
+//! backend is `vxlan`, where flannel's is `udp`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,23 +19,23 @@ pub use crate::wire::gojson::JsonError;
 /// The checked configuration of the whole overlay network.
 #[derive(Debug, Clone)]
 pub struct NetworkConfig {
-    /// The network of IPv4, or of IPv6 where that is alone.
+    /// The IPv4 network; the IPv6 network if there is only that.
     pub network: Subnet,
     /// Where in it subnets are leased, and how large they are.
     pub range: Range,
-    /// The IPv6 network beside one of IPv4, and where in it subnets are leased.
+    /// The IPv6 network and its range of subnets, if the network is dual-stack.
     pub ipv6: Option<(Subnet, Range)>,
     pub backend: Arc<dyn Backend>,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
-    /// Whether `Backend` is missing, so that `vxlan` is our choice.
+    /// Whether `Backend` is missing, so that `vxlan` is only our default.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: keep the packet filter rules with nftables even where `iptables` is installed.
     pub nftables: bool,
 }
 
 impl NetworkConfig {
-    /// Those of both families.
+    /// The networks of both families.
     pub fn networks(&self) -> impl Iterator<Item = Subnet> {
         [Some(self.network), self.ipv6.map(|(network, _)| network)].into_iter().flatten()
     }
@@ -54,10 +54,10 @@ pub enum ConfigError {
     NoNetwork(&'static str),
     #[error("EnableIPv4 and EnableIPv6 are both false: turn on one of them in the network config")]
     NoFamily,
-    /// Addresses that the host needs for something else, or far too many of them.
+    /// The network includes addresses that the host needs for something else, or is far too large.
     #[error("{key} {network} {why}; choose one that is free for containers, such as {}", example(network.family()))]
     NotForContainers { key: &'static str, network: Subnet, why: String },
-    /// Longer leaves no two hosts.
+    /// `SubnetLen` leaves no room for two hosts.
     #[error("{0} must be less than /{1}")]
     SubnetLenTooLong(&'static str, u8),
     #[error("{0} must be able to accommodate at least four subnets")]
@@ -65,7 +65,7 @@ pub enum ConfigError {
     /// No `SubnetLen` can be chosen.
     #[error("{0} is too small. Minimum useful network prefix is /{1}")]
     NetworkTooSmall(&'static str, u8),
-    /// `SubnetMin` or `SubnetMax` is elsewhere.
+    /// `SubnetMin` or `SubnetMax` is outside `Network`.
     #[error("{0} is not in the range of the Network")]
     OutsideNetwork(&'static str),
     /// `SubnetMin` or `SubnetMax` has bits below the subnet's length.
@@ -114,8 +114,8 @@ impl NetworkConfig {
     }
 }
 
-/// The shortest prefix that a network may have, that of the largest private one, 10.0.0.0/8. The rules of the packet
-/// filter are for the whole network: with a larger one they would let through, and masquerade, what is none of ours.
+/// The shortest prefix of a network: that of the largest private range, 10.0.0.0/8. The packet filter rules cover the whole
+/// network, so with a larger one they would accept and masquerade foreign traffic.
 const MIN_NETWORK_LEN: u8 = 8;
 
 fn example(family: Family) -> &'static str {
@@ -150,7 +150,7 @@ struct FamilyNames {
     subnet_len: &'static str,
     subnet_min: &'static str,
     subnet_max: &'static str,
-    /// The length of a host's subnet where there is room for it.
+    /// The default length of a host's subnet, if the network is large enough.
     usual_len: u8,
 }
 
@@ -172,7 +172,7 @@ const IPV6: FamilyNames = FamilyNames {
     usual_len: 64,
 };
 
-/// What the config says of a family, as it stands there.
+/// The unchecked values that the config has for one family.
 struct FamilyKeys {
     names: &'static FamilyNames,
     network: Option<Subnet>,

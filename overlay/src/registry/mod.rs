@@ -1,8 +1,8 @@
 //! The overlay's keys in the store: reads the network config and the leases, writes this host's lease, and watches for
 //! changes.
 //!
-//! It sorts the store's errors into the replies that [`crate::lease`] acts on, and decides nothing else. Reads go through a
-//! quorum.
+//! It maps the store's errors to the replies that [`crate::lease`] acts on, and decides nothing else. All reads are quorum
+//! reads.
 //!
 //! | file | job |
 //! |---|---|
@@ -40,20 +40,20 @@ use crate::types::Subnet;
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
 
-/// How long a watch may bring no event before the store is checked with a quorum read. A member that hangs or is cut
-/// off cannot answer it, so the client changes to another member, and the watch continues there after the last event.
+/// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
+/// answer that, so the client moves to another member, and the watch continues there after the last event.
 const QUIET: Duration = Duration::from_secs(60);
 /// After how many such checks all leases are read again, in case an event was missed for another reason.
 const RESYNC: u32 = 5;
-/// How many changes a watch of the v2 API may be behind before all leases are read again. It brings one change with each request,
-/// which takes as long as reading so many leases at once.
+/// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
+/// as long as listing `LEASES_PER_CHANGE` leases.
 const BEHIND: u64 = 32;
 const LEASES_PER_CHANGE: u64 = 16;
 const RETRY: Duration = Duration::from_secs(1);
-/// How long the name of a store's member may take to be looked up.
+/// The timeout for resolving a store member's name.
 const LOOKUP: Duration = Duration::from_secs(3);
 
-/// The store, as far as the overlay is concerned.
+/// The overlay's view of the store.
 #[derive(Clone)]
 pub struct Registry {
     keys: Keys,
@@ -64,8 +64,8 @@ pub struct Registry {
     own: Arc<OnceLock<LeaseName>>,
 }
 
-/// A listing that the next step of the start uses as well. With thousands of leases reading it takes longer than all else.
-/// That it is some moments old does no harm: writes are conditional, and the watch goes on after its index.
+/// A listing that is cached for the next step of the start, because with thousands of leases reading it is the slowest part.
+/// It may be slightly stale: writes are conditional, and the watch continues after its index.
 #[derive(Default)]
 enum KeptListing {
     #[default]
@@ -76,7 +76,7 @@ enum KeptListing {
 
 #[derive(Debug)]
 pub enum Update {
-    /// Everything, after a start or a gap.
+    /// All leases, at the start or after missed events.
     All(Listing),
     /// One event, and its index.
     One(LeaseEvent, u64),
@@ -94,7 +94,7 @@ impl Registry {
         &self.prefix
     }
 
-    /// What it reads and writes.
+    /// The keyspace that it reads and writes.
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
@@ -123,7 +123,7 @@ impl Registry {
         Ok((config, text))
     }
 
-    /// Reads all leases. No directory is an empty list.
+    /// Reads all leases. A missing directory gives an empty list.
     ///
     /// # Errors
     /// When the store does not answer.
@@ -136,7 +136,7 @@ impl Registry {
         }
     }
 
-    /// As [`Self::list`]; the first request to list that follows gets the same answer.
+    /// As [`Self::list`], and caches the result for the keeper's next `List` request.
     ///
     /// # Errors
     /// When the store does not answer.
@@ -150,7 +150,7 @@ impl Registry {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds our new lease to the listing that is kept for the watch, which will report it once more.
+    /// Adds our new lease to the cached listing from which the watch starts. The watch will report it once more.
     fn keep_own(&self, name: LeaseName, value: &LeaseValue, written: &Result<Node, ClientError>) {
         let Ok(node) = written else { return };
         let _ = self.own.set(name.clone());
@@ -163,7 +163,7 @@ impl Registry {
         }
     }
 
-    /// Performs one request of the keeper, with `value` as our lease's value, and this IPv6 subnet beside that of the request.
+    /// Performs one request of the keeper. `value` is our lease's value, and `ipv6` its IPv6 subnet.
     pub async fn perform(&self, request: &LeaseRequest, value: &LeaseValue, ipv6: Option<Subnet>) -> Reply {
         let name = |subnet| LeaseName::of(subnet, ipv6);
         let key = |subnet| lease_key(&self.prefix, name(subnet));
@@ -198,8 +198,9 @@ impl Registry {
             LeaseRequest::Rename { name: old, prev_index, ttl_s } => {
                 let old_key = lease_key(&self.prefix, old.clone());
                 let delete = || self.keys.delete(&old_key, *prev_index);
-                // An IPv4-only flannel removes its route to the subnet at the end of either key, so the new one comes last. Where both
-                // families are, there is none, and so the hosts always have one of the two.
+                // An IPv4-only flannel removes its route when either key is deleted, so the new key is written last. A
+                // dual-stack network has no such flannel; there the new key is written first, so that peers always see one
+                // of the two.
                 if ipv6.is_none()
                     && let Err(error) = delete().await
                 {
@@ -311,7 +312,7 @@ impl Registry {
         }
     }
 
-    /// The store's index, as a majority knows it.
+    /// The store's current index, by a quorum read.
     async fn index(&self) -> Result<u64, ClientError> {
         match measured(self.keys.get(&format!("{}/config", self.prefix))).await {
             Ok(response) => Ok(response.etcd_index),
@@ -324,7 +325,7 @@ impl Registry {
         let mut event = events::event(&self.prefix, response);
         match &mut event {
             LeaseEvent::Invalid(invalid) => warn_of_invalid(invalid),
-            // When our own lease ends decides when it is renewed, and the v3 API does not say so with an event.
+            // Our lease's TTL decides when it is renewed, and v3 events do not carry it.
             LeaseEvent::Put(lease)
                 if self.own.get().is_some_and(|own| lease.name() == *own)
                     && matches!(self.keys, Keys::V3(_)) =>

@@ -1,4 +1,4 @@
-//! Keeps the shortcut's programs in their places while containers come and go.
+//! Attaches and detaches the shortcut's programs as containers come and go.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -24,17 +24,18 @@ use crate::net::{conntrack, sysctl};
 use crate::telemetry::repeated_warning::{log_info, log_warn};
 use crate::types::{Family, Subnet};
 
-/// How often it looks at what the kernel does not report, and tells the programs that it has.
+/// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.
 const BEAT: Duration = Duration::from_millis(500);
-/// How often it looks at all devices without being told of a change: while a port waits or something has failed, and otherwise.
+/// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
+/// rarely.
 const LOOK_SOON: Duration = Duration::from_secs(1);
 const LOOK_LATER: Duration = Duration::from_secs(60);
-/// Changes that follow each other are looked at together.
+/// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// Every network namespace has it.
+/// The index of `lo`, which every network namespace has.
 const LOOPBACK: u32 = 1;
 
-/// A program in its place; with its link, unless it is a filter.
+/// An attached program, with its BPF link unless it is a tc filter.
 type Placed = (Program, Option<OwnedFd>);
 
 pub(super) struct Keeper {
@@ -79,13 +80,14 @@ impl Keeper {
         }
     }
 
-    /// Whether another's linked program sees what leaves by a device. It may come after ours, and drop what ours has seen pass.
+    /// Whether a foreign BPF link is attached to the device's egress. It may run after ours, and drop a packet that ours saw
+    /// pass.
     fn is_watched(&self, device: u32) -> bool {
         let is_ours = matches!(self.placed.get(&(device, Side::Leaving)), Some((_, Some(_))));
         linked(device).is_some_and(|count| count > u32::from(is_ours))
     }
 
-    /// Puts the programs where they belong now. Returns whether there is nothing left to do.
+    /// Attaches the programs where they belong now. Returns whether nothing is left to do.
     async fn look(&mut self) -> Result<bool, NetlinkError> {
         let devices = self.netlink.wiring().await?;
         let ports = devices.iter().filter(|device| device.master.is_some()).map(|device| device.index);
@@ -101,7 +103,7 @@ impl Keeper {
             }
             match self.put(place, program, hook).await {
                 Ok(link) => drop(self.placed.insert(place, (program, link))),
-                // It has gone meanwhile, and the kernel will say so.
+                // The device has just been deleted, and the kernel will report that.
                 Err(_) if !self.netlink.has_link(place.0).await? => {}
                 Err(why) => {
                     let device = devices.iter().find(|device| device.index == place.0);
@@ -110,11 +112,11 @@ impl Keeper {
                     is_complete = false;
                 }
             }
-            // With many ports all this takes seconds.
+            // With many ports this loop takes seconds, so keep up the heartbeat.
             self.confirm();
         }
         if self.placed.len() > before {
-            // A container that only receives would be unknown until the host asks for its hardware address again.
+            // A container that only receives would stay unknown until the host's next ARP request for it.
             for (ip, mac, port) in self.netlink.behind_bridges(&self.places.bridges).await? {
                 self.programs.introduce(ip, mac, port);
             }
@@ -122,7 +124,7 @@ impl Keeper {
         Ok(is_complete)
     }
 
-    /// Connection tracking would keep a connection for days whose reset does not follow on the last packet that it has seen.
+    /// Conntrack would keep a connection for days if its reset does not follow the last packet that conntrack saw.
     async fn pass_on_resets(&self) {
         let programs = Arc::clone(&self.programs);
         let passed = spawn_blocking(move || match &programs.take_resets()[..] {
@@ -136,7 +138,7 @@ impl Keeper {
         }
     }
 
-    /// Takes the programs away that belong nowhere, and forgets the filters that somebody else has taken away.
+    /// Detaches programs that are no longer wanted, and forgets filters that another program has removed.
     async fn remove_outdated(&mut self, devices: &[Wired]) {
         let filters = super::filters_in(devices, self.slot);
         let wanted = &self.places.programs;
@@ -173,7 +175,7 @@ impl Keeper {
         link.map_err(|error| error.to_string())?.map(Some).map_err(|error| error.to_string())
     }
 
-    /// Tells the programs and the status how things are.
+    /// Publishes the current findings to the programs and the status.
     fn confirm(&mut self) {
         let mut remarks: Vec<String> = self.places.remarks.iter().cloned().collect();
         let tracking = sysctl::track_sampled_connections();

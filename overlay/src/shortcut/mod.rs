@@ -1,5 +1,5 @@
-//! The shortcut through the host: BPF programs watch what the host does with a flow's packet, and do the same to its next ones for a
-//! second. `docs/shortcut.md` says what users see of it.
+//! The shortcut through the host: BPF programs observe what the host does with a flow's packet, and for a second do the same
+//! to its next packets. `docs/shortcut.md` describes it for users.
 //!
 //! | file | holds |
 //! |---|---|
@@ -30,28 +30,28 @@ use crate::net::wiring::Wired;
 use crate::telemetry::recent_warnings::log_lasting;
 use crate::types::{Subnet, Vni};
 
-/// How far a data path lets the shortcut take packets.
+/// How far a data path lets the shortcut forward packets.
 #[derive(Debug, Clone)]
 pub enum Reach {
-    /// There can be none, for this reason.
+    /// No shortcut is possible, for this reason.
     Nowhere(&'static str),
-    /// To the device or the uplink that the host's routes lead them to.
+    /// To the device or uplink that the host's routes choose.
     Device,
-    /// Past that device too, which is one of VXLAN over IPv4.
+    /// Past the VXLAN device too, straight to the uplink. Only over IPv4.
     Uplink { end: End, peers: PeerMap },
 }
 
-/// What a network has on this host for one address family.
+/// This host's part of the network, for one address family.
 #[derive(Debug, Clone)]
 pub struct Half {
     pub network: Subnet,
     pub own: Subnet,
-    /// The names of the device that packets for other hosts leave by, and of the interface below it.
+    /// The device through which packets leave for other hosts; `uplink` is the interface below it.
     pub device: String,
     pub uplink: String,
 }
 
-/// Returns the data path's status with its shortcut, and the work that keeps the shortcut for as long as it goes on.
+/// Returns the data path's status extended by the shortcut's, and the future that maintains the shortcut while it is polled.
 pub fn start(
     netlink: Netlink,
     vni: Vni,
@@ -96,7 +96,7 @@ async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChan
     Ok((Arc::new(programs), tunnel, changes))
 }
 
-/// Removes the filters that an earlier run has left. They have done nothing since it ended.
+/// Removes the filters of the previous run. They have been idle since it ended.
 pub async fn remove(netlink: Netlink, vni: Vni) {
     let (slot, devices) = (Slot::shortcut(vni), netlink.wiring().await.unwrap_or_default());
     for (device, side) in filters_in(&devices, slot) {
@@ -104,7 +104,7 @@ pub async fn remove(netlink: Netlink, vni: Vni) {
     }
 }
 
-/// Where there are filters in this slot.
+/// The devices and directions that have a filter in this slot.
 fn filters_in(devices: &[Wired], slot: Slot) -> BTreeSet<(u32, Side)> {
     let of = |device: &Wired| {
         let sides = device.filters.iter().filter(|(_, found)| *found == slot);

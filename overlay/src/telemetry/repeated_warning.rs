@@ -1,5 +1,5 @@
-//! Warnings about what goes on: each is logged when it comes up and from time to time, and [`standing`] tells which of them
-//! are true now.
+//! Warnings about ongoing problems. Each is logged when it appears and then from time to time. [`standing`] lists those that
+//! hold now.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -30,7 +30,7 @@ fn all() -> MutexGuard<'static, BTreeMap<u64, String>> {
     STANDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Something that is wrong for as long as this exists.
+/// A problem that [`standing`] lists until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Trouble(u64);
 
@@ -50,12 +50,12 @@ impl Drop for Trouble {
     }
 }
 
-/// Several things of one kind that are wrong.
+/// A set of problems of one kind.
 #[derive(Debug, Default)]
 pub(crate) struct Troubles(BTreeMap<String, Trouble>);
 
 impl Troubles {
-    /// These are all that are wrong now. Logs those that are new.
+    /// Replaces the set by `lines`, and logs the new ones.
     pub(crate) fn set(&mut self, lines: impl IntoIterator<Item = String>) {
         let lines: BTreeSet<String> = lines.into_iter().collect();
         self.0.retain(|line, _| lines.contains(line));
@@ -87,13 +87,13 @@ impl Recent {
     }
 }
 
-/// Whether a line is to be logged that others of the same process may have logged a moment ago.
+/// Whether to log `line`: not if any part of this process has logged it recently.
 pub(crate) fn should_log(line: &str) -> bool {
     static LOGGED: Mutex<Recent> = Mutex::new(Recent(BTreeMap::new()));
     LOGGED.lock().unwrap_or_else(PoisonError::into_inner).admit(line, Instant::now())
 }
 
-/// Logs good news, unless they were logged a moment ago.
+/// Logs at the level `info`, unless the line was logged recently.
 pub(crate) fn log_info(line: &str) {
     if should_log(line) {
         info!("{line}");
@@ -108,7 +108,7 @@ pub(crate) fn log_warn(line: &str) {
     }
 }
 
-/// Warns of what `cli health` examines itself, so that it is said once, and only while it holds.
+/// Logs a warning without adding it to the node report. For problems that `cli health` detects itself.
 pub(crate) fn log_only(text: &str) {
     if should_log(text) {
         warn!("{text}");
@@ -137,7 +137,7 @@ impl RepeatedWarning {
         self.trouble.is_some()
     }
 
-    /// Notes that all is well; returns whether it was not before.
+    /// Clears the warning. Returns whether there was one.
     pub(crate) fn resolve(&mut self) -> bool {
         self.trouble.take().is_some()
     }

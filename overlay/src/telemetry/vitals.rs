@@ -1,6 +1,6 @@
-//! What this process has repaired, and how its store answers: for the log and for `/metrics`.
+//! Counters for the log and `/metrics`: what this process has repaired, and how the store answers.
 //!
-//! One for the whole process, because repairs happen in parts that know nothing of each other.
+//! They are global, because repairs happen in parts that know nothing of each other.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -16,16 +16,16 @@ use crate::telemetry::repeated_warning::should_log;
 
 static VITALS: Mutex<Vitals> = Mutex::new(Vitals::new());
 
-/// How many repairs of one kind are logged one by one when they are made at once.
+/// How many simultaneous repairs of one kind are logged individually.
 const NAMED: usize = 20;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Vitals {
-    /// Leases in the store, those that are not programmed too.
+    /// Leases in the store, including those that are not programmed.
     pub(crate) leases: usize,
-    /// Repairs by what was wrong.
+    /// Repairs by kind.
     pub(crate) repairs: BTreeMap<&'static str, u64>,
-    /// Answers of the store, watches left out.
+    /// Answered requests to the store, not counting watches.
     pub(crate) store_answers: u64,
     /// How long they took together.
     pub(crate) store_time: Duration,
@@ -48,7 +48,7 @@ impl Vitals {
     }
 }
 
-/// The names of what can be repaired, as the counter has them.
+/// The kinds of repairs, as the metric labels them.
 pub(crate) const REPAIRS: [&str; 8] =
     ["address", "device", "fdb", "mac", "mtu", "neighbour", "route", "rule"];
 
@@ -56,12 +56,12 @@ fn vitals() -> MutexGuard<'static, Vitals> {
     VITALS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Everything as it is now.
+/// A snapshot of all counters.
 pub(crate) fn now() -> Vitals {
     vitals().clone()
 }
 
-/// What a change mends that was not needed before.
+/// The kind of repair that `change` is.
 fn kind(change: &Change) -> &'static str {
     match change {
         Change::DeleteLink(_) | Change::CreateLink | Change::SetQueueLength(_) | Change::SetUp => "device",
@@ -74,7 +74,7 @@ fn kind(change: &Change) -> &'static str {
     }
 }
 
-/// Logs what is being put right at `device`.
+/// Logs the repairs to `device`.
 pub(crate) fn log_repairs(device: &str, changes: &[Change]) {
     let mut kinds: BTreeMap<&str, Vec<&Change>> = BTreeMap::new();
     for change in changes {
@@ -85,7 +85,7 @@ pub(crate) fn log_repairs(device: &str, changes: &[Change]) {
     }
 }
 
-/// What the log says of changes of one kind. With thousands of peers one command can spoil as many entries.
+/// The log lines for changes of one kind. They are capped, because one command can delete the entries of thousands of peers.
 fn lines(device: &str, changes: &[&Change]) -> Vec<String> {
     let line = |change| format!("repairing {device}: {change}");
     match changes {
@@ -100,7 +100,7 @@ fn lines(device: &str, changes: &[&Change]) -> Vec<String> {
     }
 }
 
-/// Counts what has been put right.
+/// Counts repairs.
 pub(crate) fn count_repairs<'a>(changes: impl IntoIterator<Item = &'a Change>) {
     changes.into_iter().for_each(|change| count_repair(kind(change)));
 }
@@ -118,7 +118,7 @@ pub(crate) fn measured<T>(
         let begin = Instant::now();
         let answer = request.await;
         let mut vitals = vitals();
-        // That a key is missing is an answer too.
+        // "Key not found" is an answer too.
         let is_answer = |error: &ClientError| {
             error.api_code().is_some() || error.rpc_code().is_some() && !error.is_unavailable()
         };

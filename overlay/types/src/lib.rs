@@ -67,7 +67,7 @@ impl Family {
         self.address(0)
     }
 
-    /// The address that this number is.
+    /// Converts a number to an address of this family.
     pub fn address(self, number: u128) -> IpAddr {
         match self {
             // What does not fit is cut off.
@@ -101,7 +101,7 @@ pub fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// An address where only IPv4 ones are known; 0.0.0.0 for one of IPv6.
+/// The IPv4 address, where the caller knows that it is one; 0.0.0.0 for an IPv6 address.
 pub fn ipv4(address: IpAddr) -> Ipv4Addr {
     match address {
         IpAddr::V4(ip) => ip,
@@ -109,7 +109,7 @@ pub fn ipv4(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-/// The same for IPv6: `::` for an address of IPv4.
+/// The IPv6 address; `::` for an IPv4 address.
 pub fn ipv6(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(_) => Ipv6Addr::UNSPECIFIED,
@@ -349,7 +349,7 @@ impl fmt::Display for VtepMac {
     }
 }
 
-/// What `address` is, if no host can be reached at it: `a loopback address`, for example.
+/// If no host can have `address`, what kind it is: `a loopback address`, for example.
 pub fn not_of_a_host(address: IpAddr) -> Option<&'static str> {
     match address {
         a if a.is_unspecified() => Some("the unspecified address"),
@@ -385,7 +385,7 @@ impl fmt::Debug for WireGuardKey {
     }
 }
 
-/// What a lease says of its host besides the address, and no other host has.
+/// What identifies a host in its lease, besides its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostId {
     /// Nothing: the host is known by its address alone.
@@ -395,7 +395,7 @@ pub enum HostId {
 }
 
 impl HostId {
-    /// What kind of thing it is.
+    /// The name of this kind of id, for messages.
     pub fn kind(self) -> &'static str {
         match self {
             Self::Address => "public address",
@@ -426,7 +426,7 @@ pub struct Peer {
     pub port: Option<u16>,
 }
 
-/// What firewalls between the hosts see of containers' packets.
+/// How containers' packets are encapsulated between the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrapping {
     /// UDP to this port.
@@ -438,7 +438,7 @@ pub enum Wrapping {
 }
 
 impl Wrapping {
-    /// 0 if it is no UDP.
+    /// The UDP port; 0 without UDP.
     pub fn port(self) -> u16 {
         if let Self::Udp(port) = self { port } else { 0 }
     }
@@ -448,13 +448,13 @@ impl Wrapping {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Routing {
-    /// As with a tunnel, but packets to hosts in the same LAN go without it.
+    /// A tunnel, but peers in the same LAN are routed directly.
     DirectInLan,
     /// No router may be between the hosts.
     OneLan,
     /// The operator routes the hosts' subnets.
     Operator,
-    /// Any that lead to the hosts' public addresses.
+    /// A tunnel: any routes to the hosts' public addresses will do.
     #[default]
     #[serde(other)]
     Tunnel,
@@ -488,7 +488,7 @@ impl From<VxlanPeer> for Peer {
 pub struct DeviceName([u8; 15]);
 
 impl DeviceName {
-    /// The kernel allows no longer name than this holds.
+    /// Truncates `name` to the kernel's limit.
     pub fn new(name: &str) -> Self {
         let mut bytes = [0; 15];
         bytes.iter_mut().zip(name.bytes()).for_each(|(byte, of_name)| *byte = of_name);
@@ -523,9 +523,9 @@ pub const IPV6_MORE_BYTES: u16 = 40 - 20;
 const _: () = assert!(VXLAN_OVERHEAD_BYTES == 50); // what flannel takes off the uplink's MTU
 
 impl Mtu {
-    /// What IPv4 needs.
+    /// The minimum for IPv4.
     pub const MIN: Mtu = Mtu(68);
-    /// What IPv6 needs.
+    /// The minimum for IPv6.
     pub const IPV6_MIN: Mtu = Mtu(1280);
 
     #[inline]
@@ -556,13 +556,13 @@ impl fmt::Display for Mtu {
     }
 }
 
-/// What is to carry the overlay's packets.
+/// The value of `-datapath`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DatapathChoice {
     Kernel,
-    /// This program: a TAP device and UDP sockets.
+    /// Our BPF programs on the kernel's device, or else a TAP device and UDP sockets.
     Rust,
-    /// The kernel where it has VXLAN devices, else this program.
+    /// The kernel if it has VXLAN devices, else a TAP device and UDP sockets.
     #[default]
     Auto,
 }

@@ -37,7 +37,7 @@ pub struct EngineSettings {
     pub port: u16,
     pub mac: VtepMac,
     pub mtu: Mtu,
-    /// The most time a worker looks for packets before it sleeps; zero means never.
+    /// How long a worker polls for packets before it sleeps; zero disables polling.
     pub spin: Duration,
     /// CPUs for the workers in turn; empty leaves them to the scheduler.
     pub cpus: Vec<usize>,
@@ -57,7 +57,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// What has to stay open for packets to wait in it. The other files are closed.
+    /// The descriptors that must stay open for packets to queue up. The others are closed.
     pub fn into_files(self) -> impl Iterator<Item = OwnedFd> {
         std::iter::once(self.tap.into()).chain(self.sockets.receive.into_files())
     }
@@ -122,7 +122,7 @@ impl Engine {
                 let ports = (queue.tap, queue.sockets);
                 let worker = Worker::new(ports, encap, decap, (spin, port), common, shared);
                 match worker.run() {
-                    // Nobody may want it.
+                    // The receiver may be gone.
                     Ok((tap, sockets)) => drop(leave.send(Queue { tap, sockets })),
                     Err(error) => error!(worker = number, "a worker of the data path has stopped: {error}"),
                 }
@@ -133,8 +133,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Stops and joins the workers. Returns their queues, in which packets wait from now on; none if a worker has not ended as it
-    /// should.
+    /// Stops and joins the workers. Returns their queues, which buffer packets from now on; none if a worker has failed.
     pub fn stop(&mut self) -> Vec<Queue> {
         self.stop.store(true, Ordering::Relaxed);
         for worker in &self.workers {

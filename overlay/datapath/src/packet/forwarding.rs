@@ -47,15 +47,15 @@ impl Entry {
 /// Two peers may briefly claim the same MAC or address (a host that came back under a new subnet). Both have their
 /// entry, and lookups find the later one.
 ///
-/// Tables that grow share most of their entries, so that one more takes no longer with thousands of others.
+/// A table that grows shares most entries with its predecessor, so adding a peer stays fast with thousands of them.
 #[derive(Debug, Default, Clone)]
 pub struct ForwardingTable {
     first: Arc<Part>,
-    /// The entries after those. Most tables have none.
+    /// The entries added after `first` was built. Usually empty.
     last: Part,
 }
 
-/// Entries, and their places among all.
+/// Some entries, with a map from MAC to index in the whole table.
 #[derive(Debug, Default, Clone)]
 struct Part {
     entries: Vec<Entry>,
@@ -63,7 +63,7 @@ struct Part {
 }
 
 impl Part {
-    /// Adds an entry, whose place among all is `index`.
+    /// Adds an entry that has `index` in the whole table.
     fn add(&mut self, index: usize, entry: Entry) {
         let index = u32::try_from(index).unwrap_or(u32::MAX);
         self.by_mac.insert(mac_key(entry.mac.octets()), index);
@@ -71,8 +71,8 @@ impl Part {
     }
 }
 
-/// How many entries the last part of a table may have before they go to the first one, at least. With more entries there it may have as
-/// many as the square root of their number: then both the copies of the last part and those of the first take the least time.
+/// `last` is merged into `first` when it has more entries than this and than the square root of `first`'s length. That
+/// minimizes the total time spent copying the two.
 const LAST: usize = 64;
 
 impl ForwardingTable {
@@ -130,7 +130,7 @@ impl ForwardingTable {
         self.find(|part| part.by_mac.get(&mac_key(mac)))
     }
 
-    /// Looks into the last part first, because later entries count.
+    /// Searches `last` first, because later entries win.
     #[inline]
     fn find<'a>(&'a self, look: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
         let last = if self.last.entries.is_empty() { None } else { look(&self.last) };
@@ -187,8 +187,8 @@ struct MacHasher(u64);
 impl Hasher for MacHasher {
     #[inline]
     fn write_u64(&mut self, key: u64) {
-        // 2^64 / golden ratio, odd. The table takes the position from the low bits of the hash and a tag from the high
-        // ones; both halves of the product together depend, everywhere, on every bit of the key.
+        // The factor is 2^64 / golden ratio, made odd. The map takes the bucket from the hash's low bits and a tag from its
+        // high bits. Combining both halves of the product makes every bit depend on the whole key.
         let product = u128::from(self.0 ^ key) * 0x9e37_79b9_7f4a_7c15;
         #[allow(clippy::cast_possible_truncation, reason = "the two halves")]
         let (high, low) = ((product >> 64) as u64, product as u64);
@@ -207,7 +207,7 @@ impl Hasher for MacHasher {
     }
 }
 
-/// Where the current table is kept. It is replaced as a whole; each worker refreshes its own copy once per batch.
+/// Holds the current table. It is replaced as a whole; each worker refreshes its own copy once per batch.
 #[derive(Debug)]
 pub struct Shared {
     /// Counts publications, so that a worker sees without the lock whether there is something new.
@@ -236,8 +236,8 @@ impl Shared {
         Arc::clone(&self.lock())
     }
 
-    /// The number of publications so far. A caller that reads this first and [`Shared::current`] then holds a table at
-    /// least as new.
+    /// The number of publications so far. If a caller reads this and then [`Shared::current`], the table is at least that
+    /// new.
     #[inline]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)

@@ -1,8 +1,9 @@
 //! The kernel's VXLAN device as a [`DataPath`].
 //!
-//! Either the device knows by itself where a frame goes, as flannel's does, or two BPF programs of ours tell it
-//! ([`crate::datapath::kernel::tunnel`]). These also drop what comes in a peer's name from another host. Apart from that both are the same:
-//! addresses, routes, neighbours and FDB entries, which then are only there to be looked at.
+//! Either the device looks up destinations in its FDB, as flannel's does, or two BPF programs set them
+//! ([`crate::datapath::kernel::tunnel`]). The programs also drop packets that claim to be from a peer but come from another
+//! host. In both cases the device has the same addresses, routes, neighbours and FDB entries; with the programs, the FDB
+//! entries are only for operators to read.
 
 #![expect(
     clippy::disallowed_methods,
@@ -43,24 +44,24 @@ use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use crate::underlay::iface::External;
 
-/// A `flannel.<VNI>` device and what hangs on it.
+/// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {
     device: Device,
-    /// What the device was made with; the interface index is looked up again when that interface is gone.
+    /// The device's options. The parent's index is looked up again when that interface is gone.
     options: VxlanSpec,
     /// Name of the external interface. If it is deleted and created again, its index changes, and our device is gone.
     parent: String,
     status: Arc<KernelStatus>,
-    /// The index of the device that has the programs.
+    /// The index of the device to which the programs are attached.
     has_programs: Option<u32>,
 }
 
 /// What the status socket reports.
 struct KernelStatus {
     device: DeviceStatus,
-    /// `None` where the kernel cannot be made to count.
+    /// `None` where the programs that count packets cannot be loaded.
     tunnel: Mutex<Option<Tunnel>>,
-    /// Whether the programs carry the packets, and check where they come from.
+    /// `Some` if the programs steer the packets; then whether they check the source.
     source_check: Option<bool>,
     capture: Arc<Capture>,
     since: Instant,
@@ -111,12 +112,12 @@ impl Source for KernelStatus {
 }
 
 impl KernelVxlan {
-    /// Finds the device an earlier run left, or makes a new one. An existing device that fits keeps its MAC, so that
-    /// a restart disturbs nothing; `random` makes the MAC of a new one. Peers of an earlier run stay programmed until
-    /// the first full sync: forwarding goes on meanwhile.
+    /// Finds the device of the previous run, or creates one. An existing device that fits keeps its MAC, so that a restart
+    /// disturbs nothing; `random` makes the MAC of a new one. The previous run's peers stay programmed until the first full
+    /// sync, so forwarding goes on.
     ///
     /// # Errors
-    /// When the kernel refuses, or the external interface is too narrow.
+    /// When the kernel refuses, or the external interface's MTU is too small.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,
@@ -129,10 +130,10 @@ impl KernelVxlan {
         Self::with(netlink, config, external, random, tunnel, None).await
     }
 
-    /// The programs for [`Self::open_with`], if this host can have them.
+    /// Loads the programs for [`Self::open_with`].
     ///
     /// # Errors
-    /// Why it cannot.
+    /// The reason why this host cannot run them.
     pub async fn programs(place: &Place, vxlan: &Vxlan, options: &DatapathOptions) -> Result<Tunnel, String> {
         let Place { netlink, external, .. } = place;
         if !netlink.has_vxlan().await.map_err(|error| error.to_string())? {
@@ -154,7 +155,7 @@ impl KernelVxlan {
         facts.map_err(|error| error.to_string())?.obstacle().map_or(Ok(tunnel), Err)
     }
 
-    /// The same with programs that tell the device where packets go.
+    /// As [`Self::open`], with programs that steer the packets.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -193,7 +194,8 @@ impl KernelVxlan {
             mtu: inner_mtu(config.mtu, external, overhead(Family::of(external.address)))?,
             mac: VtepMac::locally_administered(random),
         };
-        // Devices share a port, but not with a process; the kernel would say so only when the device comes up.
+        // Devices can share a port with each other, but not with a process. The kernel would report that only when the
+        // device comes up.
         retry_while_taken(|| socket::check_for_device(config.udp_port()), |_| true).await?;
         netlink.check_port(&link).await?;
         let device = Device::open(netlink, link).await?;
@@ -229,7 +231,7 @@ impl KernelVxlan {
         Ok(())
     }
 
-    /// Tells the programs of the peers.
+    /// Writes the peers into the programs' map.
     fn tell(&self, new: Option<&BTreeMap<Subnet, VxlanPeer>>) {
         let mut tunnel = lock(&self.status.tunnel);
         let Some(tunnel) = tunnel.as_mut() else { return };
@@ -244,14 +246,14 @@ impl KernelVxlan {
         }
     }
 
-    /// Puts the programs at the device of this index, in the place of an earlier run's.
+    /// Attaches the programs to the device with this index, replacing those of the previous run.
     async fn put_programs(&mut self, index: u32) -> Result<(), DeviceError> {
-        // For others while the lock is free.
+        // Take the descriptors out, so that the lock is not held across the await.
         let programs = lock(&self.status.tunnel).as_ref().map(|tunnel| tunnel.programs_for(index));
         let Some(Ok([leaving, arriving])) = programs else { return Ok(()) };
         match self.device.netlink.show_packets(index, leaving.as_fd(), arriving.as_fd()).await {
             Ok(()) => self.has_programs = Some(index),
-            // Somebody has just deleted the device: the next one gets them.
+            // The device was just deleted. Its successor will get the programs.
             Err(error) if error.errno() == Some(Errno::ENODEV) => {}
             Err(error) if self.options.external => return Err(error.into()),
             Err(error) => {
@@ -263,7 +265,7 @@ impl KernelVxlan {
     }
 
     async fn has_programs(&self, index: u32) -> bool {
-        // Not every kernel can be asked.
+        // Not every kernel supports the query.
         self.device.netlink.shows_packets(index).await.unwrap_or(true)
     }
 }
@@ -304,7 +306,8 @@ impl DataPath for KernelVxlan {
         Box::pin(async move {
             self.status.device.set_subnet(own);
             self.find_parent().await?;
-            // A new device would let in what anybody sends. That of an earlier run has programs that know the peers.
+            // Without programs, a new device would accept packets from anybody. The previous run's device keeps its
+            // programs, which know the peers.
             if self.options.external
                 && let Some(state) = self.device.state().await?
                 && !self.has_programs(state.index).await
@@ -326,7 +329,7 @@ impl DataPath for KernelVxlan {
             self.find_parent().await?;
             self.status.device.set_peers(peers.len());
             if has_changed {
-                // Before there are routes to them.
+                // Update the map before adding the routes.
                 self.tell(new);
                 if lock(&self.status.tunnel).as_ref().is_some_and(|tunnel| !tunnel.names_local()) {
                     let hosts = new.unwrap_or(&self.device.desired.peers).values().map(|peer| peer.public_ip);

@@ -1,5 +1,5 @@
-//! Our own data path as a [`DataPath`]: a TAP device instead of the kernel's VXLAN device, with the engine of
-//! [`crate::datapath`] behind it. The kernel keeps address, routes and neighbours, as with its own device.
+//! The user-space [`DataPath`], for hosts without BPF or VXLAN: a TAP device, served by the engine of [`crate::datapath`].
+//! The kernel holds address, routes and neighbours, as it does for a VXLAN device.
 //!
 //! The TAP is persistent: it stays, with its addresses and routes, while no daemon runs. The peers' underlay addresses,
 //! which a kernel device would keep in its FDB, are written to a file ([`crate::wire::handover`]), so that the next
@@ -40,11 +40,11 @@ use crate::wire::handover::Handover;
 pub struct HostOptions {
     pub options: DatapathOptions,
     pub handover: PathBuf,
-    /// What the data path before this one has left open, and where this one leaves it.
+    /// Holds the queues and sockets from one data path to the next.
     pub waiting: Waiting,
 }
 
-/// A `flannel.<VNI>` TAP, what hangs on it, and the engine that carries its packets.
+/// A `flannel.<VNI>` TAP with its routes and neighbours, and the engine that carries its packets.
 pub struct RustVxlan {
     device: Device,
     vtep: Vtep,
@@ -53,7 +53,7 @@ pub struct RustVxlan {
     opened: Option<OpenQueues>,
     /// The interface index of the device that the engine reads.
     index: u32,
-    /// Why packets do not go through the kernel's device.
+    /// Why the kernel's VXLAN device is not used.
     reason: String,
     /// What the handover file holds.
     handed_over: Option<Handover>,
@@ -66,8 +66,8 @@ impl RustVxlan {
     /// [`DataPath::configure`] starts the engine. `resumed` is kept if it fits the config.
     ///
     /// # Errors
-    /// When the config asks for what only the kernel's device can do, the external interface is too narrow, the UDP
-    /// port is taken, there is no `/dev/net/tun`, or the kernel refuses otherwise.
+    /// When the config asks for what only the kernel's device can do, the external interface's MTU is too small, the UDP
+    /// port is taken, there is no `/dev/net/tun`, or the kernel refuses.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,
@@ -93,7 +93,7 @@ impl RustVxlan {
             let what = if resumed.vtep == vtep { "the MTU" } else { "the network config" };
             info!(device = resumed.device(), "{what} has changed, restarting the data path");
         }
-        // Or the kernel's device would be deleted, and nothing take its place.
+        // Check first: otherwise the kernel's device would be deleted with nothing to replace it.
         tap::check()?;
         let device = Device::open(netlink, link).await?;
         let mut vxlan = Self::new(device, vtep, local, reason);
@@ -101,8 +101,8 @@ impl RustVxlan {
         Ok(vxlan)
     }
 
-    /// Carries packets as an earlier run did, if it left a device and a file that fit each other and `external`.
-    /// The device itself is not changed.
+    /// Resumes forwarding as the previous run did, if its device and handover file match each other and `external`. Does not
+    /// change the device.
     pub async fn resume(netlink: Netlink, external: &External, local: HostOptions) -> Option<Self> {
         let unreadable = |error: &dyn fmt::Display| {
             let file = local.handover.display();
@@ -120,7 +120,7 @@ impl RustVxlan {
             mac: handover.mac,
         };
         let family = Family::of(handover.local);
-        // For a network of IPv6 alone the host's IPv4 address is found first.
+        // In an IPv6-only network, `external` may still be the host's IPv4 address at this point.
         let is_local = handover.local == external.address
             || family != Family::of(external.address) && netlink.has_address(handover.local).await.ok()?;
         let device = Device::new(netlink.of(family), link);
@@ -158,7 +158,7 @@ impl RustVxlan {
         Self { device, vtep, local, own: None, opened: None, index: 0, reason, handed_over: None, status }
     }
 
-    /// Opens the queues of the device, which is there, and their sockets.
+    /// Opens the queues of the existing device, and their sockets.
     async fn open_queues(&mut self) -> Result<OpenQueues, DeviceError> {
         let HostOptions { options, waiting, .. } = &self.local;
         let opened = OpenQueues::open(self.device.name(), self.vtep, options.queues, waiting).await?;
@@ -166,7 +166,7 @@ impl RustVxlan {
         Ok(opened)
     }
 
-    /// Starts the engine. There is none running.
+    /// Starts the engine. None may be running.
     fn start(&mut self, opened: OpenQueues) -> Result<(), DeviceError> {
         let options = self.local.options.clone();
         let settings = EngineSettings {
@@ -192,7 +192,7 @@ impl RustVxlan {
         Ok(())
     }
 
-    /// Opens the queues and starts the engine. The device is up, no engine runs.
+    /// Opens the queues and starts the engine. The device must be up, and no engine running.
     async fn open_and_start(&mut self) -> Result<(), DeviceError> {
         let opened = match self.opened.take() {
             Some(opened) => opened,
@@ -227,7 +227,7 @@ impl RustVxlan {
         Ok(changes + 1)
     }
 
-    /// Has packets carried for exactly the peers that are wanted.
+    /// Replaces the forwarding table by one with exactly the desired peers.
     fn publish_table(&self) {
         let (table, peers) = (&self.status.table, &self.device.desired.peers);
         let built = ForwardingTable::build(peers.iter().map(|(s, p)| (*s, *p)), &table.current());
@@ -235,7 +235,7 @@ impl RustVxlan {
         self.status.device.set_peers(peers.len());
     }
 
-    /// Has packets carried for new peers as well.
+    /// Adds new peers to the forwarding table.
     fn add(&mut self, new: &BTreeMap<Subnet, VxlanPeer>) {
         let table = &self.status.table;
         table.publish(table.current().with_more(new.iter().map(|(subnet, peer)| Entry::new(*subnet, *peer))));
@@ -292,7 +292,7 @@ impl Drop for RustVxlan {
     fn drop(&mut self) {
         // New peers are not in the file yet.
         self.hand_over();
-        // Those who ask for the status may still hold it.
+        // The status server may still hold the status, so stop the engine explicitly.
         let queues = self.status.stop();
         self.local.waiting.leave(queues.into_iter().flat_map(Queue::into_files).collect());
     }
@@ -346,7 +346,7 @@ impl DataPath for RustVxlan {
             let (new, has_changed) = self.device.want(peers, new);
             let new = new.as_ref();
             if let Some(new) = new {
-                // Compared with all peers, the host and its routes, which would take longer, within seconds.
+                // Skip the full comparison, which is slower. The next one follows within seconds.
                 self.add(new);
                 let changes = self.device.program(Some(new)).await?;
                 self.device.settle();

@@ -1,10 +1,10 @@
-//! `wireguard`: encrypted, in UDP. The device finds out by itself which host has an address, and takes from each host only what comes from its
-//! subnet.
+//! The `wireguard` backend: encrypted, in UDP. The device picks the peer for each packet itself, and accepts from each peer
+//! only packets from its subnet.
 //!
 //! A network with both address families has a device for each, or one for both: see [`Mode`].
 //!
-//! Departures from flannel: the device stays when the daemon ends, so a restart interrupts nothing; the private key outlives a reboot.
-//! Where the kernel has no WireGuard the program `wireguard-go` does the same, if it is installed.
+//! Departures from flannel: the device stays when the daemon exits, so a restart interrupts nothing, and the private key
+//! survives a reboot. If the kernel has no WireGuard, `wireguard-go` is used where it is installed.
 
 mod key;
 mod peers;
@@ -48,7 +48,7 @@ const PORT_V6: u16 = 51821;
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct WireGuard {
     port: u16,
-    /// The same for the IPv6 device beside that of IPv4.
+    /// The port of the IPv6 device in a dual-stack network.
     port_v6: u16,
     mode: Mode,
     mtu: Option<Mtu>,
@@ -124,7 +124,7 @@ impl WireGuard {
         Ok(mtu)
     }
 
-    /// Sets up the way for the packets of one family.
+    /// Opens the data path for one family.
     async fn open_for(
         &self,
         host: HostSetup,
@@ -138,8 +138,9 @@ impl WireGuard {
         let (name, port) = self.device(family);
         make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
         let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
-        // Before the lease names a new key: until the other hosts know it, the device holds packets back. With the old key it would send
-        // them, and they would be dropped. If this fails, so does the first `tell`, which is repeated.
+        // Set a new key before the lease announces it. The device then holds packets back until the peers know the key; with
+        // the old key it would send them, and they would be dropped. If this fails, the first sync fails too, and is
+        // retried.
         let _ = wireguard::change(
             name,
             &DeviceChange { private_key: Some(key.private), ..DeviceChange::default() },
@@ -233,20 +234,20 @@ struct Encrypted {
     config: WireGuard,
     key: OwnKey,
     role: Role,
-    /// The hosts as the leases had them when the device was told last.
+    /// The peers as they were last written to the device.
     told: Hosts,
     moves: Moves,
     status: Arc<Status>,
 }
 
-/// Who tells the device of its peers. If both families share it, each keeps its own address and route there, but a peer is set at once with
-/// both of its subnets.
+/// Which family's data path writes the peers to the device. If both share one device, each keeps its own address and route,
+/// but a peer must be set with both of its subnets at once.
 enum Role {
     /// The device carries this family alone.
     Alone,
-    /// IPv4, which passes its peers on.
+    /// IPv4, which passes its peers to the second.
     First(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
-    /// IPv6, which tells the device. `own` is this host's address on the underlay: its IPv6 address, if it uses one.
+    /// IPv6, which writes the peers of both. `own` is this host's underlay address: its IPv6 address, if it uses one.
     Second { of_ipv4: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
 }
 
@@ -263,7 +264,7 @@ impl Source for Status {
         let state = wireguard::read(self.name).unwrap_or_default();
         let peer = |(key, peer): (&WireGuardKey, &wireguard::PeerState)| {
             Some(PeerReport {
-                // WireGuard counts for a host, not for a subnet: once is enough where it has two.
+                // WireGuard counts per peer, not per subnet, so report a peer with two subnets only once.
                 subnet: peer.allowed.iter().copied().min().filter(|subnet| subnet.family() == self.family)?,
                 underlay: peer.endpoint.map_or(Family::V4.unspecified(), |endpoint| endpoint.ip()),
                 mac: key.to_string(),
@@ -284,7 +285,7 @@ impl Source for Status {
 }
 
 impl Encrypted {
-    /// Tells the device of its keys and peers; returns how many changes that took.
+    /// Writes keys and peers to the device. Returns the number of changes.
     fn tell(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
         let port = self.config.port;
         let hosts = match &self.role {
@@ -313,7 +314,7 @@ impl Encrypted {
     }
 }
 
-/// Makes the device where it is missing: Device would not know what to do if the kernel has none.
+/// Creates the device if it is missing. `Device` cannot, because it has no fallback for a kernel without WireGuard.
 async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     if netlink.link(&link.name).await?.is_some() {
         return Ok(());
@@ -331,7 +332,7 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
             Ok(())
         }
         Ok(output) => {
-            // Beside a box that says that kernels have WireGuard today.
+            // Its output includes a banner about WireGuard in the kernel, which is not the error.
             let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
             let last = said.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
             Err(DeviceError::WireGuardGo(last.map_or_else(|| output.status.to_string(), str::to_owned)))
@@ -373,7 +374,7 @@ impl DataPath for Encrypted {
         Box::pin(async move {
             let device = &self.tunnel.device;
             make(&device.netlink, &device.desired.link).await?;
-            // Before there is a route to them.
+            // Set the peers before adding the route.
             let told = self.tell(peers).map_err(|error| match error.kind() {
                 ErrorKind::AddrInUse => DeviceError::WireGuardPort(self.config.port),
                 _ => DeviceError::WireGuard(error),
