@@ -3,16 +3,13 @@
 //! | module | pure | holds |
 //! |---|---|---|
 //! | [`metric`] | yes | the rows, and their medians over the rounds |
-//! | [`chart`] | yes | the bar chart |
 //! | [`testbed`] | no | the hosts, daemons and containers |
 //! | [`cost`] | no | the processor time of one exchange |
 
-mod chart;
 mod cost;
 mod metric;
 mod testbed;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -64,9 +61,6 @@ pub(crate) struct DatapathBenchArgs {
     /// The same as --rust-flag=-datapath=kernel.
     #[arg(long, hide = true)]
     both_kernel: bool,
-    /// Draw the ratios as a bar chart.
-    #[arg(long, value_name = "FILE")]
-    svg: Option<PathBuf>,
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
@@ -102,10 +96,6 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     }
     let summaries: Vec<_> = args.only.iter().map(|&metric| Summary::new(metric, &samples)).collect();
     let machine = if args.workers { BenchMachine::here() } else { BenchMachine::with_any_build() };
-    if let Some(path) = &args.svg {
-        std::fs::write(path, chart::svg(&machine.to_string(), &summaries))
-            .with_context(|| format!("--svg {}", path.display()))?;
-    }
     Ok(BenchReport {
         method,
         machine,
