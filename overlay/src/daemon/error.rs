@@ -24,29 +24,31 @@ use crate::underlay::networks::Reached;
 pub enum DaemonError {
     #[error(transparent)]
     Interface(#[from] InterfaceError),
-    /// The filter of an encrypted network cannot be set.
+    /// The packet filter of an encrypted network cannot be installed.
     #[error("{0}")]
     Filter(String),
-    /// The host has another address on the underlay now; the daemon starts over with it.
+    /// The host's underlay address has changed. The daemon restarts with the new one.
     #[error("this host has the address {} at {} now", .0.external.address, .0.external.name)]
     Moved(Box<Endpoint>),
-    /// The store does not answer, and has an address now that a route of ours hides; the daemon starts over, and looks for it there.
+    /// The store does not answer, and its name now resolves to an address that one of our routes hides. The daemon restarts
+    /// to reach it there.
     #[error(
         "the store does not answer, and its name now leads to {address}, which lies in another host's subnet {subnet}"
     )]
     StoreMoved { address: IpAddr, subnet: Subnet },
-    /// The store lies in the network, all of whose addresses the backend's route leads to, and the host has no other route there.
+    /// The store's address lies in the overlay network, the backend routes that whole network, and the host has no more
+    /// specific route to the store.
     #[error(
         "the store's address {address} lies in the overlay network, and the backend {backend} would take its packets: give this host a route \
          of its own to it (`ip route add {address} via ROUTER`, and the same where the host's routes are made at boot), or write a Network that \
          no host uses to the network config"
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
-    /// The host reaches something else where its own subnet is, and has no containers there yet; the daemon starts over, and leases
-    /// another one.
+    /// The host's own subnet overlaps a network that it reaches, and has no containers yet. The daemon restarts and leases
+    /// another subnet.
     #[error("this host's own subnet {own} overlaps {reached}")]
     Overlap { own: Subnet, reached: Reached },
-    /// Kubernetes has given this host another subnet or address; the daemon starts over with it.
+    /// Kubernetes has assigned this host another subnet or address. The daemon restarts with it.
     #[error("{0}")]
     Reassigned(String),
     #[error(transparent)]
@@ -60,7 +62,7 @@ pub enum DaemonError {
     Kubernetes(#[from] AccessError),
     #[error("flag -net-config-path: {}: {why}", path.display())]
     NetConf { path: PathBuf, why: String },
-    /// The kernel refused something before there was a device.
+    /// A netlink request failed before the device existed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
     /// The store's client cannot be set up.
@@ -69,10 +71,10 @@ pub enum DaemonError {
     /// The network config cannot be used, and waiting would not help.
     #[error(transparent)]
     Config(#[from] RegistryError),
-    /// The device cannot be made or addressed.
+    /// The device cannot be created or given its address.
     #[error("the overlay's device cannot be set up: {0}")]
     Device(#[from] DeviceError),
-    /// Another network of this host has the VNI.
+    /// Another overlay network on this host uses the same VNI.
     #[error(transparent)]
     Vni(#[from] VniTaken),
     #[error(transparent)]

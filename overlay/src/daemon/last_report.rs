@@ -1,5 +1,5 @@
-//! Says in the store why this host's overlayd has ended, so that `cli ping-mesh` can tell: the reason stands in this host's last report
-//! ([`crate::mesh::node_report`]).
+//! Records why overlayd has ended in this host's last [node report](crate::mesh::node_report), so that `cli ping-mesh` can
+//! show the reason.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::system::file;
 use crate::types::Family;
 use crate::wire::env::Previous;
 
-/// How long that may take: a service manager waits, and a new overlayd does.
+/// The timeout for the write. It is short because the service manager and the next overlayd are waiting.
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// Writes `why` into the last report. Nothing happens if there is none, or the store does not answer.
+/// Writes `why` into the last report. Does nothing if there is no report or the store does not answer.
 pub(super) async fn leave(client: &Client, config: &Config, why: String) {
     let written = timeout(LIMIT, write(client, config, why)).await;
     if written.unwrap_or_default().is_none() {

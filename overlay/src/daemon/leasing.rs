@@ -19,24 +19,24 @@ use crate::underlay::networks::HostNetworks;
 use crate::wire::env::Previous;
 use crate::wire::lease::{LeaseName, LeaseValue};
 
-/// This host, before anything is changed on it.
+/// What was found out about this host, before anything on it is changed.
 pub(super) struct SurveyedHost {
     surroundings: HostWatch,
     endpoint: Endpoint,
-    /// What it reaches inside the overlay network.
+    /// The host's own networks that lie inside the overlay network.
     networks: HostNetworks,
-    /// What the device is opened with.
+    /// The settings for opening the device.
     setup: HostSetup,
-    /// In a network with both families.
+    /// Only in a dual-stack network.
     ipv6: Option<Ipv6Host>,
 }
 
-/// This host with its lease, and devices that have no address yet.
+/// This host once it has a lease. Its devices have no address yet.
 pub(super) struct LeasedHost {
     pub(super) surroundings: HostWatch,
     pub(super) endpoint: Endpoint,
     pub(super) datapath: Box<dyn DataPath>,
-    /// In a network with both families.
+    /// Only in a dual-stack network.
     pub(super) second: Option<SecondStack>,
     pub(super) upkeep: Box<dyn Upkeep>,
     pub(super) name: LeaseName,
@@ -44,17 +44,17 @@ pub(super) struct LeasedHost {
 }
 
 impl Start<'_> {
-    /// The family of the network, or the first of its two.
+    /// The network's address family; IPv4 if it is dual-stack.
     pub(super) fn family(&self) -> Family {
         self.network.network.family()
     }
 
-    /// What an earlier run had in that family.
+    /// The network and subnet of the previous run, in that family.
     pub(super) fn previous(&self) -> Previous {
         Previous::of(self.family(), &self.left)
     }
 
-    /// Checks that the backend can carry the network on this host.
+    /// Inspects the host, and checks that the backend can carry the network on it.
     pub(super) async fn survey(
         &self,
         mut surroundings: HostWatch,
@@ -84,7 +84,7 @@ impl Start<'_> {
             let of_ipv6 = ipv6.as_ref().map(Ipv6Host::networks);
             let hidden = [Some(&networks), of_ipv6].into_iter().flatten().find_map(HostNetworks::lone_member);
             if let Some(address) = hidden {
-                // The leases of one do not say what they are.
+                // `udp` leases have no `BackendType`.
                 let name = Some(backend.lease_type()).filter(|name| !name.is_empty()).unwrap_or("udp");
                 return Err(DaemonError::StoreHidden { address, backend: name });
             }
@@ -102,7 +102,7 @@ impl Start<'_> {
         Ok(SurveyedHost { surroundings, endpoint, networks, setup, ipv6 })
     }
 
-    /// Fails if another network of this host has the same files or VNI, so it comes before anything is changed.
+    /// Fails if another network on this host uses the same files or VNI. Call it before changing anything.
     pub(super) async fn claim_files_and_vni(&self) -> Result<(Option<StatusServer>, VniClaim), DaemonError> {
         let config = self.config;
         Directory::make_for(&config.subnet_file)
@@ -111,7 +111,7 @@ impl Start<'_> {
         Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
     }
 
-    /// Opens the devices and leases a subnet. `mac` becomes the hardware address that the lease names.
+    /// Opens the devices and leases a subnet. Sets `mac` to the VTEP address in the lease.
     pub(super) async fn lease(
         &self,
         mut host: SurveyedHost,
@@ -152,7 +152,8 @@ impl Start<'_> {
         Ok(LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id })
     }
 
-    /// Fails if another host has this one's address, and takes a new id if this host is a copy of another one.
+    /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
+    /// another.
     async fn settle_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
         let (backend, previous) = (&*self.network.backend, self.previous().subnet);
         let id = backend.known_id(&host.setup.place).await?;
@@ -163,7 +164,7 @@ impl Start<'_> {
         let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
         let claim = Claim { public_ip, id, previous, is_there, has_moved: self.has_moved, network };
         let is_copy = self.leases.settle(self.config, &self.netlink, claim).await?;
-        // Afterwards, because another host that has the address is the better explanation.
+        // Checked second, because a duplicate address makes the more helpful error.
         host.surroundings.check().await?;
         if is_copy {
             backend.take_new_id(&mut host.setup).await?;

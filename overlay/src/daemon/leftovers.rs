@@ -1,5 +1,5 @@
-//! Removes what overlayd has made in the kernel for a network that this host no longer serves. It stays there when overlayd ends, so that containers
-//! stay connected.
+//! Removes the kernel state of a network that this host no longer serves. overlayd leaves that state in place when it exits,
+//! so that containers stay connected.
 
 use std::collections::BTreeSet;
 
@@ -47,10 +47,10 @@ pub async fn remove(
     Ok(())
 }
 
-/// Removes the filter of an encrypted network, for a host that leaves it.
+/// Removes the packet filter of an encrypted network, for a host that leaves the network.
 ///
 /// # Errors
-/// When there is one, and it stays.
+/// When the filter exists and cannot be removed.
 pub async fn remove_filter(family: Family) -> Result<(), FirewallError> {
     tunnel_only::remove(family, true).await
 }

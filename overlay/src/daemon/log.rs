@@ -1,8 +1,8 @@
 //! The log on standard error.
 //!
-//! systemd starts a daemon that ends with an error again every 2 s, and each start would log the same lines. So one that a service
-//! manager has started leaves out what the starts before it, with the same configuration, have logged in the last 30 s. `systemctl
-//! status` shows the reason all the time.
+//! systemd restarts a failing daemon every 2 s, and each start would log the same lines. So under a service manager, lines
+//! are suppressed that earlier starts with the same configuration have logged in the last 30 s. `systemctl status` always
+//! shows the reason for the failure.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -28,9 +28,9 @@ use crate::system::service_manager::{self, tell};
 use crate::telemetry::recent_warnings::Keeper;
 
 const PROGRAM: &str = "overlayd";
-/// For how many seconds a start counts as said.
+/// For how many seconds repeated lines are suppressed.
 const REPEAT_S: u64 = 30;
-/// The most lines of a start that are remembered.
+/// How many lines of a start are remembered.
 const MOST_LINES: usize = 200;
 
 /// The log of this process.
@@ -40,21 +40,21 @@ pub struct Log {
 }
 
 impl Log {
-    /// Begins it, with the line that names the configuration.
+    /// Starts the log, and logs the configuration.
     pub fn start(config: &Config) -> Self {
         let starting = format!("overlayd v{} starting: {config}", env!("CARGO_PKG_VERSION"));
         let file = service_manager::is_there().then(|| config.beside("start.json"));
         let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
         let lines = Lines(Arc::new(Mutex::new(Memory::new(earlier, &starting, now()))));
 
-        // Libraries log warnings and errors only; a target is a prefix, so "overlay" covers `overlay_datapath`.
-        // Warnings are for `cli health` too, whatever the level is.
+        // Libraries log only warnings and errors. Targets match by prefix, so "overlay" covers `overlay_datapath`. Warnings
+        // are always collected, for `cli health`.
         let level = config.log_level.max(tracing::Level::WARN);
         let targets = Targets::new()
             .with_default(tracing::Level::WARN)
             .with_targets([PROGRAM, "overlay", "store"].map(|name| (name, level)));
         let printed = FilterExt::<Registry>::and(lines.clone(), LevelFilter::from_level(config.log_level));
-        // `Printable` makes control characters visible, line ends too, which the layer's own sanitization leaves alone.
+        // `Printable` escapes all control characters, including line ends, which the layer's own sanitization lets through.
         let format = tracing_subscriber::fmt::layer()
             .with_writer(|| Printable::lines(std::io::stderr()))
             .with_ansi_sanitization(false);
@@ -67,7 +67,7 @@ impl Log {
         Self { lines, file }
     }
 
-    /// Ends it with the reason why the daemon does.
+    /// Logs why the daemon exits, and saves this start's lines for the next.
     pub fn end(self, reason: &anyhow::Error) {
         // The text of each error includes its cause.
         error!(target: PROGRAM, "{reason}");
@@ -87,15 +87,15 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// The lines of starts with one configuration, since one of them logged them all.
+/// The lines logged by starts with one configuration, since the last start that suppressed nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Logged {
-    /// When that one started, in seconds since 1970.
+    /// The time of that start, in seconds since 1970.
     since: u64,
     lines: BTreeSet<String>,
 }
 
-/// What this start and those before have logged.
+/// What this start and the earlier ones have logged.
 #[derive(Debug)]
 struct Memory {
     earlier: BTreeSet<String>,
@@ -103,7 +103,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// Of the start at `now` that logs the line `starting` first.
+    /// For the start at `now`, whose first line is `starting`.
     fn new(earlier: Option<Logged>, starting: &str, now: u64) -> Self {
         let earlier = earlier.filter(|logged| {
             logged.lines.contains(starting) && (logged.since..logged.since + REPEAT_S).contains(&now)
@@ -112,7 +112,7 @@ impl Memory {
         Self { earlier: logged.lines.clone(), logged }
     }
 
-    /// Whether a line is to be logged at `now`. After a while it is not looked at.
+    /// Whether to log a line at `now`. After [`REPEAT_S`] every line is logged, and `line` is not called.
     fn admit(&mut self, line: impl FnOnce() -> String, now: u64) -> bool {
         if now >= self.logged.since + REPEAT_S {
             return true;
@@ -126,7 +126,7 @@ impl Memory {
     }
 }
 
-/// Keeps lines out of the log that a start before has logged.
+/// The filter that suppresses lines which an earlier start has logged.
 #[derive(Debug, Clone)]
 struct Lines(Arc<Mutex<Memory>>);
 

@@ -17,7 +17,7 @@ use crate::registry::Update;
 use crate::system::service_manager::tell;
 use crate::wire::lease::{Lease, LeaseName};
 
-/// Delay after a change to the device, so that changes that follow each other are repaired together.
+/// How long to wait after a device changes, so that a burst of changes is repaired at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// How long readiness waits for the first listing of the leases. After that containers may start even if the store has
 /// stopped answering.
@@ -28,7 +28,7 @@ pub(super) struct MainLoop {
     pub(super) upkeep: Box<dyn Upkeep>,
     /// The URLs of the servers that have the leases.
     pub(super) endpoints: Vec<String>,
-    /// The name of our lease.
+    /// The name of this host's lease.
     pub(super) own: LeaseName,
     /// One for each address family of the overlay.
     pub(super) stacks: Vec<Stack>,
@@ -36,7 +36,7 @@ pub(super) struct MainLoop {
     pub(super) ready: watch::Sender<bool>,
     /// Notified when another program changes one of our devices.
     pub(super) device_changes: mpsc::Receiver<()>,
-    /// Keeps the lease over a reboot.
+    /// Saves the lease to disk, for after a reboot.
     pub(super) saver: Saver,
     /// Whether the leases have been listed. Until then the kernel keeps the entries of an earlier run.
     pub(super) is_listed: bool,
@@ -60,22 +60,21 @@ impl MainLoop {
             }
             tokio::select! {
                 update = self.updates.recv() => {
-                    // The watch task has ended, which it does not do while this loop runs; the periodic comparison goes
-                    // on.
+                    // The watch task never ends while this loop runs. If it did, periodic reconciliation would go on.
                     let Some(update) = update else { tokio::time::sleep(RECONCILE_RETRY).await; continue };
                     self.handle(update);
                     while let Ok(update) = self.updates.try_recv() {
                         self.handle(update);
                     }
-                    // After the lease is lost nothing is changed any more; forwarding goes on, as with flannel.
+                    // Once the lease is lost, nothing more is changed. Forwarding goes on, as with flannel.
                     if self.upkeep.loss().is_some() {
                         continue;
                     }
-                    // A change of somebody else's is known, but not repaired yet.
+                    // Another program has changed the device, and the repair is pending.
                     let is_due = reconcile <= tokio::time::Instant::now() + CHANGE_DELAY;
                     let is_unchanged = self.is_listed && !is_due && self.device_changes.is_empty();
                     match self.follow_leases(is_unchanged, !announced).await {
-                        // Events do not put off the next comparison with the kernel.
+                        // Events never postpone the next reconciliation.
                         Ok(next) => reconcile = next.map_or(reconcile, |next| next.min(reconcile)),
                         Err(error) => return error,
                     }
@@ -110,8 +109,8 @@ impl MainLoop {
         }
     }
 
-    /// Programs what has become of the leases, or everything if that `is_first`. Nothing else may have changed if it `is_unchanged`. Returns
-    /// when to compare everything, if that is known anew.
+    /// Programs the changes in the leases; with `is_first`, all leases. `is_unchanged` says that the kernel's state is as we
+    /// left it. Returns the time of the next full reconciliation, if this sets one.
     async fn follow_leases(
         &mut self,
         is_unchanged: bool,

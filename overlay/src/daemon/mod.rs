@@ -1,4 +1,5 @@
-//! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure. `start` has a function for each step.
+//! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure. `start.rs` calls a
+//! function for each step:
 //!
 //! 1. set the filter of a network that was encrypted when overlayd ran last; choose the external interface and address
 //! 2. resume our own data path, if an earlier run used it
@@ -8,14 +9,14 @@
 //! 5. set the packet filter rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
 //!
-//! When the host's address on the underlay changes, or a network appears where its subnet is and no containers are yet, all of this is done
-//! again within the same process.
+//! The daemon goes through these steps again, in the same process, when the host's underlay address changes, or when a new
+//! network overlaps its subnet before any container uses that.
 //!
-//! At exit everything stays: device, routes, rules, `subnet.env` and lease. So a restart does not interrupt traffic.
+//! On exit the device, routes, rules, `subnet.env` and lease all stay, so a restart does not interrupt traffic.
 //!
-//! Departures from flannel v0.10: a lost lease is a failure (exit code 1, flannel's is 0); so is a `subnet.env` that
-//! cannot be written (flannel logs a warning and leaves the container runtime without a subnet); readiness is announced
-//! after the peers are programmed.
+//! Departures from flannel v0.10: a lost lease exits with 1 (flannel exits with 0). So does a `subnet.env` that cannot be
+//! written (flannel logs a warning and leaves the container runtime without a subnet). Readiness is announced after the
+//! peers are programmed.
 
 mod cni;
 mod error;
@@ -64,9 +65,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
 ///
 /// # Errors
-/// Whatever makes it impossible to go on. The text names the flag, key or device and what to do.
+/// Any fatal error. Its text names the flag, key or device at fault, and what to do.
 pub async fn run(config: Config) -> Result<(), DaemonError> {
-    // Before any other program is started, which would inherit the files.
+    // Take the descriptors from systemd before starting any child process, which would inherit them.
     let mut files = left::inherited().unwrap_or_else(|error| {
         debug!("the files of the service manager cannot be used: {error}");
         Vec::new()
@@ -137,14 +138,15 @@ async fn start_anew_when_moved(
     names: Option<&Names>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
-    // The device goes with its interface. With the same VTEP address the next one belongs to the same lease.
+    // The device is deleted with its parent interface. The next device gets the same VTEP address, so that it matches the
+    // lease.
     let mut mac = rand::random();
     loop {
-        // Dropped, and with it every task, when a signal cancels this.
+        // A signal cancels this future, which drops the set and aborts every task.
         let mut tasks = JoinSet::new();
         recent_warnings::withdraw_lasting();
         let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, &mut tasks)).await;
-        // Waits until their sockets are closed, because the next start needs the ports.
+        // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {
             Err(moved @ DaemonError::Moved(_)) => {

@@ -58,7 +58,7 @@ async fn network_config(
     settings: &Config,
 ) -> Result<(Registry, NetworkConfig), RegistryError> {
     let last_good = settings.kept("config.json");
-    // Each time anew: whoever writes the config chooses the keyspace.
+    // Searched on every attempt, because whoever writes the config chooses between the v2 and v3 keyspace.
     let found = registry::find(client, &settings.prefix, settings.etcd_api).await?;
     let registry = Registry::new(found.keys.clone(), &found.prefix);
     let config = match registry.network_config().await {

@@ -1,4 +1,4 @@
-//! Tells the log which peers have come, changed and gone.
+//! Logs which peers were added, changed and removed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,11 +7,11 @@ use tracing::info;
 
 use crate::types::{Peer, Subnet};
 
-/// Up to this many are named at once; of more only the numbers are told, because thousands of lines take longer than
+/// Up to this many peers are logged by name. Beyond it only counts are, because thousands of lines take longer than
 /// programming the peers.
 const NAMED: usize = 100;
 
-/// Logs the differences between two states of the peers.
+/// Logs the differences between two sets of peers.
 pub(super) fn tell(old: &BTreeMap<Subnet, Peer>, new: &BTreeMap<Subnet, Peer>) {
     let differs = new.iter().filter(|(subnet, peer)| old.get(subnet) != Some(*peer));
     let (changed, added): (Vec<_>, Vec<_>) = differs.partition(|(subnet, _)| old.contains_key(subnet));

@@ -1,4 +1,4 @@
-//! Tells `cli health` how this node is, when it asks ([`crate::mesh::node_report`]).
+//! Writes this host's [node report](crate::mesh::node_report) when `cli health` asks for it.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -28,34 +28,34 @@ use crate::telemetry::repeated_warning::standing;
 use crate::types::{Family, Mtu};
 use crate::underlay::iface::External;
 
-/// How long the comparison of the kernel with the leases may take. After that the report has the last one's outcome.
+/// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const COMPARISON: Duration = Duration::from_millis(500);
-/// How often a report is written although nobody asks, so that there is always one in the store.
+/// How often a report is written unasked, so that the store always has one.
 const REFRESH: Duration = Duration::from_secs(REPORT_TTL_S / 2);
-/// The same after a failure.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// What the report is made from.
+/// The inputs of the report.
 pub(super) struct Reporter {
     pub(super) exchange: Exchange,
     pub(super) me: Identity,
-    /// The same by IPv6, in a network with both families.
+    /// The IPv6 identity, in a dual-stack network.
     pub(super) ipv6: Option<Identity>,
     /// What containers are given.
     pub(super) mtu: Mtu,
     pub(super) netlink: Netlink,
     pub(super) external: External,
     pub(super) renew_margin: Duration,
-    /// The file of the certificate for the store.
+    /// The file with the client certificate for the store.
     pub(super) certificate: Option<PathBuf>,
-    /// Makes the main loop compare the kernel with the leases.
+    /// Asks the main loop to reconcile the kernel with the leases.
     pub(super) compare: mpsc::Sender<()>,
-    /// Changes after each comparison.
+    /// Changes after each reconciliation.
     pub(super) compared: watch::Receiver<bool>,
 }
 
 impl Reporter {
-    /// Writes a report at once, whenever `asked` changes, and from time to time, until the task is aborted.
+    /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
     pub(super) async fn serve(mut self, mut asked: watch::Receiver<u64>) {
         let mut was_refused = false;
         loop {
@@ -90,7 +90,7 @@ impl Reporter {
         }
     }
 
-    /// The bridge behind which our containers are. If there is none, the one that the runtime should have given our subnet.
+    /// The bridge of this host's containers. If there is none, the bridge to which the runtime should have given our subnet.
     async fn containers(&self) -> Result<Option<Containers>, NetlinkError> {
         let bridges = self.netlink.bridges().await?;
         let own = Bridge::of_containers(&bridges, self.me.subnet);
@@ -103,7 +103,7 @@ impl Reporter {
         Ok(containers.map(|containers| Containers { name, ..containers }))
     }
 
-    /// What is wrong where containers have no IPv6 although this host has a subnet for them.
+    /// A complaint if this host has an IPv6 subnet but its containers have no IPv6.
     async fn without_ipv6(&self, containers: Option<&Containers>) -> Result<Option<String>, NetlinkError> {
         let Some((subnet, containers)) = self.ipv6.as_ref().map(|me| me.subnet).zip(containers) else {
             return Ok(None);
@@ -117,7 +117,8 @@ impl Reporter {
         }))
     }
 
-    /// What is wrong with the bridges of the network `weft`. `first` is the one that has the subnet's first address, or should.
+    /// The faults of the bridges of the network `weft`. `first` is the bridge that has, or should have, the subnet's first
+    /// address.
     async fn faults_of_named_networks(
         &self,
         first: Option<&Containers>,

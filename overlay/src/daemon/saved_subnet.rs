@@ -1,4 +1,4 @@
-//! Keeps the subnet in a file that outlives a reboot, so that containers can start while the store is away.
+//! Saves the subnet in a file that survives a reboot, so that containers can start while the store is unreachable.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -39,12 +39,12 @@ pub(super) struct Saver {
 }
 
 impl Saver {
-    /// `subnet_env` is what `subnet.env` says now.
+    /// `subnet_env` is the current text of `subnet.env`.
     pub(super) fn new(config: &Config, subnet_env: String, public_ip: IpAddr) -> Self {
         Self { file: config.saved_subnet_file.clone(), subnet_env, public_ip, saved: None }
     }
 
-    /// Saves the lease if it has changed. A lost one is forgotten: another host may have its subnet.
+    /// Saves the lease if it has changed. Deletes the file if the lease is lost, because another host may take the subnet.
     pub(super) fn save(&mut self, held: Option<&Held>) {
         let Some(file) = self.file.as_ref().filter(|_| self.saved.as_ref() != held) else { return };
         self.saved = held.copied();
@@ -71,7 +71,7 @@ impl Saver {
     }
 }
 
-/// The family of the network's addresses when overlayd ran last; of both IPv4.
+/// The network's address family in the previous run; IPv4 if it was dual-stack.
 pub(super) fn last_family(config: &Config) -> Family {
     let files = [Some(&config.subnet_file), config.saved_subnet_file.as_ref()];
     let texts = files.into_iter().flatten().filter_map(|file| file::read(file, false).ok());
@@ -79,9 +79,9 @@ pub(super) fn last_family(config: &Config) -> Family {
     if left.any(|has| has == [false, true]) { Family::V6 } else { Family::V4 }
 }
 
-/// What was saved before a reboot, if the lease is still valid.
+/// The subnet saved before a reboot, if its lease is still valid.
 pub(super) fn of_before_the_reboot(config: &Config, public_ip: IpAddr) -> Option<SavedSubnet> {
-    // After a restart without a reboot the file is there.
+    // `subnet.env` survives a restart of the daemon, but not a reboot.
     if config.subnet_file.exists() {
         return None;
     }
@@ -100,7 +100,7 @@ pub(super) fn of_before_the_reboot(config: &Config, public_ip: IpAddr) -> Option
     saved
 }
 
-/// Writes `subnet.env` as it was before the reboot, because the store does not answer.
+/// Writes `subnet.env` as it was before the reboot. For when the store does not answer.
 pub(super) async fn restore(
     config: &Config,
     saved: &SavedSubnet,
@@ -146,8 +146,8 @@ pub(super) async fn restore(
     }
 }
 
-/// Keeps the packet filter rules for the subnet that [`restore`] has given to containers, until `tasks` is dropped: without masquerading they
-/// do not reach the outside. There is no tunnel yet, so the rules are those of a backend without one.
+/// Maintains the packet filter rules for the subnet that [`restore`] gave to containers, until `tasks` is dropped. Without
+/// masquerading they cannot reach the outside. No tunnel exists yet, so the rules are those of a backend without a tunnel.
 pub(super) async fn keep_rules(
     config: &Config,
     saved: &SavedSubnet,
@@ -162,7 +162,7 @@ pub(super) async fn keep_rules(
         let before = Previous::of(family, &saved.subnet_env);
         let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
         let netlink = netlink.of(family);
-        // Only the file was gone: the tunnel is still there, and so are its rules.
+        // There was no reboot, only the file was deleted: the tunnel and its rules still exist.
         if netlink.has_address(subnet.base()).await.unwrap_or(true) {
             continue;
         }
@@ -180,7 +180,7 @@ pub(super) async fn keep_rules(
             is_divided: grounds.is_divided,
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
-            // These would let in from the uplink what only the tunnel may bring.
+            // Without the tunnel, these rules would accept from the uplink what may only come through the tunnel.
             docker: config.docker_forward_rules && routing != Routing::Tunnel,
             dns: config.names.is_some() && network == last.network,
         };
@@ -190,7 +190,7 @@ pub(super) async fn keep_rules(
     }
 }
 
-/// Removes what containers would start with: this host is to have another subnet, or none.
+/// Removes the files from which containers get their subnet, because this host will have another subnet or none.
 pub(super) fn forget(config: &Config) {
     for file in [Some(&config.subnet_file), config.saved_subnet_file.as_ref()].into_iter().flatten() {
         if let Err(error) = file::remove(file) {

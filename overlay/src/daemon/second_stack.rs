@@ -1,4 +1,4 @@
-//! The IPv6 half of a dual-stack network, until this host has its lease.
+//! Prepares the IPv6 half of a dual-stack network, up to the point where this host has its lease.
 
 use std::net::IpAddr;
 
@@ -17,20 +17,20 @@ use crate::underlay::networks::HostNetworks;
 use crate::wire::env::Previous;
 use crate::wire::lease::{Ipv6Half, LeaseValue};
 
-/// This host by IPv6.
+/// What was found out about this host's IPv6 side.
 pub(super) struct Ipv6Host {
     surroundings: HostWatch,
     public_ip: IpAddr,
     settings: Ipv6Settings,
-    /// What the device is opened with.
+    /// The settings for opening the device.
     pub(super) setup: HostSetup,
 }
 
 impl Ipv6Host {
-    /// Looks at the host. `left` is the `subnet.env` of an earlier run.
+    /// Inspects the host. `left` is the `subnet.env` of the previous run.
     ///
     /// # Errors
-    /// When it has no address that the backend can use.
+    /// When the host has no address that the backend can use.
     pub(super) async fn find(
         netlink: &Netlink,
         config: &Config,
@@ -64,12 +64,12 @@ impl Ipv6Host {
         Ok(Self { surroundings, public_ip, settings, setup })
     }
 
-    /// What the host reaches by IPv6 inside the network.
+    /// The host's own IPv6 networks that lie inside the overlay network.
     pub(super) fn networks(&self) -> &HostNetworks {
         &self.settings.host
     }
 
-    /// Opens the devices of both families. Returns that of IPv4, and this half.
+    /// Opens the devices of both families. Returns the IPv4 data path and the IPv6 half.
     ///
     /// # Errors
     /// As [`Backend::open`].
@@ -89,13 +89,13 @@ impl Ipv6Host {
     }
 }
 
-/// The device, without an address.
+/// The IPv6 half once its device is open. The device has no address yet.
 pub(super) struct SecondStack {
     pub(super) surroundings: HostWatch,
     pub(super) datapath: Box<dyn DataPath>,
     /// Which subnets may be leased.
     pub(super) settings: Ipv6Settings,
-    /// What the lease says of it.
+    /// The IPv6 fields of the lease.
     pub(super) half: Ipv6Half,
     pub(super) id: HostId,
 }

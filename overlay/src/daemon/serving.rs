@@ -1,5 +1,5 @@
-//! From this host's lease to the main loop: sets up devices and rules, tells the container runtimes, and starts the tasks that run beside
-//! the loop.
+//! The steps from the lease to the main loop: set up devices and rules, tell the container runtimes, and start the
+//! background tasks.
 
 use std::sync::Arc;
 
@@ -34,10 +34,10 @@ use crate::wire::cni::CniNetwork;
 use crate::wire::env::SubnetEnv;
 use crate::wire::lease::LeaseName;
 
-/// Changes of leases that wait while the device is programmed. With more the watch waits as well.
+/// How many lease updates can queue while the device is programmed. A full queue blocks the watch.
 const UPDATES: usize = 4096;
 
-/// This host with its devices and rules, without peers.
+/// This host once its devices and rules are set up. No peers are programmed yet.
 pub(super) struct Node {
     endpoint: Endpoint,
     upkeep: Box<dyn Upkeep>,
@@ -46,14 +46,14 @@ pub(super) struct Node {
     stacks: Vec<Stack>,
     /// One for each stack.
     probed: Vec<ProbeContext>,
-    /// What container runtimes are told.
+    /// The contents of `subnet.env`.
     env: SubnetEnv,
     /// What the status socket and `/metrics` report.
     pub(super) source: Arc<dyn Source>,
 }
 
 impl Node {
-    /// Publishes this host's containers, and follows those of its peers.
+    /// Publishes this host's containers, and watches those of its peers.
     pub(super) fn share_names(
         &self,
         names: &Names,
@@ -66,7 +66,7 @@ impl Node {
 }
 
 impl Start<'_> {
-    /// Gives the devices their addresses, and keeps the packet filter rules from now on.
+    /// Gives the devices their addresses, and starts the tasks that maintain the packet filter rules.
     pub(super) async fn set_up(
         &self,
         host: LeasedHost,
@@ -116,7 +116,7 @@ impl Start<'_> {
         Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
     }
 
-    /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will have.
+    /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will create.
     pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
         write_atomically(file, &self.render(env))
@@ -127,8 +127,8 @@ impl Start<'_> {
         cni::offer(self.config, offered, backend.is_encrypted(), tasks)
     }
 
-    /// Starts to follow the leases and the kernel, and to answer `cli`. Returns the main loop, which programs the peers and says when the
-    /// host is `ready`.
+    /// Starts the tasks that watch the leases and the kernel and answer `cli`. Returns the main loop, which programs the
+    /// peers and sets `ready`.
     pub(super) fn serve(
         &self,
         node: Node,
@@ -193,7 +193,7 @@ impl Start<'_> {
         env.render() + if self.config.names.is_some() { &dns } else { "" }
     }
 
-    /// What probes and reports say of this host, for each family.
+    /// How probes and reports describe this host, for each family.
     fn identities(&self, node: &Node, bridge: &str) -> Vec<Identity> {
         let backend = &self.network.backend;
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {

@@ -27,16 +27,16 @@ use crate::telemetry::repeated_warning::log_only;
 use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
 use crate::wire::env::Previous;
 
-/// What holds for every family.
+/// The inputs that both families share.
 pub(super) struct SettingUp<'a> {
     pub(super) config: &'a Config,
     pub(super) network: &'a NetworkConfig,
-    /// The `subnet.env` of an earlier run.
+    /// The `subnet.env` of the previous run.
     pub(super) left: &'a str,
 }
 
 impl SettingUp<'_> {
-    /// Gives the device its address, and keeps the packet filter rules from now on.
+    /// Gives the device its address, and starts the task that maintains the packet filter rules.
     pub(super) async fn stack(
         &self,
         us: ThisHost,
@@ -69,7 +69,7 @@ impl SettingUp<'_> {
         if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
             tasks.spawn(firewall.keep(config.iptables_resync, known_grounds));
         }
-        // The bridge plugin turns it on with the first container.
+        // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
             let parameter = sysctl::forwarding(family);
             log_only(&format!(
@@ -90,7 +90,7 @@ impl SettingUp<'_> {
         Ok((Stack::new(datapath, surroundings, us, targets, grounds), context))
     }
 
-    /// Says how containers move to the subnet `own`, if the host had another one `before`.
+    /// If the subnet has changed from `before` to `own`, logs how to move the containers.
     pub(super) async fn tell_of_new_subnet(&self, netlink: &Netlink, own: Subnet, before: Option<Subnet>) {
         let Some(before) = before.filter(|before| *before != own) else { return };
         let bridges = netlink.of(own.family()).bridges().await.unwrap_or_default();
@@ -105,8 +105,8 @@ impl SettingUp<'_> {
         ));
     }
 
-    /// Keeps the shortcut from now on if it is asked for, or removes what an earlier run has left of it. Returns `source` with what there
-    /// is to say about it.
+    /// Starts the shortcut if it is enabled; otherwise removes what a previous run left of it. Returns `source` extended by
+    /// the shortcut's status.
     pub(super) fn shortcut(
         &self,
         stacks: &[Stack],

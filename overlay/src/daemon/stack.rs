@@ -1,5 +1,5 @@
-//! What this host does for one address family: knows the other hosts, programs them, and repairs the device. A dual-stack network has one of
-//! these for IPv4 and one for IPv6.
+//! The state of one address family: tracks the peers, programs them, and repairs the device. A dual-stack network has one
+//! `Stack` for IPv4 and one for IPv6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,16 +20,16 @@ use crate::telemetry::vitals;
 use crate::types::{Family, Peer, Subnet};
 use crate::wire::lease::{Lease, LeaseName};
 
-/// How often the kernel is compared with what should be there.
+/// How often the kernel's state is reconciled with the leases.
 const RECONCILE: Duration = Duration::from_secs(10);
-/// The same after a failure, and after new peers, for which not everything is looked at.
+/// The interval after a failure, and after adding peers, which skips the full comparison.
 pub(super) const RECONCILE_RETRY: Duration = Duration::from_secs(1);
 
-/// What has become of the peers.
+/// How the set of peers has changed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PeerChange {
     None,
-    /// These are new, and nothing else has changed.
+    /// These were added, and nothing else has changed.
     Added(BTreeMap<Subnet, Peer>),
     Other,
 }
@@ -37,24 +37,25 @@ pub(super) enum PeerChange {
 pub(super) struct Stack {
     pub(super) datapath: Box<dyn DataPath>,
     pub(super) surroundings: HostWatch,
-    /// This host, as the leases have it.
+    /// This host, as its lease describes it.
     us: ThisHost,
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
     /// Which set of packet filter rules fits the host.
     grounds: watch::Sender<BasisChoice>,
     table: LeaseTable,
-    /// The leases that this host's own networks keep out, for `cli health`: others do not see these.
+    /// Leases that are ignored because they overlap this host's own networks. Only this host knows, so it tells `cli
+    /// health`.
     apart: BTreeMap<Skipped, Trouble>,
-    /// What this host reaches past the overlay, in other hosts' subnets.
+    /// The host's own routes into other hosts' subnets, which bypass the overlay.
     detours: Troubles,
-    /// The failure of the last attempts to program the device.
+    /// Set while programming the device fails.
     failing: RepeatedWarning,
-    /// Whether all that is wanted is in place, and packets can pass.
+    /// Whether the kernel has the desired state, so that packets can pass.
     pub(super) is_ready: bool,
 }
 
 impl Stack {
-    /// `targets` and `grounds` are told of what changes.
+    /// Changes are published through `targets` and `grounds`.
     pub(super) fn new(
         datapath: Box<dyn DataPath>,
         surroundings: HostWatch,
@@ -93,7 +94,7 @@ impl Stack {
         &self.table.verdict().skipped
     }
 
-    /// Takes a lease over, or its half for this family.
+    /// Adds or updates a lease; of a dual-stack lease, only this family's half.
     pub(super) fn take(&mut self, lease: &Lease) {
         let is_whole = lease.subnet.family() == self.own().family();
         let lease = if is_whole { Some(lease.clone()) } else { lease.of_ipv6() };
@@ -108,7 +109,7 @@ impl Stack {
         log_warn(&line);
     }
 
-    /// As the lease of this name is known here.
+    /// The name under which this family's table has the lease.
     fn known_as(&self, name: &LeaseName) -> Option<LeaseName> {
         let is_whole = name.subnet.family() == self.own().family();
         if is_whole { Some(name.clone()) } else { name.of_ipv6() }
@@ -120,7 +121,7 @@ impl Stack {
         }
     }
 
-    /// Only these leases are left.
+    /// Removes all leases but these.
     pub(super) fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
         let listed = listed.iter().filter_map(|name| self.known_as(name)).collect();
         self.table.retain(&listed);
@@ -159,7 +160,7 @@ impl Stack {
         if changed { PeerChange::Other } else { PeerChange::None }
     }
 
-    /// Says which parts of the other hosts' subnets the host's own routes lead past the overlay.
+    /// Warns of parts of other hosts' subnets that the host's own routes divert from the overlay.
     fn tell_of_detours(&mut self) {
         let detours = self.surroundings.networks().detours(&self.table.verdict().peers);
         self.detours.set(detours.map(|route| {
@@ -177,12 +178,12 @@ impl Stack {
         };
         let mut targets: Vec<ProbeTarget> =
             self.table.leases().filter(|lease| lease.subnet != self.own()).map(target).collect();
-        // A subnet may have the keys of an IPv4-only and of a dual-stack host.
+        // A subnet can have two keys: one of an IPv4-only host and one of a dual-stack host.
         targets.dedup_by_key(|target| target.subnet);
         targets
     }
 
-    /// Looks at the host and programs the peers of the table, which have had this change; returns when to compare again.
+    /// Inspects the host, then programs the peers after this `change`. Returns the time of the next reconciliation.
     ///
     /// # Errors
     /// When the host's address has changed.
@@ -192,7 +193,7 @@ impl Stack {
         is_listed: bool,
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
-        // First, so that no route is replaced that the host has got since.
+        // Inspect first, so that a route which the host has gained meanwhile is not replaced.
         let look = self.surroundings.look(self.us.name.subnet);
         let is_reachable = match upkeep.during(look).await {
             Some(Ok(is_reachable)) => is_reachable,
@@ -212,12 +213,12 @@ impl Stack {
         if !is_listed {
             return Ok(tokio::time::Instant::now() + RECONCILE_RETRY);
         }
-        // The host's own networks decide as well who is a peer.
+        // A change of the host's own networks can change the peers too.
         let change = if self.refresh() == PeerChange::None { change } else { PeerChange::Other };
         Ok(self.program(upkeep, is_reachable, change).await)
     }
 
-    /// Programs the peers of the table; returns when to compare again.
+    /// Programs the peers. Returns the time of the next reconciliation.
     pub(super) async fn program(
         &mut self,
         upkeep: &mut dyn Upkeep,
@@ -254,7 +255,7 @@ impl Stack {
     }
 }
 
-/// Adds new peers in their places, which takes no longer with thousands of others.
+/// Inserts new peers in sorted order, which stays fast with thousands of peers.
 fn add_targets(targets: &mut Vec<ProbeTarget>, peers: &BTreeMap<Subnet, Peer>) {
     for (subnet, peer) in peers {
         if let Err(place) = targets.binary_search_by_key(subnet, |target| target.subnet) {

@@ -1,5 +1,5 @@
-//! The order of the steps that [`super`] lists, and those before the store has answered. [`super::leasing`] and [`super::serving`] have
-//! the others.
+//! Calls the steps that [`super`] lists, and has those that come before the store answers. The others are in
+//! [`super::leasing`] and [`super::serving`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,30 +30,31 @@ use crate::underlay::iface::External;
 use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
 
-/// How long the store may take to answer after a reboot, before containers start without it.
+/// How long to wait for the store after a reboot before containers may start without it.
 const STORE_PATIENCE: Duration = Duration::from_secs(2);
-/// How long it may take to answer without routes that lead to it through the overlay. An attempt to connect may have begun with them.
+/// How long to wait for the store after removing the overlay's routes to it. A connection attempt that began with those
+/// routes has to time out first.
 const WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 
-/// The options for our own data path of one family, and that of an earlier run if it carries packets already.
+/// The data path options of one family, and the previous run's data path if it was resumed.
 pub(super) type Resumed = (HostOptions, Option<RustVxlan>);
 
-/// What is known once the store has answered, and holds for all later steps.
+/// What all steps share once the store has answered.
 pub(super) struct Start<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
     pub(super) filter: TunnelFilter,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
-    /// The `subnet.env` of an earlier run.
+    /// The `subnet.env` of the previous run.
     pub(super) left: String,
-    /// Whether the daemon starts anew because the host has another address or subnet.
+    /// Whether this is a restart within the process, because the host's address or subnet has changed.
     pub(super) has_moved: bool,
-    /// Tells `/metrics` what carries the packets.
+    /// Passes the data path's status to `/metrics`.
     pub(super) carries: watch::Sender<Option<Arc<dyn Source>>>,
 }
 
-/// Starts all parts and runs the main loop. `mac` is the hardware address for a new device, and becomes that of the lease.
+/// Starts all parts and runs the main loop. `mac` is the address for a new device, and is set to the one in the lease.
 pub(super) async fn start(
     config: &Config,
     waiting: &[Waiting; 2],
@@ -89,7 +90,7 @@ pub(super) async fn start(
 
     let node = start.set_up(leased, tasks).await?;
     let bridge = start.offer_subnet(&node, tasks)?;
-    // Dropped with everything else, and its socket with it.
+    // Dropping this removes the socket.
     let _status = status.map(|status| status.serve(Arc::clone(&node.source)));
 
     if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
@@ -99,8 +100,8 @@ pub(super) async fn start(
     Err(main_loop.run().await)
 }
 
-/// Chooses the external interface and address, for the family of the last run if there is one. The config says for certain which families
-/// the network has.
+/// Chooses the external interface and address. The network config is not known yet, so this tries the family of the previous
+/// run first.
 async fn choose_endpoint(config: &Config, netlink: &Netlink) -> Result<(HostWatch, Endpoint), DaemonError> {
     let likely = saved_subnet::last_family(config);
     let other = if likely == Family::V4 { Family::V6 } else { Family::V4 };
@@ -110,7 +111,7 @@ async fn choose_endpoint(config: &Config, netlink: &Netlink) -> Result<(HostWatc
     }
 }
 
-/// Resumes our own data paths, if an earlier run used them. The second is that of IPv6 in a network with both families.
+/// Resumes the user-space data paths of the previous run, if it had any. The second is for IPv6 in a dual-stack network.
 async fn resume_datapaths(
     config: &Config,
     netlink: &Netlink,
@@ -133,7 +134,7 @@ async fn resume_datapaths(
     [(local, resumed), (ipv6_local, ipv6_resumed)]
 }
 
-/// Sees to it that what an earlier run has `left` costs the host none of its own routes.
+/// Makes sure that the state `left` by the previous run does not break the host's own routes.
 async fn protect_host_routes(netlink: &Netlink, surroundings: &HostWatch, left: &str) {
     if let Some(network) = Previous::parse(left).network {
         surroundings.withdraw(network).await;
@@ -144,7 +145,7 @@ async fn protect_host_routes(netlink: &Netlink, surroundings: &HostWatch, left: 
     }
 }
 
-/// Waits for the network config. If that takes long, containers may start meanwhile in the `saved` subnet.
+/// Waits for the network config. If that takes long, lets containers start in the `saved` subnet meanwhile.
 async fn wait_for_store(
     config: &Config,
     netlink: &Netlink,
@@ -156,7 +157,7 @@ async fn wait_for_store(
     if let Ok(found) = timeout(STORE_PATIENCE, &mut waiting).await {
         return found;
     }
-    // They end when the store has answered.
+    // These tasks end when the store answers.
     let mut meanwhile = JoinSet::new();
     if let Some(saved) = saved {
         saved_subnet::restore(config, saved, surroundings, netlink).await;
@@ -172,7 +173,7 @@ async fn wait_for_store(
     waiting.await
 }
 
-/// What an earlier run left in `subnet.env`; nothing if there is none.
+/// The text of the previous run's `subnet.env`; empty if there is none.
 fn left_in(file: &Path) -> String {
     match read(file, false) {
         Ok(text) => {

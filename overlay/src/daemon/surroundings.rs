@@ -1,5 +1,5 @@
-//! Looks at the host again and again: whether its address on the underlay is still there, and which networks it reaches
-//! without the overlay. [`endpoint`](crate::underlay::endpoint) and [`networks`](crate::underlay::networks) decide what that means.
+//! Monitors the host: whether it still has its underlay address, and which networks it reaches without the overlay.
+//! [`endpoint`](crate::underlay::endpoint) and [`networks`](crate::underlay::networks) decide what follows from that.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -26,14 +26,14 @@ use crate::underlay::iface::{Interface, public_ip_flag};
 use crate::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::wire::env::Previous;
 
-/// How long a look at the host is good for while leases come one after the other: with thousands of routes it takes longer than
-/// programming what is new.
+/// How long an inspection of the host stays valid during a burst of leases. With thousands of routes, inspecting takes
+/// longer than programming a new peer.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// After so long without an answer the store may be elsewhere. While it is quiet it is asked once a minute.
+/// After this long without an answer, the store may have moved. An idle store is asked once a minute.
 const AWAY: Duration = Duration::from_secs(70);
 
-/// The host as the overlay sees it.
+/// The monitor for one address family.
 pub(super) struct HostWatch {
     netlink: Netlink,
     wishes: Wishes,
@@ -48,13 +48,13 @@ pub(super) struct HostWatch {
     /// The addresses at which the store has answered.
     members: BTreeSet<IpAddr>,
     networks: HostNetworks,
-    /// When all was last well.
+    /// When an inspection last found nothing wrong.
     were_good: Option<Instant>,
-    /// What keeps packets from passing.
+    /// Set while no packets can pass.
     cut_off: RepeatedWarning,
-    /// What our own subnet hides from the host.
+    /// Set while our own subnet hides one of the host's networks.
     hidden: RepeatedWarning,
-    /// What the log has said that the overlay network overlaps, as far as it still does.
+    /// The logged warnings about overlaps with the overlay network that still hold.
     overlaps: Vec<String>,
 }
 
@@ -68,7 +68,7 @@ impl HostWatch {
         Self::over(netlink, config, family, family).await
     }
 
-    /// The same where packets of this family travel in packets of the family `underlay`.
+    /// As [`Self::new`], where packets of `family` are encapsulated in packets of the family `underlay`.
     pub(super) async fn over(
         netlink: &Netlink,
         config: &Config,
@@ -121,8 +121,8 @@ impl HostWatch {
         Ok((surroundings, endpoint))
     }
 
-    /// Withdraws routes of an earlier run, in the overlay `network` of then, that hide a network which the host is
-    /// connected to now: the store may be there.
+    /// Removes the previous run's routes into `network` that hide a network to which the host is now connected, because the
+    /// store may be there.
     pub(super) async fn withdraw(&self, network: Subnet) {
         let host = match self.netlink.host_state(None, None).await {
             Ok(host) => host,
@@ -147,8 +147,8 @@ impl HostWatch {
         }
     }
 
-    /// Takes away the routes of an earlier run that lead to the store, which does not answer: it may have moved since, to an address in
-    /// another host's subnet. Returns them, because it may be there as a container as well.
+    /// Removes the previous run's routes that cover the store's address. The store does not answer, and may have moved to an
+    /// address in another host's subnet. Returns the routes, because the store may also be a container there.
     pub(super) async fn uncover(&self, endpoints: &[String]) -> Vec<(Interface, Subnet)> {
         let host = match self.netlink.host_state(None, None).await {
             Ok(host) => host,
@@ -157,7 +157,7 @@ impl HostWatch {
                 return Vec::new();
             }
         };
-        // After a reboot there are none, and looking up names may take long.
+        // After a reboot there are no such routes, and resolving names can be slow.
         if !host.interfaces.iter().any(|interface| is_overlay_device(&interface.name)) {
             return Vec::new();
         }
@@ -173,7 +173,7 @@ impl HostWatch {
         withdrawn
     }
 
-    /// Puts back what [`Self::uncover`] has taken away in vain.
+    /// Restores the routes that [`Self::remove_routes_to_store`] removed, when that did not help.
     pub(super) async fn cover(&self, routes: Vec<(Interface, Subnet)>) {
         for (device, subnet) in routes {
             match self.netlink.restore_peer(&device, subnet).await {
@@ -185,17 +185,17 @@ impl HostWatch {
         }
     }
 
-    /// What this host would no longer reach with containers in the subnet that it had before the reboot.
+    /// The network that this host would lose if containers used the subnet from before the reboot.
     pub(super) async fn hidden_by(&self, before: &Previous) -> Option<Reached> {
         let (network, own) = before.network.zip(before.subnet)?;
         let host = self.netlink.host_state(None, Some(network)).await.ok()?;
         HostNetworks::new(network, host.networks).hidden_by_own(own).cloned()
     }
 
-    /// Finds what the host reaches inside the overlay `network`, which has this backend; the store has just answered.
+    /// Finds the host's own networks inside the overlay `network`. Call it right after the store has answered.
     ///
     /// # Errors
-    /// When the host has another address by now: waiting for the store may have taken long.
+    /// When the host's address has changed while it waited for the store.
     pub(super) async fn survey(
         &mut self,
         network: Subnet,
@@ -227,7 +227,7 @@ impl HostWatch {
         Ok(check(&self.wishes, self.watch.in_use(), &host)?)
     }
 
-    /// Warns of what the overlay network overlaps outside our own subnet, where containers' networks are.
+    /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
     pub(super) fn warn_of_overlaps(&mut self, own: Subnet) {
         let now = self.networks.overlaps(self.network, own, self.are_assigned);
         self.overlaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
@@ -246,10 +246,10 @@ impl HostWatch {
         }))
     }
 
-    /// Finds out whether the store has moved to where a route to a peer hides it, if it has not answered for long.
+    /// If the store has been silent for long, checks whether it has moved to an address that a peer's route hides.
     ///
     /// # Errors
-    /// It has.
+    /// When it has.
     pub(super) async fn follow_store(
         &self,
         endpoints: &[String],
@@ -267,7 +267,7 @@ impl HostWatch {
         Ok(())
     }
 
-    /// Looks at the host now. Returns whether its address is there, so that packets can pass.
+    /// Inspects the host now. Returns whether it has its address, so that packets can pass.
     ///
     /// # Errors
     /// When the host has another address to use, needs other flags, or needs another subnet and has no containers yet.
@@ -288,7 +288,7 @@ impl HostWatch {
             self.warn_of_overlaps(own);
         }
         match self.networks.hidden_by_own(own) {
-            // Unless nothing would be left to lease.
+            // Lease another subnet, unless that network covers the whole overlay.
             Some(reached)
                 if verdict == EndpointVerdict::Good
                     && !self.networks.has_containers(own)
@@ -331,22 +331,22 @@ impl HostWatch {
         self.watch.in_use()
     }
 
-    /// Whether the host had its address when it was looked at last.
+    /// Whether the host had its address at the last inspection.
     pub(super) fn has_address(&self) -> bool {
         self.watch.has_address(Instant::now())
     }
 
-    /// Whether the host was looked at a moment ago, and all was well.
+    /// Whether an inspection a moment ago found nothing wrong.
     pub(super) fn were_good_just_now(&self) -> bool {
         self.were_good.is_some_and(|then| then.elapsed() < FRESH)
     }
 
-    /// An interface or address has changed: the next look counts.
+    /// Discards the last inspection, because an interface or address has changed.
     pub(super) fn have_changed(&mut self) {
         self.were_good = None;
     }
 
-    /// What the host reached when it was looked at last.
+    /// The host's networks at the last inspection.
     pub(super) fn networks(&self) -> &HostNetworks {
         &self.networks
     }
@@ -373,7 +373,7 @@ impl HostWatch {
                 peers.filter(|peer| *peer != Subnet::host(peer.base())).map(reached(ReachedBy::OverlayPeer)),
             );
         }
-        // Where the operator routes the overlay, routes into it are what it needs.
+        // Where the operator routes the overlay, routes into it are expected.
         let is_foreign =
             |r: &Reached| self.routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
         let reached =

@@ -1,9 +1,10 @@
-//! Finds out, before a lease is asked for, whether another host that is alive has this host's public address or VTEP
-//! address: a cloned machine, several behind one NAT address, a `-public-ip` copied from elsewhere.
+//! Before asking for a lease, detects another live host with this host's public address or VTEP address: a cloned machine,
+//! several hosts behind one NAT address, or a copied `-public-ip`.
 //!
-//! A lease alone does not tell: one with our public address may be our own from before a reboot. So its holder is asked
-//! through the store whether it lives ([`crate::mesh::ProbeRequest::only`]). Two hosts with one address in one LAN take each other's
-//! answers from the store, so the LAN is asked at the same time who has our public address ([`crate::net::arp`]).
+//! The leases alone cannot show that, because one with our public address may be our own from before a reboot. So its holder
+//! is asked through the store whether it is alive ([`crate::mesh::ProbeRequest::only`]). Two hosts with one address in one
+//! LAN receive each other's answers from the store, so an ARP probe for our public address goes out at the same time
+//! ([`crate::net::arp`]).
 //!
 //! | another lease has | and its holder | so this host |
 //! |---|---|---|
@@ -14,8 +15,8 @@
 //! | our VTEP address, and is our previous subnet | does not answer | takes it over: only its public address has changed |
 //! | our VTEP address | otherwise | gives its device a new VTEP address |
 //!
-//! A flanneld cannot answer; a lease of one in another LAN is taken over, as flanneld itself does. A holder whose address DHCP has just
-//! given to this host is asked twice: it registers its new address within a moment.
+//! flanneld cannot answer, so the lease of a flanneld in another LAN is taken over, as flanneld itself would do. A holder is
+//! asked twice: if DHCP has just given its address to this host, it registers its new address in between.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -38,14 +39,14 @@ use crate::types::{Family, HostId, Subnet};
 use crate::wire::lease::Lease;
 use crate::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};
 
-/// How long to wait for a holder's answer. One that lives needs a few milliseconds; a reboot takes this much longer.
+/// How long to wait for a holder's answer. A live holder needs a few milliseconds. Every reboot is delayed by this much.
 const ANSWER: Duration = Duration::from_secs(3);
-/// How long a holder has to register another address, before it is asked again.
+/// How long a holder gets to register another address before it is asked again.
 const MOVING: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(1);
-/// How many holders are asked, all at once. More have made their leases by mistake.
+/// How many holders are asked, all at once. More leases than this can only be a mistake.
 const ASKED: usize = 32;
-/// How many of its addresses a refused host names.
+/// How many of its addresses a refused host lists.
 const ADDRESSES: usize = 8;
 
 /// Why this host gets no lease.
@@ -57,7 +58,8 @@ pub enum TwinError {
          -public-ip; or remove that lease if the other host is gone for good"
     )]
     SamePublicIp { public_ip: IpAddr, hostname: String, subnet: Subnet },
-    /// Another machine of the LAN has our public address. Nobody answers for the lease with it, which may be its or our own.
+    /// Another machine in the LAN has our public address. Nobody answers for the lease with that address, so it may be
+    /// theirs or ours.
     #[error(
         "another machine in the LAN has this host's public address {public_ip}, the one with the \
          MAC address {card}, and the lease {subnet} may be its own. Give one of the two another address"
@@ -65,28 +67,28 @@ pub enum TwinError {
     Neighbour { public_ip: IpAddr, card: CardMac, subnet: Subnet },
 }
 
-/// This host, before it has a lease.
+/// What this host knows about itself before it has a lease.
 #[derive(Debug, Clone, Copy)]
 pub struct Claim {
     pub public_ip: IpAddr,
-    /// By what else this host was known before, if that is known.
+    /// Its VTEP address or WireGuard key from the previous run, if known.
     pub id: Option<HostId>,
-    /// The subnet that an earlier run had.
+    /// The subnet of the previous run.
     pub previous: Option<Subnet>,
-    /// Whether a device of this host still has its address, so that there was no reboot since.
+    /// Whether a device still has that subnet's address, which shows that the host has not rebooted.
     pub is_there: bool,
-    /// Whether that run was in this process, so that its lease is certainly ours.
+    /// Whether the previous run was in this process, so that its lease is certainly ours.
     pub has_moved: bool,
     pub network: Subnet,
 }
 
-/// What a lease means for a host that has none yet.
+/// How an existing lease relates to this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Meaning {
     Unrelated,
-    /// It has our public address: our own from before a reboot, unless its holder lives.
+    /// It has our public address. It is ours from before a reboot, unless its holder answers.
     SamePublicIp,
-    /// It has our id and was ours: our public address has changed, unless its holder lives.
+    /// It has our id and was ours. Our public address has changed, unless its holder answers.
     SameIdAndOurs,
     /// It has our id and was never ours.
     SameId,
@@ -95,11 +97,11 @@ enum Meaning {
 impl Claim {
     fn meaning(&self, lease: &Lease) -> Meaning {
         let Lease { subnet, value, ttl_s, .. } = lease;
-        // A lease that no host can have has no holder.
+        // An invalid lease has no holder.
         let Some(theirs) = value.host_id().ok().filter(|_| peers::is_possible(*subnet, self.network)) else {
             return Meaning::Unrelated;
         };
-        // A reservation that no host has taken yet says nothing else either.
+        // Neither has a reservation that no host has taken yet.
         if theirs == HostId::Address && (ttl_s.is_none() || self.previous == Some(*subnet)) {
             return Meaning::Unrelated;
         }
@@ -114,7 +116,8 @@ impl Claim {
     }
 }
 
-/// Makes sure that no other living host has this host's address. Returns whether one has its id, so that this host needs another.
+/// Checks that no other live host has this host's address. Returns whether one has its id, in which case this host needs a
+/// new id.
 ///
 /// # Errors
 /// When another host advertises our public address, or another machine has it.
@@ -148,7 +151,7 @@ pub async fn settle(
     };
     let refusal = refusal(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
     let text = serde_json::to_string(&refusal).unwrap_or_default();
-    // A neighbour is not remembered: once it has another address, nothing is in the way.
+    // A conflict found by ARP is not remembered, because it ends as soon as the other machine changes its address.
     if refusal.neighbour.is_none()
         && let Err(error) = file::write_atomically(memory, &text)
     {
@@ -158,8 +161,8 @@ pub async fn settle(
     outcome
 }
 
-/// Who had this address when this host was refused: it keeps its place while its lease lives, also when it does not answer because
-/// it is starting.
+/// The host that had this address when this host was last refused. It keeps the address as long as its lease lasts, even
+/// while it restarts and cannot answer.
 fn remembered(memory: &Path, public_ip: IpAddr) -> Option<Holder> {
     let refusal: Refusal = serde_json::from_str(&file::read(memory, true).ok()?).ok()?;
     (refusal.public_ip == public_ip).then_some(refusal.holder)
@@ -207,7 +210,7 @@ async fn look(registry: &Registry, claim: Claim, first: Option<&Holder>) -> Resu
     Ok(true)
 }
 
-/// All leases. `None` if the store refuses to tell, which the attempt to get a lease will report.
+/// All leases. `None` if the store refuses to list them; acquiring the lease will report that.
 async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
     let mut failing = RepeatedWarning::default();
     loop {
@@ -225,20 +228,20 @@ async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
     }
 }
 
-/// The machine of this host's LAN that has this address too, if there is one.
+/// The other machine in the LAN with this address, if there is one.
 async fn neighbour(public_ip: IpAddr) -> Option<CardMac> {
     let found = arp::other_holder(public_ip).await;
     found.inspect_err(|error| debug!("asking the LAN who has {public_ip}: {error}")).ok().flatten()
 }
 
-/// The name of the host whose daemon holds `subnet`, if there is one that lives.
+/// The hostname of the live daemon that holds `subnet`, if there is one.
 async fn answer(registry: &Registry, subnet: Subnet) -> Option<String> {
     info!(%subnet, "asking whether another host has the lease {subnet}");
     let (keys, prefix) = (registry.keys(), registry.prefix());
     let id = mesh::format_id(rand::random());
     let (request, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
     let answer = timeout(ANSWER, ask(keys, &request, &results, prefix, &id, subnet)).await;
-    // Both would expire in a minute.
+    // Errors do not matter: both keys expire in a minute.
     for key in [request, results] {
         let _ = timeout(RETRY, keys.delete_all(&key)).await;
     }
@@ -279,7 +282,7 @@ async fn refusal(netlink: &Netlink, public_ip: IpAddr, holder: Holder, neighbour
     Refusal { hostname: sysctl::hostname(), public_ip, addresses, holder, neighbour }
 }
 
-/// Writes down for `cli health` that this host has no lease.
+/// Records in the store, for `cli health`, that this host was refused a lease.
 async fn leave(registry: &Registry, refusal: &Refusal, value: String) {
     let key = refusal_key(registry.prefix(), refusal.public_ip);
     let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);

@@ -1,7 +1,7 @@
-//! Where leases come from: the store, by either of its APIs, or the Nodes of Kubernetes. Only [`open`] asks which it is.
+//! Where leases come from: the store, through either API, or the Nodes of Kubernetes. Only [`open`] knows which.
 //!
-//! The daemon goes through three traits in turn: a [`LeaseSource`] gives the network config and its [`Leases`], and these give this host's
-//! lease with its [`Upkeep`].
+//! The daemon uses three traits in turn. A [`LeaseSource`] yields the network config and the network's [`Leases`]. Those
+//! yield this host's lease and the [`Upkeep`] that renews it.
 
 mod kube;
 mod store;
@@ -25,7 +25,7 @@ use crate::registry::{Keys, Update};
 use crate::types::{Family, Mtu, Subnet, VtepMac};
 use crate::wire::lease::LeaseName;
 
-/// The source that the flags name. Asks nobody yet.
+/// The source that the flags select. Does not connect yet.
 ///
 /// # Errors
 /// When its files cannot be used.
@@ -38,7 +38,7 @@ pub(super) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, DaemonError>
 
 /// The leases of a network, and its config.
 pub(super) type Connected = (Box<dyn Leases>, NetworkConfig);
-/// The name of this host's lease, and what keeps it.
+/// The name of this host's lease, and what renews it.
 pub(super) type Acquired = (LeaseName, Box<dyn Upkeep>);
 
 /// A source that has not answered yet.
@@ -46,12 +46,12 @@ pub(super) trait LeaseSource: Send + Sync {
     /// The URLs of its servers, which no route of the overlay may hide.
     fn endpoints(&self) -> Vec<String>;
 
-    /// The client of the store, if that is the source.
+    /// The store's client, if the source is the store.
     fn store(&self) -> Option<Client> {
         None
     }
 
-    /// The settings, with what the source has to say about this host's addresses. Does not wait long for that.
+    /// The config, with this host's addresses as the source overrides them. Waits only briefly for the source.
     fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
         Box::pin(ready(config.clone()))
     }
@@ -59,7 +59,7 @@ pub(super) trait LeaseSource: Send + Sync {
     /// Waits until the source answers.
     fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>>;
 
-    /// Says why the daemon has ended, if the source has a place for that.
+    /// Records why the daemon has ended, if the source can store that.
     fn leave<'a>(&'a self, _config: &'a Config, _why: String) -> BoxFuture<'a, ()> {
         Box::pin(ready(()))
     }
@@ -67,13 +67,13 @@ pub(super) trait LeaseSource: Send + Sync {
 
 /// The leases of one network.
 pub(super) trait Leases: Send + Sync {
-    /// What tells the network from others of this host, in messages.
+    /// The network's name in messages.
     fn name(&self) -> &str;
 
     /// As [`LeaseSource::endpoints`].
     fn endpoints(&self) -> Vec<String>;
 
-    /// The keys and their prefix, if the source has room for more than leases.
+    /// The keyspace and prefix, if the source can store more than leases.
     fn keys(&self) -> Option<(Keys, String)>;
 
     /// How `cli` asks this host for reports.
@@ -97,7 +97,7 @@ pub(super) trait Leases: Send + Sync {
         None
     }
 
-    /// Waits until this host may have a lease. Returns whether another host has its id, so that it needs a new one.
+    /// Waits until this host may take a lease. Returns whether another host has its id, in which case it needs a new id.
     fn settle<'a>(
         &'a self,
         config: &'a Config,
@@ -105,26 +105,27 @@ pub(super) trait Leases: Send + Sync {
         claim: Claim,
     ) -> BoxFuture<'a, Result<bool, DaemonError>>;
 
-    /// Works until this host has its lease.
+    /// Retries until this host has its lease.
     fn acquire<'a>(
         &'a self,
         config: &'a Config,
         settings: KeeperSettings,
     ) -> BoxFuture<'a, Result<Acquired, DaemonError>>;
 
-    /// Sends all leases, then their changes, and all again after a gap. To be run once containers can start.
+    /// Sends a listing of all leases, then their changes, and a new listing after missed events. Start it once containers
+    /// can start.
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()>;
 }
 
-/// Keeps this host's lease.
+/// Renews this host's lease, and notices when it is lost.
 pub(super) trait Upkeep: Send {
-    /// Does what is due, or waits for that. May be cancelled and called again.
+    /// Does the next thing that is due, waiting for it if necessary. Cancel safe.
     fn step(&mut self) -> BoxFuture<'_, ()>;
 
     /// The lease, while this host has it.
     fn held(&self) -> Option<&Held>;
 
-    /// Why the daemon cannot go on with this lease, once that is so.
+    /// Why the lease is lost, once it is.
     fn loss(&self) -> Option<DaemonError>;
 
     /// Cleans up after the loss.
@@ -137,21 +138,21 @@ pub(super) trait Upkeep: Send {
         true
     }
 
-    /// Takes what the watch reports. Returns whether the leases that a listing lacks are gone.
+    /// Handles an update from the watch. Returns whether leases that are missing from a listing should be removed.
     fn observe(&mut self, _update: &Update) -> bool {
         true
     }
 
-    /// Takes the leases that are not programmed: one may say that this host is the copy of another.
+    /// Handles the leases that were not programmed. One of them may show that this host is a clone.
     fn handle_skipped(&mut self, skipped: &[Skipped]);
 
-    /// Takes whether the host has its address.
+    /// Notes whether the host has its underlay address.
     fn handle_address(&mut self, _is_there: bool) {}
 }
 
 impl dyn Upkeep + '_ {
-    /// Does `work` and keeps the lease meanwhile, so that a kernel which does not answer cannot cost the host its lease.
-    /// `None` if the lease is lost before the work is done.
+    /// Runs `work` while renewing the lease, so that a hanging netlink request cannot cost the host its lease. `None` if the
+    /// lease is lost first.
     pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         while self.loss().is_none() {

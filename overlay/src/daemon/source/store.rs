@@ -80,7 +80,7 @@ impl Leases for Registry {
         Box::pin(async move {
             let settled = twin::settle(self, netlink, claim, &config.kept("refused.json")).await;
             if let Err(TwinError::SamePublicIp { .. } | TwinError::Neighbour { .. }) = &settled {
-                // This host has no lease, and what it knows of one may be another host's.
+                // This host has no lease, and its saved subnet may belong to the other host.
                 saved_subnet::forget(config);
             }
             Ok(settled?)

@@ -1,4 +1,4 @@
-//! Keeps this host's lease: performs the requests of the [`Keeper`] at the store, whatever else goes on.
+//! Renews this host's lease: sends the [`Keeper`]'s requests to the store, and passes the replies back.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -15,10 +15,10 @@ use crate::lease::{Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss,
 use crate::registry::{Registry, Update};
 use crate::wire::lease::LeaseName;
 
-/// How long it may take to delete a lease that another host was faster with. If that fails it runs out.
+/// The timeout for deleting our lease after losing a race for the address. If that fails, the lease expires.
 const GIVING_UP: Duration = Duration::from_secs(1);
 
-/// This host's lease, and where it is kept.
+/// This host's lease, and the registry that holds it.
 pub(super) struct StoreUpkeep {
     keeper: Keeper,
     registry: Registry,
@@ -31,7 +31,7 @@ impl StoreUpkeep {
         Self { keeper, registry, in_flight: None }
     }
 
-    /// Works until there is a lease.
+    /// Retries until this host has a lease.
     ///
     /// # Errors
     /// When no subnet can be leased.
@@ -53,15 +53,14 @@ impl StoreUpkeep {
         self.keeper.held().map(|held| LeaseName::of(held.subnet, self.keeper.ipv6()))
     }
 
-    /// Performs one request with what the lease says now.
+    /// Performs one request, with the lease's current value.
     fn perform(&self, request: &LeaseRequest) -> impl Future<Output = Reply> + Send + 'static {
         let (registry, request) = (self.registry.clone(), request.clone());
         let (value, ipv6) = (self.keeper.value(), self.keeper.ipv6());
         async move { registry.perform(&request, &value, ipv6).await }
     }
 
-    /// Takes the next step: passes the store's answer to the keeper, or waits until something is due. May be cancelled and
-    /// called again.
+    /// Takes the next step: passes the store's reply to the keeper, or waits until something is due. Cancel safe.
     ///
     /// # Errors
     /// When no subnet can be leased.
@@ -84,7 +83,7 @@ impl StoreUpkeep {
         Ok(())
     }
 
-    /// Returns whether the leases that `listing` lacks are gone.
+    /// Returns whether leases that are missing from `listing` should be removed.
     fn observe_listing(&mut self, own: &LeaseName, listing: &Listing) -> bool {
         let (keeper, now) = (&mut self.keeper, Instant::now());
         let is_older = keeper.held().is_some_and(|held| listing.index < held.modified_index);
@@ -97,7 +96,8 @@ impl StoreUpkeep {
             }
             (None, None) => Seen::Gone { index: listing.index },
         };
-        // A store that was wiped has nobody's lease. The keeper reads our key and finds it gone; until then, and after, forwarding goes on.
+        // A wiped store has no leases at all. Keep the peers, so that forwarding goes on; the keeper will read our key and
+        // find it gone.
         let is_wiped = is_older && matches!(seen, Seen::Gone { .. });
         keeper.handle_seen(seen, now);
         for lease in &listing.leases {
