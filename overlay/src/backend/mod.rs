@@ -1,6 +1,6 @@
 //! The backends: ways to carry containers' packets from host to host. The network config names one of them for all hosts.
 //!
-//! Each is one module with a type that implements [`Backend`], and is named in [`read`]:
+//! Each is a module with a type that implements [`Backend`], and has a line in [`read`]:
 //!
 //! | backend | packets travel |
 //! |---|---|
@@ -10,8 +10,8 @@
 //! | `ipip` | in IP |
 //! | `udp` | in UDP, through this process |
 //!
-//! `routed` has the routes beside a tunnel, `device` creates and repairs a tunnel's device; [`crate::plan`] decides the changes.
-//! [`claim`] keeps the networks of one host apart.
+//! `routed` manages direct routes that bypass a tunnel. `device` creates and repairs a tunnel's device, with the changes
+//! that [`crate::plan`] computes. [`claim`] keeps two networks on one host from using the same VNI.
 
 pub mod claim;
 mod device;
@@ -53,12 +53,12 @@ pub trait Backend: fmt::Debug + Send + Sync {
     /// The `BackendType` of its hosts' leases.
     fn lease_type(&self) -> &'static str;
 
-    /// Tells the networks of one host apart.
+    /// The VNI, which distinguishes the networks on one host.
     fn vni(&self) -> Vni {
         Vni::DEFAULT
     }
 
-    /// In what other hosts' packets of this family arrive.
+    /// How packets of this family are encapsulated.
     fn wrapping(&self, _family: Family) -> Wrapping {
         Wrapping::Bare
     }
@@ -68,50 +68,51 @@ pub trait Backend: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets go beside a tunnel.
+    /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets bypass the tunnel.
     fn routing(&self) -> Routing {
         Routing::Tunnel
     }
 
-    /// By how many bytes the MTU for containers' packets of this family is less than `Backend.MTU`; `None` if it has no such option.
+    /// The bytes to subtract from `Backend.MTU` to get the containers' MTU; `None` if the backend has no such option.
     fn below_mtu_option(&self, _family: Family) -> Option<u16> {
         None
     }
 
-    /// Why it carries no packets of this family, and what to do, if so.
+    /// Why it cannot carry this family, and what to do; `None` if it can.
     fn lacks(&self, _family: Family) -> Option<&'static str> {
         None
     }
 
-    /// In a network with both families: by which of this host's addresses its IPv6 containers are reached. The first that it has counts.
+    /// In a dual-stack network, the underlay families that can carry IPv6 containers' packets, in order of preference.
     fn underlays_of_ipv6(&self) -> &'static [Family] {
         &[Family::V6]
     }
 
-    /// Whether one route takes all packets for the network, also those to addresses that the host reaches by its default route.
+    /// Whether one route covers the whole network, including addresses that the host reached by its default route.
     fn takes_all(&self) -> bool {
         false
     }
 
-    /// Whether nobody on the way can read containers' packets.
+    /// Whether it encrypts containers' packets.
     fn is_encrypted(&self) -> bool {
         false
     }
 
-    /// By what else than its address this host is known from before.
+    /// This host's VTEP address or WireGuard key from the previous run, if there is one.
     fn known_id<'a>(&'a self, _place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Another host has the same id: takes a new one.
+    /// Takes a new id, because another host has the same one.
     fn take_new_id<'a>(&'a self, _host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(ready(Ok(())))
     }
 
-    /// Sets up what carries the packets, without peers.
+    /// Sets up the data path, without peers.
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>>;
 
-    /// The same for a network with both families. Whenever the first gets its peers, the second gets its own afterwards.
+    /// As [`Self::open`], for a dual-stack network. The caller always syncs the IPv4 data path first and the IPv6 one after
+    /// it.
     fn open_both(
         &self,
         ipv4: HostSetup,
@@ -121,10 +122,10 @@ pub trait Backend: fmt::Debug + Send + Sync {
     }
 }
 
-/// What carries IPv4, and what carries IPv6.
+/// The data paths for IPv4 and IPv6.
 pub type BothFamilies = [Box<dyn DataPath>; 2];
 
-/// Sets up two data paths that know nothing of each other.
+/// Sets up two independent data paths.
 fn open_each<B: Backend + ?Sized>(
     backend: &B,
     ipv4: HostSetup,
@@ -133,44 +134,44 @@ fn open_each<B: Backend + ?Sized>(
     Box::pin(async move { Ok([backend.open(ipv4).await?, backend.open(ipv6).await?]) })
 }
 
-/// Where a backend is set up.
+/// The host and network on which a backend is set up.
 #[derive(Clone)]
 pub struct Place {
     pub netlink: Netlink,
     pub external: External,
     /// The overlay network.
     pub network: Subnet,
-    /// That of an earlier run, if it was another one.
+    /// The network of the previous run, if it was a different one.
     pub former: Option<Subnet>,
     /// Where WireGuard's private key is kept.
     pub key_file: PathBuf,
-    /// Whether packets for this host's subnet that no container takes are dropped.
+    /// Whether to add a blackhole route for this host's subnet.
     pub has_blackhole: bool,
 }
 
-/// What a backend gets to work with.
+/// The input of [`Backend::open`].
 pub struct HostSetup {
     pub place: Place,
     pub local: HostOptions,
-    /// For the hardware address of a new device.
+    /// Random bytes for the MAC of a new device.
     pub random: [u8; 6],
-    /// Our own data path of an earlier run, if it carries packets already.
+    /// The user-space data path of the previous run, if it was resumed.
     pub resumed: Option<RustVxlan>,
-    /// Whether the daemon starts anew because the host has another address or subnet.
+    /// Whether this is a restart within the process, because the host's address or subnet has changed.
     pub has_moved: bool,
 }
 
-/// What carries the overlay's packets on this host.
+/// An open backend, which carries the overlay's packets on this host.
 pub trait DataPath: Send {
     /// The device that containers' packets to other hosts leave through.
     fn device(&self) -> &str;
 
-    /// The interface by which packets of some hosts come without the tunnel, if there are such hosts.
+    /// The interface on which packets arrive from directly routed peers, if there can be any.
     fn uplink(&self) -> Option<&str> {
         None
     }
 
-    /// How far the shortcut may take packets.
+    /// How far the shortcut may forward packets.
     fn reach(&self) -> Reach {
         Reach::Device
     }
@@ -181,7 +182,7 @@ pub trait DataPath: Send {
     /// The `BackendData` of this host's lease.
     fn lease_data(&self) -> Option<Value>;
 
-    /// Keeps the host's other programs out of the overlay network, from the next comparison on.
+    /// Reserves the overlay network against the host's other programs, from the next sync on.
     fn reserve(&mut self, network: Subnet);
 
     /// What the status server and `/metrics` report.
@@ -190,15 +191,15 @@ pub trait DataPath: Send {
     /// Gives the device our subnet's base address and brings it up. Called once, after the lease is acquired.
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>>;
 
-    /// Makes exactly these peers reachable and repairs whatever differs; returns how many changes that took. If nothing has changed since
-    /// the last call but that some of the peers are `new`, it need not look at the others.
+    /// Makes exactly these peers reachable and repairs any differences. Returns the number of changes. If the only change
+    /// since the last call is that some peers are `new`, the others need not be checked.
     fn sync_new<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>>;
 
-    /// The same for any change.
+    /// As [`Self::sync_new`], checking all peers.
     fn sync<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
@@ -207,7 +208,7 @@ pub trait DataPath: Send {
     }
 }
 
-/// What those lack that know IPv4 alone.
+/// [`Backend::lacks`] for a backend that supports only IPv4.
 fn no_ipv6(family: Family) -> Option<&'static str> {
     let why = "the network's backend carries no IPv6 packets: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
     (family == Family::V6).then_some(why)
@@ -216,7 +217,7 @@ fn no_ipv6(family: Family) -> Option<&'static str> {
 /// Why the network config's `Backend` cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    /// A backend flannel has and we do not.
+    /// A backend of flannel that overlayd does not support.
     #[error(
         "Error fetching backend: backend type {0} is not supported by overlayd; set Backend.Type to \"vxlan\" or \"wireguard\""
     )]
@@ -235,10 +236,10 @@ fn advice(given: &str) -> String {
     likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
 }
 
-/// Those of flannel that are for one cloud, or need programs of the user's.
+/// flannel's backends that are specific to one cloud or need external programs.
 const OTHERS: [&str; 6] = ["extension", "ipsec", "aws-vpc", "gce", "ali-vpc", "tencent-vpc"];
 
-/// Reads the backend called `kind`, in lower case, with its `options`.
+/// Parses the backend called `kind`, in lower case, with its `options`.
 ///
 /// # Errors
 /// When there is none of this name, or an option is wrong.
@@ -258,7 +259,7 @@ pub fn read(kind: &str, options: &Map<String, Value>) -> Result<Arc<dyn Backend>
 /// Reads `Datapath`, which every backend has. flannel ignores the key, so hosts of both kinds can share one config.
 ///
 /// # Errors
-/// What is wrong with it.
+/// When the value is invalid.
 pub fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
     let text = gojson::string(options, "Datapath").map_err(|error| error.to_string())?;
     let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();

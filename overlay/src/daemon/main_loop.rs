@@ -119,7 +119,7 @@ impl MainLoop {
         let mut next = None;
         for stack in &mut self.stacks {
             let change = stack.refresh();
-            // The second may share a device with the first.
+            // Once the first stack is programmed, the second must be too: they may share a device.
             if change == PeerChange::None && !is_first && next.is_none() {
                 continue;
             }
@@ -138,7 +138,7 @@ impl MainLoop {
         Ok(next)
     }
 
-    /// Compares everything with what should be there; returns when to do so again.
+    /// Reconciles the kernel's whole state with the leases. Returns the time of the next reconciliation.
     async fn compare(&mut self) -> Result<tokio::time::Instant, DaemonError> {
         let mut next = None;
         for stack in &mut self.stacks {
@@ -161,12 +161,12 @@ impl MainLoop {
         self.ready.send_replace(self.is_ready());
     }
 
-    /// Updates the tables of leases, once the upkeep has seen what concerns our own.
+    /// Passes an update to the upkeep of our own lease, then applies it to the lease tables.
     fn handle(&mut self, update: Update) {
         let is_complete = self.upkeep.observe(&update);
         match update {
             Update::All(listing) => {
-                // What is there instead of a lease does not end the one before.
+                // A key with an invalid value keeps the lease that it had before.
                 let spoilt = listing.invalid.into_iter().filter_map(|invalid| invalid.name);
                 let listed: BTreeSet<LeaseName> =
                     listing.leases.iter().map(Lease::name).chain(spoilt).collect();

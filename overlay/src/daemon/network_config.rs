@@ -35,7 +35,7 @@ pub(super) fn client(config: &Config) -> Result<Client, DaemonError> {
     })
 }
 
-/// Tries once a second, as flannel does, but logs only new reasons, and an old one from time to time.
+/// Tries once a second, as flannel does. Logs each new error, and repeats an old one only now and then.
 pub(super) async fn wait_for_config(
     client: &Client,
     settings: &Config,
@@ -51,8 +51,8 @@ pub(super) async fn wait_for_config(
     }
 }
 
-/// Finds the network and reads its config. If that is there but was spoilt since the last start, the one of then goes on to
-/// count: otherwise the lease would run out, and the containers of this host would lose the others.
+/// Finds the network and reads its config. If the config has become invalid since the last start, the last valid one is
+/// used. Otherwise the lease would expire, and this host's containers would be cut off.
 async fn network_config(
     client: &Client,
     settings: &Config,

@@ -1,4 +1,4 @@
-//! Decides which subnet this host asks for: that of its own lease, that of an earlier run, or a free one.
+//! Decides which subnet this host asks for: the one in its existing lease, the one from the previous run, or a free one.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::underlay::networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, TTL_S};
 
 impl Keeper {
-    /// Takes the reply to a request that was made without a lease.
+    /// Handles a reply while this host has no lease.
     pub(super) fn acquire_reply(
         &mut self,
         request: LeaseRequest,
@@ -22,7 +22,7 @@ impl Keeper {
         let is_new = is_drawn || matches!(request, LeaseRequest::Rename { .. });
         match (request, reply) {
             (_, Reply::Listed { leases, claimed }) => {
-                // Also one that was there, and that it has taken over since.
+                // By the modified index, to catch an old lease that the other host has taken over since.
                 let is_twins = |lease: &&Lease| self.is_twins(lease, lease.modified_index);
                 if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_twins) {
                     return Err(LeaseError::Twin { subnet: *subnet, public_ip: value.public_ip });
@@ -53,7 +53,7 @@ impl Keeper {
             // The key has changed since the list was read: list again.
             (request, Reply::Conflict) => {
                 if request == self.settings.previous.map_or(LeaseRequest::List, LeaseRequest::Create) {
-                    // Another host took the subnet, or its key holds something that is no lease: ask for another.
+                    // Another host took the subnet, or its key holds an invalid value: ask for another.
                     self.settings.previous = None;
                 }
                 self.rounds += 1;
@@ -69,7 +69,7 @@ impl Keeper {
                 }
                 self.retry_after(now);
             }
-            // Deleted, or gone already (flannel exits on that): list again.
+            // Deleted, or already gone (flannel exits in that case): list again.
             _ => self.pending = Some(LeaseRequest::List),
         }
         Ok(())
@@ -79,9 +79,9 @@ impl Keeper {
     fn choose(&mut self, leases: &[Lease], claimed: &[Subnet]) -> Result<LeaseRequest, LeaseError> {
         let KeeperSettings { range, previous, .. } = self.settings;
         let public_ip = self.settings.value.public_ip;
-        // After a change of addresses the lease still has the old one, and is known by our VTEP address. It comes first:
-        // another host may have had the new address before, and still have it in its lease. After a reboot without any address
-        // the VTEP address is another one too, and the lease has the address that was lost.
+        // After an address change our lease still has the old address, and is recognized by our VTEP address. That lease is
+        // preferred, because another host's lease may still have our new address. After a reboot without any address the
+        // VTEP address differs too, and the lease is recognized by the lost address that it records.
         let is_ours = |l: &&Lease| {
             let is_known = || match self.settings.id {
                 HostId::Address => self.settings.has_moved && l.value.host_id() == Ok(HostId::Address),
@@ -92,7 +92,7 @@ impl Keeper {
         let mut ours: Vec<&Lease> = leases.iter().filter(is_ours).collect();
         let is_dual = self.settings.ipv6.is_some();
         ours.sort_by_key(|l| (Some(l.subnet) != previous, l.subnet, is_dual && l.rest.is_empty()));
-        // A host whose lease is getting its second subnet has two keys for a moment.
+        // A host that is adding its IPv6 subnet has two keys for a moment.
         let is_others = |l: &Lease| ours.iter().all(|own| own.name() != l.name());
         let is_first = |own: &Lease| {
             let are_older = leases.iter().filter(|l| l.created_index < own.created_index && is_others(l));
@@ -105,7 +105,7 @@ impl Keeper {
             } else {
                 info!(%subnet, "Found lease ({subnet}) matching previously leased subnet, reusing");
             }
-            // Also if the answer to a request that has been carried out in part is lost.
+            // Remember it, in case a request is carried out only in part and its reply is lost.
             self.settings.previous = Some(subnet);
             let left = ours.iter().find(|l| is_dual && l.subnet == subnet && l.name() != lease.name());
             if let Some(left) = left {
@@ -122,7 +122,8 @@ impl Keeper {
                 if lease.ttl_s.is_none() {
                     continue;
                 }
-                // Without another subnet the containers of this host would lose the others at once, for nothing.
+                // Fail before deleting if no other subnet is free. Otherwise this host's containers would be cut off for
+                // nothing.
                 self.draw(&self.pool(), leases, claimed)?;
             } else {
                 info!(
@@ -140,25 +141,26 @@ impl Keeper {
         Ok(LeaseRequest::Create(subnet))
     }
 
-    /// Writes our value into our own lease.
+    /// The request that writes our value into our existing lease.
     fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
         let (subnet, prev_index, ttl_s) = (lease.subnet, lease.modified_index, lease.ttl_s.map(|_| TTL_S));
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
         Ok(if lease.name() == self.name(subnet) {
             LeaseRequest::Update { subnet, prev_index, ttl_s }
         } else {
-            // Under a key with an IPv6 subnet a dual-stack flannel would look for what is not in our value, and an IPv4-only one stops at it.
+            // The key must match the value. A dual-stack flannel would look for IPv6 fields that our value lacks, and an
+            // IPv4-only flannel stops at a key with an IPv6 subnet.
             LeaseRequest::Rename { name: lease.name(), prev_index, ttl_s }
         })
     }
 
-    /// The IPv6 subnet to have besides: that of our `own` lease, that of an earlier run, or a free one.
+    /// Chooses the IPv6 subnet: the one in our `own` lease, the one from the previous run, or a free one.
     fn choose_ipv6(&self, leases: &[Lease], own: Option<&Lease>) -> Result<Option<Subnet>, LeaseError> {
         let Some(settings) = &self.settings.ipv6 else { return Ok(None) };
         let Ipv6Settings { network, range, host, previous } = settings;
         let is_others = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
         let others: Vec<Lease> = leases.iter().filter(is_others).filter_map(Lease::of_ipv6).collect();
-        // Of two hosts that have chosen the same at the same moment the first one keeps it.
+        // If two hosts chose the same subnet at once, the older lease keeps it.
         let is_free = |subnet: Subnet, since: u64| {
             let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
             range.fits(subnet) && host.hidden_by_own(subnet).is_none() && !others.iter().any(is_taken)
@@ -176,7 +178,7 @@ impl Keeper {
         Pool { network: *network, range, host }
     }
 
-    /// One of the free subnets.
+    /// Picks a random free subnet.
     fn draw(
         &self,
         Pool { network, range, host }: &Pool<'_>,
@@ -207,12 +209,12 @@ impl Keeper {
         }))
     }
 
-    /// Whether a lease of this subnet fits the config of today and the host's own networks.
+    /// Whether this subnet fits the current config and hides none of the host's own networks.
     fn is_usable(&self, subnet: Subnet) -> bool {
         self.settings.range.fits(subnet) && self.settings.host.hidden_by_own(subnet).is_none()
     }
 
-    /// Whether the subnet of an earlier run can be had again.
+    /// Whether the subnet of the previous run can be leased again.
     fn is_free(&self, previous: Subnet, leases: &[Lease], claimed: &[Subnet]) -> bool {
         if !self.settings.range.fits(previous) {
             warn!(subnet = %previous, "Found previously leased subnet ({previous}) that is not compatible with current config, ignoring");
@@ -244,10 +246,10 @@ impl Keeper {
     }
 }
 
-/// Where a subnet may be leased.
+/// The subnets to choose from.
 struct Pool<'a> {
     network: Subnet,
     range: &'a Range,
-    /// What this host reaches inside the network.
+    /// The host's own networks inside `network`.
     host: &'a HostNetworks,
 }

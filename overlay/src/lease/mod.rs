@@ -25,10 +25,10 @@
 //! | any | a host that started at the same moment has our public address, and was faster | the same |
 //! | held | the host has lost its address, or has it again | `Update` with a value that says so |
 //!
-//! Departures from flannel v0.10, all of them defects there: `subnet.env` never makes this host take another host's
-//! live lease; leases are listed again after a delete; a renewal is conditional, so that another owner is noticed and a
-//! deleted key is not written back; expiry is computed from the TTL, so that clock differences between hosts do not
-//! matter; when the answer to a write is lost, the key is read.
+//! Departures from flannel v0.10, each of which mends a defect there: `subnet.env` never makes this host take another host's
+//! live lease. Leases are listed again after a delete. A renewal is conditional, so that it notices another owner and does
+//! not recreate a deleted key. Expiry is computed from the TTL, so clock differences between hosts do not matter. When the
+//! reply to a write is lost, the key is read.
 
 mod acquisition;
 pub mod alloc;
@@ -57,25 +57,25 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// This host, and the subnets that it may lease.
 #[derive(Debug, Clone)]
 pub struct KeeperSettings {
-    /// The value to keep in the key.
+    /// The value of our lease.
     pub value: LeaseValue,
-    /// A lease that carries it is ours even if our public address has changed.
+    /// Our VTEP address or WireGuard key. A lease with it is ours even if our public address has changed.
     pub id: HostId,
-    /// The overlay network. Leases that no host can have in it are ignored when a free subnet is chosen: otherwise one
-    /// wrong key (`0.0.0.0-0`) would leave no subnet for any host, as in flannel.
+    /// The overlay network. Leases that are invalid in it are ignored when a free subnet is chosen. Otherwise one wrong key
+    /// (`0.0.0.0-0`) would block every subnet, as it does in flannel.
     pub network: Subnet,
     pub range: Range,
-    /// What this host reaches inside the overlay network; no subnet that would hide it is leased.
+    /// The host's own networks inside the overlay network. No subnet that would hide one is leased.
     pub host: HostNetworks,
-    /// The subnet an earlier run had.
+    /// The subnet of the previous run.
     pub previous: Option<Subnet>,
-    /// The same for IPv6 beside IPv4.
+    /// The settings for the IPv6 subnet, in a dual-stack network.
     pub ipv6: Option<Ipv6Settings>,
-    /// Whether that run was in this process, so that its lease is certainly ours, whatever address it has.
+    /// Whether the previous run was in this process, so that its lease is certainly ours, whatever address it has.
     pub has_moved: bool,
     /// How long before expiry to renew.
     pub renew_margin: Duration,
-    /// Random, for the choice among free subnets.
+    /// The seed for choosing among the free subnets.
     pub seed: u64,
 }
 
@@ -84,9 +84,9 @@ pub struct KeeperSettings {
 pub struct Ipv6Settings {
     pub network: Subnet,
     pub range: Range,
-    /// What this host reaches inside that network.
+    /// The host's own networks inside `network`.
     pub host: HostNetworks,
-    /// The subnet an earlier run had.
+    /// The subnet of the previous run.
     pub previous: Option<Subnet>,
 }
 
@@ -95,14 +95,14 @@ pub struct Held {
     pub subnet: Subnet,
     /// Index of the last write of our value.
     pub modified_index: u64,
-    /// When it runs out; `None` for a reservation.
+    /// When it expires; `None` for a reservation.
     pub expires: Option<Instant>,
 }
 
 #[derive(Debug)]
 pub struct Keeper {
     settings: KeeperSettings,
-    /// The IPv6 subnet beside the one that is asked for or held.
+    /// The IPv6 subnet of the lease that is requested or held.
     ipv6: Option<Subnet>,
     held: Option<Held>,
     lost: Option<Loss>,
@@ -110,20 +110,21 @@ pub struct Keeper {
     in_flight: Option<LeaseRequest>,
     deadline: Option<Instant>,
     retry: Duration,
-    /// The failures that were logged.
+    /// Recently logged failures, so that none is repeated.
     logged: Recent,
     rounds: u32,
-    /// Whether the host has its address, and whether it had when the request under way was made.
+    /// Whether the host has its address now, and whether it had when the request in flight was made.
     has_address: bool,
     had_address: bool,
-    /// When the first listing was written to last. In that, [`crate::daemon::twin`] has looked for other hosts that have our addresses.
+    /// The highest modified index in the first listing. Up to there, [`crate::daemon::twin`] has checked for hosts with our
+    /// addresses.
     examined: Option<u64>,
-    /// When our lease was made; 0 if it was there.
+    /// The index at which we created our lease; 0 if it existed already.
     created_index: u64,
 }
 
 impl Keeper {
-    /// Starts with nothing; the first request is to list the leases.
+    /// Starts without a lease. The first request lists the leases.
     pub fn new(settings: KeeperSettings) -> Self {
         Self {
             settings,
@@ -168,7 +169,7 @@ impl Keeper {
         self.lost.as_ref()
     }
 
-    /// The next request to perform; `None` while one is under way or nothing is due.
+    /// The next request to perform; `None` while one is in flight or nothing is due.
     pub fn poll_request(&mut self) -> Option<LeaseRequest> {
         if self.in_flight.is_some() || self.lost.is_some() {
             return None;
@@ -183,7 +184,7 @@ impl Keeper {
         self.deadline.filter(|_| self.lost.is_none() && self.in_flight.is_none())
     }
 
-    /// Renews, or tries again, if the time for it has come.
+    /// Renews or retries, if that is due.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
@@ -192,8 +193,9 @@ impl Keeper {
         self.pending = Some(self.held.map_or(LeaseRequest::List, |held| write(&held)));
     }
 
-    /// Takes whether the host has its address. While it has none the lease names none: whoever gets the old one next would get
-    /// the packets for this host's containers, and no lease beside it. A reservation is found by its address, and keeps it.
+    /// Notes whether the host has its address. Without one, the lease's address is cleared: otherwise the next owner of the
+    /// old address would receive our containers' packets, and could not get a lease. A reservation keeps its address,
+    /// because it is found by that.
     pub fn handle_address(&mut self, is_there: bool) {
         let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
         if self.has_address != is_there && !is_reservation {
@@ -202,7 +204,7 @@ impl Keeper {
         }
     }
 
-    /// Takes the result of the request that [`Keeper::poll_request`] returned last.
+    /// Handles the result of the request that [`Keeper::poll_request`] returned last.
     ///
     /// # Errors
     /// When there is no subnet for us. A lease that is lost after it was held is not an error here, see
@@ -216,8 +218,8 @@ impl Keeper {
         self.acquire_reply(request, reply, now)
     }
 
-    /// Takes a lease that the watch reports. Another host with our public address, which started at the same moment, may have been
-    /// faster.
+    /// Handles a lease from the watch. Ours is lost if another host with our public address started at the same time and
+    /// wrote its lease first.
     pub fn handle_other(&mut self, lease: &Lease) {
         let Some(held) = self.held else { return };
         if lease.created_index < self.created_index && self.is_twins(lease, lease.created_index) {
@@ -228,16 +230,16 @@ impl Keeper {
         }
     }
 
-    /// Whether this lease is that of another host with our public address, if it was written at `index`, after we had looked for one.
+    /// Whether `lease` belongs to another host with our public address, and its write at `index` came after our check for
+    /// such hosts.
     fn is_twins(&self, lease: &Lease, index: u64) -> bool {
         self.examined.is_some_and(|newest| index > newest)
             && lease.value.public_ip == self.settings.value.public_ip
             && lease.value.host_id().is_ok_and(|id| id != self.settings.id)
     }
 
-    /// Takes the leases that are not programmed. If one of them says that this host is the copy of another one, this host
-    /// gives way: the other hosts send their packets to the original only, and the next process takes a VTEP address of
-    /// its own.
+    /// Handles the leases that were not programmed. If one shows that this host is a clone, this host gives up its lease:
+    /// the peers send only to the original. The next process takes a new VTEP address.
     pub fn handle_skipped(&mut self, skipped: &[Skipped]) {
         let original = skipped.iter().find(|skipped| skipped.is_our_original);
         if let Some(original) = original.filter(|_| self.held.is_some()) {
@@ -246,7 +248,7 @@ impl Keeper {
         }
     }
 
-    /// Whether this host has written `value`, with its address or without.
+    /// Whether this host has written `value`, with or without its address.
     fn is_ours(&self, value: &LeaseValue) -> bool {
         let public_ip = value.public_ip;
         self.has_our_id(value) && (public_ip == self.settings.value.public_ip || public_ip.is_unspecified())
@@ -262,7 +264,7 @@ impl Keeper {
     }
 }
 
-/// Writes our value over the lease in hand.
+/// The request that overwrites the held lease with our value.
 fn write(held: &Held) -> LeaseRequest {
     let Held { subnet, modified_index: prev_index, expires } = *held;
     LeaseRequest::Update { subnet, prev_index, ttl_s: expires.map(|_| TTL_S) }

@@ -9,16 +9,16 @@ use crate::types::{Subnet, not_of_a_host};
 use crate::wire::lease::{Lease, TTL_S};
 
 impl Keeper {
-    /// Takes what the watch reports about our subnet. Events older than our own last write are ignored.
+    /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
     pub fn handle_seen(&mut self, seen: Seen, now: Instant) {
         let Some(held) = self.held else { return };
         match seen {
-            // The list was read before our last write took effect, or the store was restored from a backup or
-            // replaced by a new one. Indexes cannot be compared then, so the key is read.
+            // Either the listing was read before our last write, or the store was restored from a backup or replaced. In
+            // that case indexes cannot be compared, so read the key.
             Seen::Listed { index } if index < held.modified_index => {
                 self.pending = Some(LeaseRequest::Read(held.subnet));
             }
-            // Somebody's mistake, which the others pass over. The key holds our lease again after this.
+            // Somebody has written an impossible address, which the peers ignore. Restore our value.
             Seen::Put(Lease { modified_index: index, value, .. })
                 if index > held.modified_index
                     && not_of_a_host(value.public_ip).is_some()
@@ -46,7 +46,7 @@ impl Keeper {
             Some(LeaseRequest::Update { subnet, prev_index: index, ttl_s: expires.map(|_| TTL_S) });
     }
 
-    /// Takes the reply to a request that was made with a lease in hand.
+    /// Handles a reply while this host holds a lease.
     pub(super) fn held_reply(&mut self, request: &LeaseRequest, reply: Reply, now: Instant) {
         let Some(held) = self.held else { return };
         let subnet = held.subnet;
@@ -61,7 +61,7 @@ impl Keeper {
             }
             Reply::Found(lease) => self.examine(lease, now),
             Reply::Conflict => self.pending = Some(LeaseRequest::Read(subnet)),
-            // The watch has reported a later write than the one that this reply is about: read the key.
+            // The watch has reported a newer write than the one that this request was based on: read the key.
             Reply::Gone if matches!(request, LeaseRequest::Update { prev_index, .. } if *prev_index != held.modified_index) =>
             {
                 self.pending = Some(LeaseRequest::Read(subnet));
@@ -78,7 +78,7 @@ impl Keeper {
         }
     }
 
-    /// Our key holds `lease`: keep the lease if it is ours, else it is lost.
+    /// Our key holds `lease`. If that is ours, keep it; otherwise ours is lost.
     fn examine(&mut self, lease: Lease, now: Instant) {
         if self.is_ours(&lease.value) {
             self.adopt(lease.subnet, lease.modified_index, lease.ttl_s, now);
@@ -89,10 +89,10 @@ impl Keeper {
         }
     }
 
-    /// Holds the lease from `now` on, and decides when it is renewed: the margin before it expires.
+    /// Holds the lease from `now` on, and schedules its renewal for the margin before it expires.
     pub(super) fn adopt(&mut self, subnet: Subnet, modified_index: u64, ttl_s: Option<u64>, now: Instant) {
         let expires = ttl_s.map(|s| now + Duration::from_secs(s));
-        // The list of all leases shows it again after it was taken, with what is left of its time.
+        // A listing reports the same lease again, with its remaining TTL. That is not worth logging.
         let is_same = |held: &Held| match (held.expires, expires) {
             (Some(one), Some(other)) => one.max(other) - one.min(other) < Duration::from_secs(60),
             (one, other) => one == other,
@@ -101,8 +101,8 @@ impl Keeper {
         self.held = Some(Held { subnet, modified_index, expires });
         self.retry = RETRY_FIRST;
         self.pending = None;
-        // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every
-        // TTL does not cause one write after the other.
+        // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every TTL
+        // does not cause a loop of writes.
         let renew =
             |at: Instant| at.checked_sub(self.settings.renew_margin).unwrap_or(now).max(now + RETRY_FIRST);
         self.deadline = expires.map(renew);
@@ -116,7 +116,7 @@ impl Keeper {
         }
     }
 
-    /// Writes the lease again if it names an address that the host has lost, or none although there is one.
+    /// Rewrites the lease if it has an address that the host has lost, or lacks one that the host has.
     pub(super) fn correct(&mut self, names_address: bool) {
         if names_address != self.has_address {
             self.pending = self.held.as_ref().map(write);

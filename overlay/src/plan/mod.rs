@@ -5,17 +5,17 @@
 //! (VTEP MAC to underlay address) and an onlink route (subnet via subnet base). The route is added last, because with a
 //! route and no neighbour the kernel would send ARP requests for the gateway.
 //!
-//! The kernel compares each new route with all that name their next hop in the same way, so the time for them grows with
-//! the square of their number: 15 ms for 1,000, more than a second for 10,000. Therefore routes beyond [`PLAIN_ROUTES`]
-//! refer to a next hop object, which `ip route` shows as `nhid` besides what it shows of the others.
+//! The kernel compares each new route with all others that specify their next hop in the same way, so the time is quadratic:
+//! 15 ms for 1,000 routes, more than a second for 10,000. Therefore routes beyond [`PLAIN_ROUTES`] refer to a nexthop
+//! object, which `ip route` shows as `nhid`.
 //!
-//! The device is the kernel's VXLAN device, or a TAP whose frames our own data path carries. A TAP has no FDB entries:
-//! the data path's forwarding table maps MACs to underlay addresses.
+//! The device is the kernel's VXLAN device, or a TAP for the user-space data path. A TAP has no FDB entries: the data path's
+//! forwarding table maps MACs to underlay addresses.
 //!
 //! Departures from flannel v0.10, which only adds entries when it sees an event: entries without a lease are removed
-//! whenever they are found, and a changed MTU or MAC or a device that was taken down or deleted is restored. Entries
-//! that flannel would not have made (a route via another gateway, an entry that is not permanent) belong to others and
-//! are left alone.
+//! whenever they are found. A changed MTU or MAC is restored, and so is a device that was taken down or deleted. Entries
+//! that flannel would not have made (a route via another gateway, an entry that is not permanent) belong to other programs
+//! and are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,10 +23,10 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, VxlanPeer, number};
 
-/// How many routes to peers are exactly flannel's; those beyond refer to a next hop object.
+/// How many peer routes look exactly like flannel's. Further ones refer to a nexthop object.
 pub const PLAIN_ROUTES: usize = 1000;
 
-/// How many packets wait in a TAP's queue: the kernel's default.
+/// The `txqueuelen` of a TAP: the kernel's default.
 const QUEUE_LENGTH: u32 = 1000;
 
 /// The device as it should be.
@@ -37,7 +37,7 @@ pub struct LinkSpec {
     /// What kind of device it is.
     pub kind: KindSpec,
     pub mtu: Mtu,
-    /// Without meaning for kinds that have no hardware address.
+    /// Ignored for kinds without a hardware address.
     pub mac: VtepMac,
 }
 
@@ -45,13 +45,13 @@ pub struct LinkSpec {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KindSpec {
     Vxlan(VxlanSpec),
-    /// A persistent TAP of several queues, read and written by our own data path.
+    /// A persistent multi-queue TAP, for the user-space data path.
     Tap,
-    /// The kernel's WireGuard device, or a TUN behind which a program does the same.
+    /// The kernel's WireGuard device, or the TUN of a user-space WireGuard.
     WireGuard,
     /// The kernel's device for IP in IP, with the source address of outer packets.
     IpIp(IpAddr),
-    /// A TUN that a process reads and writes, and that goes with it.
+    /// A TUN that exists as long as the process that opened it.
     Tun,
 }
 
@@ -61,7 +61,7 @@ impl KindSpec {
         matches!(self, Self::Vxlan(_) | Self::Tap)
     }
 
-    /// Whether the device finds out by itself which host a packet is for, so that one route leads to all.
+    /// Whether the device picks the peer for each packet itself, so that one route covers the whole network.
     fn finds_hosts(&self) -> bool {
         matches!(self, Self::WireGuard | Self::Tun)
     }
@@ -78,20 +78,20 @@ pub struct VxlanSpec {
     /// Source address of outer packets.
     pub local: IpAddr,
     pub gbp: bool,
-    /// Whether the device learns from what it receives.
+    /// Whether the device learns FDB entries from received packets.
     pub learning: bool,
-    /// Whether others say where packets go ([`crate::datapath::kernel::tunnel`]).
+    /// Whether it is an `external` device, whose destinations our BPF programs set ([`crate::datapath::kernel::tunnel`]).
     pub external: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Desired {
     pub link: LinkSpec,
-    /// Its one address, with the longest prefix; `None` before there is a lease.
+    /// Its only address, a /32 or /128; `None` before there is a lease.
     pub address: Option<IpAddr>,
-    /// The overlay network, which the host's other programs are to leave free; `None` before it is known.
+    /// The overlay network, to be reserved against other programs; `None` before it is known.
     pub network: Option<Subnet>,
-    /// The peers; VTEP addresses and bases must be as [`crate::lease::peers::Judgement`] has them, without clashes.
+    /// The peers, as [`crate::lease::peers::Judgement`] yields them: no two share a VTEP address or a subnet base.
     pub peers: BTreeMap<Subnet, VxlanPeer>,
 }
 
@@ -109,7 +109,7 @@ pub struct VxlanState {
     pub group: Option<IpAddr>,
     pub gbp: bool,
     pub learning: bool,
-    /// Whether others say where packets go.
+    /// Whether it is an `external` device, whose destinations come from packet metadata.
     pub external: bool,
     /// Whether it reports unknown destinations.
     pub l2miss: bool,
@@ -118,7 +118,7 @@ pub struct VxlanState {
 /// The options of a TAP as the kernel reports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TapState {
-    /// Whether it takes more than one queue. Fixed when it is made.
+    /// Whether it supports more than one queue. Fixed at creation.
     pub multi_queue: bool,
     /// Whether it stays when no process has it open.
     pub persist: bool,
@@ -126,7 +126,7 @@ pub struct TapState {
     pub vnet_hdr: bool,
     /// How many queues processes have open.
     pub queues: u32,
-    /// How many packets wait in each (`txqueuelen`). With 0 the device drops whatever the host sends.
+    /// The `txqueuelen`. With 0 the device drops everything that the host sends.
     pub queue_length: u32,
 }
 
@@ -161,7 +161,7 @@ pub struct LinkState {
     pub mac: Option<VtepMac>,
     pub mtu: u32,
     pub up: bool,
-    /// Whether somebody wants to see all of its packets, as tcpdump does.
+    /// Whether it is in promiscuous mode, as under tcpdump.
     pub promiscuous: bool,
 }
 
@@ -172,7 +172,7 @@ pub struct Route {
     pub gateway: Option<IpAddr>,
     /// Whether the next hop counts as reachable although no route leads to it.
     pub onlink: bool,
-    /// Number of the object that holds the next hop, if one does.
+    /// The id of its nexthop object, if it has one.
     pub next_hop: Option<u32>,
     /// The type of service that packets must have to take it; 0 for any.
     pub tos: u8,
@@ -181,8 +181,9 @@ pub struct Route {
 
 /// The tunnel that a route names (`encap ip6`).
 ///
-/// An `external` device notes the path's MTU in a packet's route, by which the host then tells the sender. A packet loses its route when a
-/// program names its tunnel. Outer packets of IPv4 are cut on the way then, but those of IPv6 would vanish. So their routes name it.
+/// An `external` device records the path MTU in the packet's route, from which the host tells the sender. But a packet loses
+/// its route when a BPF program sets its tunnel. Oversized outer IPv4 packets are then fragmented on the way, but IPv6 ones
+/// would be dropped. So over IPv6 the route sets the tunnel instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteTunnel {
     pub vni: u64,
@@ -191,7 +192,7 @@ pub struct RouteTunnel {
 }
 
 impl RouteTunnel {
-    /// The one that the route to a peer needs.
+    /// The tunnel for the route to `peer`, if that needs one.
     fn to_peer(link: &LinkSpec, peer: &VxlanPeer) -> Option<Self> {
         match (&link.kind, peer.public_ip) {
             (
@@ -203,8 +204,8 @@ impl RouteTunnel {
     }
 }
 
-/// No packet has this type of service, as routes look at it: until Linux 6.18 they compare four of its bits, and later the code point 63,
-/// which nobody uses.
+/// A type of service that matches no packet. Before Linux 6.18 routes compare only four of its bits; since then it is DSCP
+/// 63, which nobody uses.
 const OF_NO_PACKET: u8 = 63 << 2;
 
 impl Route {
@@ -213,23 +214,23 @@ impl Route {
         Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0, tunnel: None }
     }
 
-    /// A route that no packet takes. It keeps `network` free: dockerd gives its own networks no addresses to which the host has a route with
-    /// the scope "link", which those to peers do not have.
+    /// A route that no packet takes, and that reserves `network`. dockerd avoids addresses to which the host has a route of
+    /// scope "link", and the routes to peers have another scope.
     pub fn reserving(network: Subnet) -> Self {
         Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET, tunnel: None }
     }
 
-    /// Whether there can be such a route. The kernel has none for IPv6, and dockerd takes no IPv6 network by itself.
+    /// Whether `network` can be reserved. IPv6 has no such routes, and dockerd does not pick IPv6 networks by itself.
     pub fn can_reserve(network: Subnet) -> bool {
         network.family() == Family::V4
     }
 
-    /// The route to all hosts of `network`, through a device that finds out which one has an address.
+    /// The route to the whole `network`, for a device that picks the peer itself.
     pub fn to_all(network: Subnet) -> Self {
         Self { tos: 0, ..Self::reserving(network) }
     }
 
-    /// The route to the address by which [`Self::to_peer`] leads.
+    /// The host route to the gateway of [`Self::to_peer`].
     pub fn to_gateway(to: Subnet) -> Self {
         Self::to_all(Subnet::host(to.base()))
     }
@@ -239,33 +240,33 @@ impl Route {
         *self == Self::reserving(self.to)
     }
 
-    /// The same by a next hop object, whose number is the subnet's base address.
+    /// As [`Self::to_peer`], through a nexthop object whose id is the subnet's base address.
     pub fn by_next_hop(to: Subnet) -> Self {
         Self { next_hop: Some(own_next_hop(to)), ..Self::to_peer(to) }
     }
 
-    /// Whether packets take this route as they take flannel's.
+    /// Whether it forwards like flannel's route to a peer.
     pub fn is_to_peer(&self) -> bool {
         Self { next_hop: None, tunnel: None, ..*self } == Self::to_peer(self.to)
     }
 
-    /// Whether the next hop object is one that we make, and remove together with the route.
+    /// Whether its nexthop object is ours, and so is removed with the route.
     pub fn has_own_next_hop(&self) -> bool {
         self.next_hop == Some(own_next_hop(self.to))
     }
 }
 
-/// The object's number has no room for an IPv6 address, and those routes do without.
+/// An IPv6 address does not fit into the id, so IPv6 routes use no nexthop objects.
 fn own_next_hop(to: Subnet) -> u32 {
     u32::try_from(number(to.base())).unwrap_or_default()
 }
 
-/// How everything is. The sets hold what belongs to our device only.
+/// The kernel's current state, as far as it belongs to our device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// The device of our name.
+    /// The device with our name.
     pub link: Option<LinkState>,
-    /// The addresses of the overlay's family with prefix length. Those that every IPv6 device gives itself are left out.
+    /// Its addresses in the overlay's family, with prefix lengths. Automatic IPv6 addresses are left out.
     pub addresses: BTreeSet<(IpAddr, u8)>,
     /// Routes of the main table.
     pub routes: BTreeSet<Route>,
@@ -273,15 +274,14 @@ pub struct Observed {
     pub neighbours: BTreeMap<IpAddr, VtepMac>,
     /// Permanent FDB entries of the device itself. The kernel keeps one destination for each unicast address.
     pub fdb: BTreeMap<VtepMac, IpAddr>,
-    /// Numbers of the next hop objects that we have made.
+    /// The ids of the nexthop objects that we have made.
     pub next_hops: BTreeSet<u32>,
-    /// Whether the kernel has next hop objects.
+    /// Whether the kernel supports nexthop objects.
     pub has_next_hops: bool,
 }
 
 impl Observed {
-    /// Takes note of a change to an entry that was made. Changes to the device itself are not noted: it must be observed
-    /// again.
+    /// Records an applied change to an entry. Changes to the device itself are not recorded: it must be read again.
     pub fn note(&mut self, change: &Change) {
         match change {
             Change::SetNeighbour(ip, mac) => drop(self.neighbours.insert(*ip, *mac)),
@@ -315,14 +315,14 @@ impl Observed {
 pub enum Change {
     /// Delete the device of our name, for the reason given.
     DeleteLink(String),
-    /// Create the device: a VXLAN device with its MAC and MTU; a TAP gets those in steps of their own.
+    /// Create the device. A VXLAN device gets its MAC and MTU at once, a TAP in separate changes.
     CreateLink,
     SetMac(VtepMac),
     SetMtu(Mtu),
-    /// Set how many packets wait in its queue.
+    /// Set the `txqueuelen`.
     SetQueueLength(u32),
     RemoveAddress(IpAddr, u8),
-    /// Add the address, with the longest prefix.
+    /// Add the address, as a /32 or /128.
     AddAddress(IpAddr),
     SetUp,
     /// Remove a next hop object that no route uses.
@@ -340,7 +340,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether it is one to the device itself, and not to what hangs on it.
+    /// Whether it changes the device itself, rather than its routes and entries.
     pub fn is_to_device(&self) -> bool {
         matches!(
             self,
@@ -384,9 +384,9 @@ impl fmt::Display for Change {
 
 /// Why an existing device cannot be used, in flannel's words; `None` if it can.
 ///
-/// As in flannel a port counts only if the configuration names one. Learning is compared as well (flannel keeps a
-/// device that learns, and with it a way to poison the FDB). Of a TAP only what is fixed when it is made counts; the
-/// rest is set whenever it is opened.
+/// As in flannel, the port is compared only if the config sets one. Unlike in flannel, learning is compared too, because a
+/// learning device lets anybody poison the FDB. For a TAP only the options fixed at creation count; the rest are set
+/// whenever it is opened.
 pub fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<String> {
     match (&spec.kind, &state.kind) {
         (KindSpec::Vxlan(spec), KindState::Vxlan(state)) => vxlan_incompatibility(spec, state),
@@ -415,7 +415,7 @@ fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String>
     if vxlan.external != spec.external {
         return Some(differs("external", &spec.external, &vxlan.external));
     }
-    // Such a device has its VNI elsewhere, and here none, so that other releases and flannel do not take it for theirs.
+    // An `external` device has no VNI of its own, so flannel and other releases do not mistake it for theirs.
     if !spec.external && vxlan.vni != spec.vni.get() {
         return Some(differs("vni", &spec.vni, &vxlan.vni));
     }
@@ -449,7 +449,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     let mut changes = Vec::new();
     let bare = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
     let incompatible = observed.link.as_ref().and_then(|link| incompatibility(&desired.link, link));
-    // With the device the kernel deletes all its addresses, routes and entries.
+    // Deleting the device deletes all its addresses, routes and entries.
     let (link, observed) = match (&observed.link, incompatible) {
         (Some(link), None) => (Some(link), observed),
         (Some(_), Some(why)) => {
@@ -463,7 +463,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     changes
 }
 
-/// The same for peers that are new, where everything was right without them. Takes no longer with thousands of others.
+/// The changes that add `new` peers to a state that is otherwise correct. Stays fast with thousands of peers.
 pub fn additions(link: &LinkSpec, new: &BTreeMap<Subnet, VxlanPeer>, observed: &Observed) -> Vec<Change> {
     let neighbours = new.iter().map(|(subnet, peer)| (subnet.base(), peer.mac));
     let wrong = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
@@ -519,7 +519,7 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
         _ => BTreeMap::new(),
     };
 
-    // Left when a flanneld, or somebody by hand, has replaced or removed the route.
+    // Unused nexthop objects remain when flanneld or an operator has replaced or removed the route.
     let used: BTreeSet<u32> = observed.routes.iter().filter_map(|r| r.next_hop).collect();
     changes.extend(observed.next_hops.difference(&used).map(|id| Change::RemoveNextHop(*id)));
 
@@ -555,7 +555,7 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
         .extend(found.into_iter().filter(|route| **route != whole).map(|route| Change::RemoveRoute(*route)));
 }
 
-/// Makes a route to a new peer. `plain` counts those that name their next hop themselves.
+/// The change that adds the route to a peer. `plain` counts the routes without a nexthop object.
 fn missing_route(
     link: &LinkSpec,
     (to, peer): (&Subnet, &VxlanPeer),
@@ -570,8 +570,8 @@ fn missing_route(
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
 
-/// The entries of `wanted` that are missing or other in `found`, and those of `found` that nobody wants. Both are walked side by
-/// side: there may be thousands, of which one has changed.
+/// Returns the entries of `wanted` that are missing or different in `found`, and those of `found` that are not wanted. Walks
+/// both maps in step, because there may be thousands of entries with one change.
 fn differences<'a, K: Ord, V: PartialEq>(
     wanted: &'a BTreeMap<K, V>,
     found: &'a BTreeMap<K, V>,

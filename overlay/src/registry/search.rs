@@ -1,4 +1,4 @@
-//! Finds out in which keyspace of the store an overlay network is. etcd's v2 and v3 APIs have one each.
+//! Finds out which of the store's keyspaces holds an overlay network. etcd's v2 and v3 APIs have one each.
 //!
 //! | the network config is in | and leases are in | the network is in |
 //! |---|---|---|
@@ -8,8 +8,8 @@
 //! | neither | one of the two | that one |
 //! | neither | else | v2, if the store has it |
 //!
-//! With the v2 API every key begins with a slash, given or not. In v3's keyspace `my/network` and `/my/network` are two prefixes, and
-//! flannel takes the one that it is given. Where there is no config, overlayd looks below the other one as well.
+//! The v2 API adds a leading slash to every key. In v3, `my/network` and `/my/network` are different prefixes, and flannel
+//! uses the one that it is given. If that has no config, overlayd also tries it with a leading slash.
 
 use store_client::ClientError;
 use store_client::v3::{Apis, Client};
@@ -22,7 +22,7 @@ use crate::wire::lease::leases_dir;
 #[derive(Debug, Clone)]
 pub struct FoundNetwork {
     pub keys: Keys,
-    /// What they begin with, without a trailing slash.
+    /// The network's prefix, without a trailing slash.
     pub prefix: String,
     /// Whether the other keyspace has a network config as well.
     pub is_in_both: bool,
@@ -48,7 +48,7 @@ pub async fn find(client: &Client, prefix: &str, api: EtcdApi) -> Result<FoundNe
     }
     let (config, prefix) = config_in_v3(&v3, prefix, &rooted).await;
     if !apis.v2 {
-        // If it cannot be read, whoever reads it next says what that means.
+        // If the config cannot be read, the caller's next read reports why.
         return Ok(FoundNetwork { keys: v3, prefix, is_in_both: false });
     }
     let configs = either(has(v2.get(&format!("{rooted}/config")).await), config)?;
@@ -65,7 +65,7 @@ pub async fn find(client: &Client, prefix: &str, api: EtcdApi) -> Result<FoundNe
     Ok(FoundNetwork { keys, prefix, is_in_both: configs == (true, true) })
 }
 
-/// Whether v3's keyspace has a config, and below which prefix: the given one, or else the same with a slash.
+/// Whether the v3 keyspace has a config, and under which prefix: the given one, or the same with a leading slash.
 async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, ClientError>, String) {
     let given = given.trim_end_matches('/');
     let found = has(v3.get(&format!("{given}/config")).await);
@@ -75,7 +75,7 @@ async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, Cli
     (found, given.to_owned())
 }
 
-/// Whether it is v2, when the config does not tell.
+/// Whether the network is in v2, when the location of the config does not decide it.
 fn decide(is_in_both: bool, leases: (bool, bool)) -> bool {
     match leases {
         (true, false) => true,
@@ -84,7 +84,7 @@ fn decide(is_in_both: bool, leases: (bool, bool)) -> bool {
     }
 }
 
-/// Whether something was found. An empty directory of v2 counts for nothing.
+/// Whether something was found. An empty v2 directory does not count.
 fn has(answer: Result<store_client::Response, ClientError>) -> Result<bool, ClientError> {
     match answer {
         Ok(response) => Ok(response.node.is_some_and(|node| !node.dir || !node.nodes.is_empty())),
@@ -93,7 +93,8 @@ fn has(answer: Result<store_client::Response, ClientError>) -> Result<bool, Clie
     }
 }
 
-/// What both keyspaces said. One that refuses an answer has nothing for this host: users and roles are those of one API.
+/// Combines the answers of both keyspaces. One that denies access counts as empty, because each API has its own users and
+/// roles.
 fn either(v2: Result<bool, ClientError>, v3: Result<bool, ClientError>) -> Result<(bool, bool), ClientError> {
     let refuses = |error: &ClientError| !error.is_unavailable();
     match (v2, v3) {

@@ -1,4 +1,4 @@
-//! The container runtimes, and what makes each of them take new settings of the overlay. No I/O.
+//! The container runtimes: their bridges, and how to make each use a new subnet or MTU. No I/O.
 
 pub mod slices;
 
@@ -11,15 +11,15 @@ const RESTART_PODMANS: &str = "stop all of podman's containers in the network we
 pub const RUNTIME_BRIDGES: [&str; 6] =
     [DOCKER_BRIDGE, "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
 
-/// Whether it is one of [`RUNTIME_BRIDGES`], or that of a further network ([`crate::wire::cni`]).
+/// Whether `name` is one of [`RUNTIME_BRIDGES`], or the bridge of an additional overlay network ([`crate::wire::cni`]).
 pub fn is_runtime_bridge(name: &str) -> bool {
     RUNTIME_BRIDGES.contains(&name) || name.starts_with("cni-")
 }
 
-/// What starts a host's containers.
+/// The container runtime of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Runtime {
-    /// It gets the subnet in its options, when it starts.
+    /// dockerd reads the subnet from its options when it starts.
     Docker,
     /// containerd, podman and others: they read the CNI configuration for each container.
     Cni,
@@ -29,7 +29,7 @@ pub enum Runtime {
 }
 
 impl Runtime {
-    /// The one that makes this bridge.
+    /// The runtime that creates this bridge.
     pub fn of_bridge(name: &str) -> Self {
         match name {
             DOCKER_BRIDGE | NAMED_BRIDGE => Self::Docker,
@@ -39,7 +39,7 @@ impl Runtime {
         }
     }
 
-    /// How its containers move to the host's new subnet.
+    /// Advice on moving its containers to the host's new subnet.
     pub fn new_subnet(self) -> &'static str {
         match self {
             Self::Docker => "restart Docker",
@@ -51,7 +51,7 @@ impl Runtime {
         }
     }
 
-    /// How they get this MTU.
+    /// Advice on giving its containers this MTU.
     pub fn new_mtu(self, mtu: u16) -> String {
         match self {
             Self::Docker => {
@@ -64,7 +64,7 @@ impl Runtime {
         }
     }
 
-    /// How they get addresses of this IPv6 subnet too.
+    /// Advice on giving its containers addresses in this IPv6 subnet too.
     pub fn add_ipv6(self, subnet: Subnet) -> String {
         match self {
             Self::Docker => {

@@ -19,11 +19,12 @@ use crate::types::{Subnet, number};
 pub const DOCKER_BRIDGE: &str = "docker0";
 /// The bridge of Docker's network `weft`.
 pub const NAMED_BRIDGE: &str = "weft0";
-/// The bridge of podman's. It exists only while containers run there.
+/// The bridge of podman's network `weft`. It exists only while containers run there.
 pub const PODMAN_BRIDGE: &str = "weft1";
-/// Has the subnet's first address, at which overlayd answers DNS, on a host without docker0. podman's own server is at [`PODMAN_BRIDGE`].
+/// On a host without docker0, this bridge holds the subnet's first address, where overlayd answers DNS. podman's own DNS
+/// server is on [`PODMAN_BRIDGE`].
 pub const DNS_BRIDGE: &str = "weft-dns";
-/// Those that have containers in a divided subnet.
+/// The bridges that have containers in a divided subnet.
 pub const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
 
 /// The smallest half has 8 addresses.
@@ -84,7 +85,7 @@ impl Slice {
         [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last()]
     }
 
-    /// The first and the last that users may choose. The probes of `cli ping-mesh` need the one before the broadcast address.
+    /// The first and the last address that users may choose. The one before the broadcast address is the [`probe_address`].
     pub fn fixed_range(self) -> [IpAddr; 2] {
         [self.fixed.base(), self.subnet.family().address(number(self.fixed.last()) - 2)]
     }
@@ -141,10 +142,11 @@ pub fn probe_address(subnet: Subnet) -> Option<IpAddr> {
     (subnet.len() <= family.bits() - 3).then(|| family.address(number(subnet.last()) - 1))
 }
 
-/// What is wrong with the `named` bridges, Docker's and podman's, each with its cure. `first` has the subnet's first address, or should have.
+/// The faults of the `named` bridges, Docker's and podman's, each with its cure. `first` has, or should have, the subnet's
+/// first address.
 pub fn faults(subnet: Subnet, mtu: u16, first: &Containers, named: &[Option<Containers>; 2]) -> Vec<String> {
     const ASK: &str = "run `cli network show` there, which says why";
-    // With another subnet, the runtime has to be restarted anyway. That is told of `first`.
+    // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
     if first.name.is_none() && first_network != subnet && named[0].is_none() {

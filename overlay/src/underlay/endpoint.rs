@@ -1,6 +1,6 @@
 //! Decides which interface and addresses this host uses on the underlay, and when they must change. No I/O and no clock.
 //!
-//! [`iface::select`](crate::underlay::iface::select) picks the interface. `-public-ip` has a say as well:
+//! [`iface::select`](crate::underlay::iface::select) picks the interface. `-public-ip` affects the choice too:
 //!
 //! | `-public-ip` is | packets leave from |
 //! |---|---|
@@ -10,11 +10,12 @@
 //! | elsewhere (NAT) | the address of the interface |
 //! | a free address in the interface's network, or without an `-iface...` flag in that of any | an error: what is sent there does not arrive |
 //!
-//! A host may have its address at `lo` or a dummy, and uplinks without one (BGP unnumbered). That address is the one that `-public-ip` or `-iface`
-//! names, or the default route's source. The interface is then an uplink all the same.
+//! A host may have its address on `lo` or a dummy device, and uplinks without addresses (BGP unnumbered). Its address is
+//! then the one that `-public-ip` or `-iface` names, or the default route's source. The interface is still an uplink.
 //!
-//! While overlayd runs, [`Watch`] compares the host with the endpoint in use. An address that is still there is kept,
-//! whatever else appears but the one that `-public-ip` asks for, or the successor of a deprecated one. When it is gone, the flags choose anew.
+//! While overlayd runs, [`Watch`] compares the host with the endpoint in use. The address is kept as long as it exists, with
+//! two exceptions: the address that `-public-ip` asks for appears, or a deprecated address gets a successor. When the
+//! address is gone, the flags are applied again.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,13 +25,13 @@ use crate::types::Family;
 use crate::underlay::iface::{External, Interface, InterfaceChoice, InterfaceError, external, select};
 use crate::underlay::networks::{Reached, ReachedBy};
 
-/// How long a new address must stay the one to use before it is: programs that configure a network remove and add
-/// addresses and routes one by one.
+/// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and
+/// routes one by one.
 const SETTLED: Duration = Duration::from_secs(1);
-/// The same when the new address is at another interface, and the one in use is still there: a switch that starts anew
-/// takes its time, and the other hosts may not reach the second uplink.
+/// The same, if the new address is on another interface and the current interface still exists. A rebooting switch takes a
+/// while, and the other hosts may not reach the second uplink.
 const ELSEWHERE: Duration = Duration::from_secs(30);
-/// How long an address that the flags ask for may be missing while its interface has another one.
+/// How long the address that the flags ask for may be missing while its interface has another one.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -39,7 +40,7 @@ pub struct Wishes {
     pub interface: InterfaceChoice,
     /// `-public-ip`, or `-public-ipv6` for that family.
     pub public_ip: Option<IpAddr>,
-    /// The address family that this host is to be reached by.
+    /// The address family of the underlay.
     pub family: Family,
 }
 
@@ -49,19 +50,19 @@ impl Default for Wishes {
     }
 }
 
-/// What the kernel says of this host at one moment.
+/// A snapshot of this host's interfaces, addresses and routes.
 #[derive(Debug, Clone, Default)]
 pub struct HostInterfaces {
     pub interfaces: Vec<Interface>,
     /// The interfaces that are up.
     pub up: BTreeSet<u32>,
-    /// Those of them that have a carrier: a cable, or whatever stands for it.
+    /// Those of them that have a carrier.
     pub carrier: BTreeSet<u32>,
-    /// The interfaces that lead nowhere and only hold addresses: loopback and dummies.
+    /// The interfaces that only hold addresses: loopback and dummy devices.
     pub holders: BTreeSet<u32>,
     /// The interface of the default route.
     pub default: Option<u32>,
-    /// All interfaces through which a default route leads.
+    /// All interfaces that have a default route.
     pub uplinks: BTreeSet<u32>,
     /// The source address that the default route names.
     pub source: Option<IpAddr>,
@@ -71,11 +72,11 @@ pub struct HostInterfaces {
     pub reach: Option<u32>,
     /// The networks that the host reaches.
     pub networks: Vec<Reached>,
-    /// Those that it reaches by routes in other tables than `main`.
+    /// The networks that it reaches through routing tables other than `main`.
     pub policy_routes: Vec<Reached>,
 }
 
-/// Where this host is on the underlay.
+/// This host's interface and addresses on the underlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The interface, and the address from which packets leave.
@@ -84,7 +85,7 @@ pub struct Endpoint {
     pub public_ip: IpAddr,
 }
 
-/// Chooses the endpoint. Interfaces that are down are taken only if there is nothing else.
+/// Chooses the endpoint. An interface that is down is chosen only if no other fits.
 ///
 /// # Errors
 /// When no interface fits.
@@ -124,7 +125,7 @@ fn choose_among(
     Ok(Endpoint { external, public_ip })
 }
 
-/// As [`select`], also where the host's address is not at its uplink.
+/// As [`select`], but also handles a host whose address is not on its uplink.
 fn select_uplink(
     choice: &InterfaceChoice,
     interfaces: &[Interface],
@@ -151,11 +152,11 @@ fn select_uplink(
     }
 }
 
-/// Checks that what other hosts send to the endpoint can arrive. An address of another network may be translated to ours
-/// on the way, one of the interface's own network is not.
+/// Checks that packets sent to the endpoint can arrive. An address in another network may be translated to ours by NAT; one
+/// in the interface's own network cannot.
 ///
 /// # Errors
-/// When `-public-ip` is an address that this host could have, and has not.
+/// When `-public-ip` is in one of the host's networks, but is not the host's address.
 pub fn check(wishes: &Wishes, endpoint: &Endpoint, host: &HostInterfaces) -> Result<(), InterfaceError> {
     let Endpoint { external, public_ip } = endpoint;
     if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) {
@@ -176,21 +177,21 @@ pub fn check(wishes: &Wishes, endpoint: &Endpoint, host: &HostInterfaces) -> Res
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointVerdict {
     Good,
-    /// No packets can pass, for this reason. Look again soon.
+    /// No packets can pass, for this reason. Check again soon.
     Waiting(String),
     /// Use this one from now on.
     Changed(Endpoint),
-    /// The flags ask for what is gone, and somebody must change them.
+    /// The flags name something that is gone, and the operator must change them.
     Failed(InterfaceError),
 }
 
-/// Follows the endpoint in use.
+/// Tracks the endpoint in use.
 #[derive(Debug)]
 pub struct Watch {
     in_use: Endpoint,
-    /// Since when no packets can pass.
+    /// Since when no packets have been able to pass.
     gone: Option<Instant>,
-    /// Since when no interface has its address.
+    /// Since when no interface has had its address.
     lost: Option<Instant>,
     /// What would be chosen now, and since when.
     next: Option<(Endpoint, Instant)>,
@@ -206,7 +207,7 @@ impl Watch {
         &self.in_use
     }
 
-    /// Whether the host has its address at `now`, or had it a moment ago. Another machine may get it otherwise.
+    /// Whether the host has its address at `now`, or lost it only a moment ago. After that, another machine may get it.
     pub fn has_address(&self, now: Instant) -> bool {
         self.lost.is_none_or(|since| now.duration_since(since) < SETTLED)
     }
@@ -238,7 +239,7 @@ impl Watch {
         };
         let gone = *self.gone.get_or_insert(now);
         match next {
-            // The host had the address that is asked for, and gets it back, or somebody changes the flag.
+            // `-public-ip` asks for the lost address. Wait until it returns, or the operator changes the flag.
             Ok(next)
                 if wishes.public_ip == Some(self.in_use.external.address)
                     && next.external.address != self.in_use.external.address =>
@@ -274,10 +275,10 @@ impl Watch {
         }
     }
 
-    /// Whether the address in use is deprecated, as after the provider has changed the prefix, and `next` takes its place.
+    /// Whether `next` replaces a deprecated address, as happens when the provider changes the IPv6 prefix.
     fn is_successor(&self, host: &HostInterfaces, next: &Endpoint) -> bool {
         let (old, new) = (&self.in_use.external, &next.external);
-        // While the provider is away only a unique local address is left, which other sites do not reach.
+        // During a provider outage only a unique local address is left, which other sites cannot reach.
         let is_local = |address: IpAddr| matches!(address, IpAddr::V6(ip) if ip.is_unique_local());
         host.deprecated.contains(&old.address)
             && !host.deprecated.contains(&new.address)
@@ -285,14 +286,14 @@ impl Watch {
             && is_local(new.address) == is_local(old.address)
     }
 
-    /// Why an uplink without an address is of no more use though it has a carrier: the routes lead through `next`, and not through it.
+    /// Why an unnumbered uplink is unusable despite its carrier: the default route has moved to `next`.
     fn lost_route(&self, wishes: &Wishes, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
         let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
         (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
             .then(|| format!("the default route no longer leads through {}", uplink.name))
     }
 
-    /// Since when this one would be chosen.
+    /// Since when `next` has been the best choice.
     fn since(&self, next: &Endpoint, now: Instant) -> Instant {
         match &self.next {
             Some((before, since)) if before == next => *since,
@@ -300,14 +301,14 @@ impl Watch {
         }
     }
 
-    /// The interface in use. Its index survives renaming; when it is deleted and made anew its name is the same.
+    /// The interface in use. Its index survives a rename; its name survives being deleted and recreated.
     fn interface<'a>(&self, host: &'a HostInterfaces) -> Option<&'a Interface> {
         let External { index, name, .. } = &self.in_use.external;
         let by_index = host.interfaces.iter().find(|i| i.index == *index);
         by_index.or_else(|| host.interfaces.iter().find(|i| i.name == *name))
     }
 
-    /// Whether `interface`, or one that only holds addresses, has the address in use.
+    /// Whether the address in use is on `interface`, or on a loopback or dummy device.
     fn is_held(&self, host: &HostInterfaces, interface: &Interface) -> bool {
         host.interfaces.iter().any(|i| {
             (i.index == interface.index || host.holders.contains(&i.index))

@@ -1,8 +1,8 @@
 //! Decides which subnets the overlay must leave to this host, because the host reaches something else there. No I/O:
 //! [`crate::net::host`] reads what the host reaches.
 //!
-//! The kernel sends a packet along the most specific route. So a subnet of the overlay hides whatever this host has
-//! reached by a route that is less specific, or as specific. What is more specific is still reached.
+//! The kernel uses the most specific route. So an overlay subnet *hides* whatever this host reached by a route that is
+//! equally or less specific. More specific routes keep working.
 //!
 //! | what the host reaches | a new subnet for this host | the subnet it has already | another host's subnet |
 //! |---|---|---|---|
@@ -14,13 +14,13 @@
 //!
 //! The addresses of the overlay's other hosts are protected by [`crate::lease`].
 //!
-//! An interface may also be in a network that covers the whole overlay network and more, such as 10.0.0.0/8. A new subnet
-//! is refused there. But a cluster that runs like this goes on: a host keeps its subnet, or takes one that was reserved
-//! for it, and reaches the others, unless the subnet contains an address that is known to be in use.
+//! An interface may also be in a network that is larger than the overlay network and covers it, such as 10.0.0.0/8. No new
+//! subnet is leased then. But an existing cluster keeps running: a host keeps its subnet or takes a reserved one, and
+//! reaches its peers, unless a subnet contains an address that is known to be in use.
 //!
-//! These do not count: a route that covers the whole overlay network and more (the default route, an aggregate towards
-//! a router), because the overlay was placed inside it; the devices of flannel networks, but for the subnets of those that are served; and the bridge that the
-//! container runtime will give our subnet, while it still has its own address.
+//! Three things are ignored. A route that is larger than the overlay network and covers it (the default route, or an
+//! aggregate), because the overlay was placed inside it on purpose. The devices of flannel networks, except for the subnets
+//! of networks that are running. And the container runtime's bridge while it still has its default address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,18 +44,18 @@ pub struct Reached {
 pub enum ReachedBy {
     /// The interface has an address in it.
     Address {
-        /// Whether the interface is a bridge that has the network's first address, as containers' gateways do.
+        /// Whether the interface is a bridge with the network's first address, as a containers' gateway is.
         is_gateway: bool,
     },
-    /// By a route: via this next hop, or straight through the interface.
+    /// By a route: via this next hop, or directly through the interface.
     Route(Option<IpAddr>),
     /// It is the address of a member of the store.
     Store,
-    /// Another overlay network of this host has its subnet there.
+    /// It is this host's subnet in another overlay network.
     Overlay,
     /// It is another host's subnet in another overlay network of this host.
     OverlayPeer,
-    /// It is the address of this host, or of a router, in the network of the interface.
+    /// It is the address of this host or of a router, in the interface's network.
     Host,
 }
 
@@ -93,20 +93,20 @@ pub fn is_overlay_device(name: &str) -> bool {
     name.starts_with("flannel") || name.starts_with("weft.")
 }
 
-/// What this host reaches inside the overlay network.
+/// The host's own networks and addresses that lie inside the overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetworks {
     inside: Vec<Reached>,
-    /// Interfaces' networks that are larger than the overlay's, and cover it.
+    /// Networks of interfaces that are larger than the overlay network and cover it.
     covering: Vec<Reached>,
-    /// The addresses at which an interface reaches everybody.
+    /// The broadcast addresses of the interfaces.
     broadcast: BTreeMap<IpAddr, String>,
     /// Other hosts' subnets in other overlay networks. There may be thousands; they do not overlap each other.
     elsewhere: BTreeMap<Subnet, Reached>,
 }
 
 impl HostNetworks {
-    /// Keeps what matters to the overlay `network`.
+    /// Keeps those entries of `reached` that concern the overlay `network`.
     pub fn new(network: Subnet, reached: impl IntoIterator<Item = Reached>) -> Self {
         let reached: Vec<Reached> = reached.into_iter().collect();
         let everybody = |r: &Reached| {
@@ -149,7 +149,7 @@ impl HostNetworks {
             ReachedBy::Store | ReachedBy::OverlayPeer | ReachedBy::Host => false,
         };
         let networks: Vec<&Reached> = reached.iter().filter(networks).collect();
-        // A member of the store in one of these networks is as safe as the network.
+        // A store member inside one of these networks is protected with that network.
         let is_alone = |r: &&Reached| {
             let holds = |n: &Reached| n.network.contains_subnet(r.network) && !n.is_runtime_bridge();
             r.by == ReachedBy::Store && !networks.iter().any(|n| holds(n))
@@ -175,20 +175,20 @@ impl HostNetworks {
         self.covering.iter().chain(self.inside.iter().filter(|r| !r.is_runtime_bridge()))
     }
 
-    /// The address of a member of the store inside the overlay network to which only a route leads that covers all of that.
+    /// The address of a store member that lies inside the overlay network and has no specific route.
     pub fn lone_member(&self) -> Option<IpAddr> {
         self.inside.iter().find(|r| r.by == ReachedBy::Store).map(|r| r.network.base())
     }
 
-    /// One that has addresses of the overlay network outside `own`, this host's subnet.
+    /// A network of the host that lies inside the overlay network but outside `own`, this host's subnet.
     pub fn inside_besides(&self, own: Subnet) -> Option<&Reached> {
         self.taken().find(|reached| !own.contains_subnet(reached.network))
     }
 
-    /// The subnet that this host had before `own`, if the container runtime's bridge still has it: containers are there until the runtime
+    /// The subnet that this host had before `own`, if a runtime's bridge still has it. Containers use it until the runtime
     /// is restarted.
     pub fn former(&self, own: Subnet) -> Option<Subnet> {
-        // Its first network, without our options, is of another size, and masqueraded by the runtime.
+        // The runtime's default network has another size, and the runtime masquerades it itself.
         let is_ours = |network: &Subnet| network.len() == own.len() || has_size_of_slice(*network, own.len());
         let ours = self.of_runtime_bridges().filter(is_ours);
         ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
@@ -204,7 +204,7 @@ impl HostNetworks {
         self.inside.iter().filter(|r| r.is_runtime_bridge()).map(|r| r.network)
     }
 
-    /// The interfaces' networks that cover the whole overlay network and more.
+    /// Networks of interfaces that are larger than the overlay network and cover it.
     pub fn covering(&self) -> &[Reached] {
         &self.covering
     }
@@ -238,7 +238,7 @@ impl HostNetworks {
         inside.chain(overlapping).collect()
     }
 
-    /// What this host no longer reaches if it has the subnet `own`, and a container bridge in it.
+    /// The network that this host would lose by giving the subnet `own` to a container bridge.
     pub fn hidden_by_own(&self, own: Subnet) -> Option<&Reached> {
         self.inside.iter().filter(|r| !r.is_runtime_bridge()).find(|r| match r.by {
             ReachedBy::Address { is_gateway } => {
@@ -254,7 +254,8 @@ impl HostNetworks {
         })
     }
 
-    /// Whether containers are attached in the subnet `own`: to a bridge that has its first address, to smaller networks, or by routes.
+    /// Whether containers use the subnet `own`: through a bridge with its first address, through smaller networks, or
+    /// through routes.
     pub fn has_containers(&self, own: Subnet) -> bool {
         self.inside.iter().any(|r| {
             let is_theirs = match r.by {
@@ -266,14 +267,14 @@ impl HostNetworks {
         })
     }
 
-    /// What this host no longer reaches if it has a route to the subnet of another host.
+    /// The network that this host would lose by adding a route to a peer's `subnet`.
     pub fn hidden_by_peer(&self, subnet: Subnet, peer: &Peer) -> Option<&Reached> {
         let inside = self.inside.iter().find(|r| match r.by {
-            // Before its first restart with our options docker0 has a network of its own, which may be large enough to
-            // cover the overlay's.
+            // Until dockerd is restarted with our options, docker0 has its default network, which may cover the overlay
+            // network.
             ReachedBy::Address { .. } if r.is_runtime_bridge() => subnet.contains_subnet(r.network),
             ReachedBy::Address { .. } => r.network.overlaps(subnet),
-            // Routes via the other host are what flannel's backend `host-gw` leaves behind.
+            // A route via the peer itself is a leftover of flannel's `host-gw` backend.
             ReachedBy::Route(gateway) => r.network.contains_subnet(subnet) && gateway != Some(peer.public_ip),
             ReachedBy::Store | ReachedBy::Overlay | ReachedBy::OverlayPeer | ReachedBy::Host => {
                 subnet.contains(r.network.base())
@@ -282,7 +283,7 @@ impl HostNetworks {
         inside.or_else(|| self.is_elsewhere(subnet))
     }
 
-    /// The routes of this host into a part of another host's subnet: the kernel prefers them to the overlay's.
+    /// The host's own routes into a part of a peer's subnet. The kernel prefers them to the overlay's route.
     pub fn detours<'a>(&'a self, peers: &'a BTreeMap<Subnet, Peer>) -> impl Iterator<Item = &'a Reached> {
         self.inside.iter().filter(|r| {
             let ReachedBy::Route(gateway) = r.by else { return false };
@@ -294,7 +295,7 @@ impl HostNetworks {
         })
     }
 
-    /// Why a route to this peer would do harm to this host, if it would.
+    /// Why a route to this peer would harm this host; `None` if it would not.
     pub fn harm_by(&self, subnet: Subnet, peer: &Peer) -> Option<String> {
         if let Some(interface) = self.broadcast.get(&peer.public_ip) {
             let ip = peer.public_ip;

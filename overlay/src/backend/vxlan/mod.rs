@@ -1,4 +1,4 @@
-//! VXLAN, flannel's usual backend: chooses what carries the packets, sets it up, and repairs it.
+//! VXLAN, flannel's usual backend: chooses the data path, sets it up, and repairs it.
 //!
 //! | file | holds |
 //! |---|---|
@@ -42,11 +42,11 @@ use crate::types::{
 use crate::underlay::iface::External;
 use crate::wire::lease::VXLAN;
 
-/// The backend, with what the devices of a network's two address families have in common.
+/// The backend, with the state that the devices of both address families share.
 pub struct Vxlan {
     config: VxlanConfig,
     peers: PeerMap,
-    /// Whether a device of this run is open.
+    /// Whether this run has opened a device yet.
     is_open: AtomicBool,
     is_dual_stack: AtomicBool,
 }
@@ -96,7 +96,7 @@ impl Backend for Vxlan {
 
     fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(async {
-            // It carries packets under the old one.
+            // The resumed data path still uses the old address.
             host.resumed = None;
             host.random = rand::random();
             let netlink = &host.place.netlink;
@@ -129,7 +129,7 @@ impl Backend for Vxlan {
     }
 }
 
-/// Ends our own data path of an earlier run, which another backend takes the place of.
+/// Stops a resumed user-space data path, because something else replaces it.
 pub(crate) fn end(resumed: Option<RustVxlan>, local: &HostOptions) {
     // It holds the UDP port.
     drop(resumed);
@@ -137,13 +137,13 @@ pub(crate) fn end(resumed: Option<RustVxlan>, local: &HostOptions) {
     forget(&local.handover);
 }
 
-/// What the headers take, and what they are.
+/// The name of the encapsulation, and the bytes that its headers take.
 fn overhead(family: Family) -> (&'static str, u16) {
     let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
     ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
 }
 
-/// Of a network device in the kernel.
+/// The kernel's limit for the name of a network device.
 const LONGEST_NAME: usize = 15;
 
 fn device_name(vni: Vni, family: Family) -> String {
@@ -153,8 +153,8 @@ fn device_name(vni: Vni, family: Family) -> String {
     }
 }
 
-/// Resumes the rust data path of an earlier run, before the network config is known. `None` if there was none or the flag
-/// chooses the kernel.
+/// Resumes the user-space data path of the previous run, before the network config is known. `None` if there was none, or
+/// the flag chooses the kernel.
 pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions) -> Option<RustVxlan> {
     match local.options.choice {
         Some(DatapathChoice::Kernel) => None,
@@ -162,10 +162,10 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
     }
 }
 
-/// Opens the data path that the flag, else the config, else `auto` names. `random` makes the MAC of a new device.
+/// Opens the data path that the flag chooses, or else the config, or else `auto`. `random` makes the MAC of a new device.
 ///
 /// # Errors
-/// Those of the data path chosen: [`KernelVxlan::open`], [`RustVxlan::open`].
+/// As [`KernelVxlan::open`] or [`RustVxlan::open`].
 pub async fn open(
     place: &Place,
     vxlan: &Vxlan,
@@ -177,13 +177,13 @@ pub async fn open(
     for flag in &local.options.without_effect {
         log_lasting(&format!("the flag -{flag} has no effect any more: remove it"));
     }
-    // Programs of releases that put some at the uplinks.
+    // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
     service_manager::close("weft");
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
         DatapathChoice::Rust => Some(KernelVxlan::programs(place, vxlan, &local.options).await),
-        // Asked before the device is changed: it may be the one that an earlier run left.
+        // Check before changing the device, which may be the previous run's.
         DatapathChoice::Auto if netlink.has_vxlan().await? => None,
         DatapathChoice::Auto => {
             Some(Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned()))
@@ -211,8 +211,8 @@ pub async fn open(
     Ok(Box::new(vxlan))
 }
 
-/// Takes down the device that an earlier run has left for the other address family, if this run's cannot have its port beside it. The other
-/// half of the network makes it anew.
+/// Takes down the previous run's device of the other address family, if it cannot share the UDP port with this run's device.
+/// The other family's stack recreates it.
 async fn free_port(netlink: &Netlink, vni: Vni, family: Family, is_guided: bool) -> Result<(), DeviceError> {
     for other in Family::ALL.into_iter().filter(|other| *other != family) {
         let name = device_name(vni, other);
@@ -225,7 +225,7 @@ async fn free_port(netlink: &Netlink, vni: Vni, family: Family, is_guided: bool)
     Ok(())
 }
 
-/// Whether the Rust data path can do what the config asks for.
+/// Checks that `-datapath=rust` supports the config's options.
 fn check(config: &VxlanConfig) -> Result<(), DeviceError> {
     for (key, on) in [("GBP", config.gbp), ("Learning", config.learning)] {
         if on {
@@ -235,7 +235,7 @@ fn check(config: &VxlanConfig) -> Result<(), DeviceError> {
     Ok(())
 }
 
-/// Removes the rust data path's handover file, which would soon be out of date.
+/// Removes the handover file of the user-space data path, which would soon be out of date.
 fn forget(handover: &Path) {
     if let Err(error) = file::remove(handover) {
         warn!("{} is out of date and cannot be deleted: {error}", handover.display());
