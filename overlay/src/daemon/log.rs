@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use sd_notify::NotifyState;
@@ -24,6 +24,7 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::config::{Config, LogFormat};
 use crate::system::file;
+use crate::system::mutex::lock;
 use crate::system::service_manager::{self, tell};
 use crate::telemetry::recent_warnings::Keeper;
 
@@ -76,7 +77,7 @@ impl Log {
         if let Err(error) = tell(&[NotifyState::Status(&shown)], &[]) {
             debug!("NOTIFY_SOCKET: {error}");
         }
-        let text = serde_json::to_string(&self.lines.lock().logged).unwrap_or_default();
+        let text = serde_json::to_string(&lock(&self.lines.0).logged).unwrap_or_default();
         if let Err(error) = file::write_atomically(&file, &text) {
             debug!("{}: {error}", file.display());
         }
@@ -130,12 +131,6 @@ impl Memory {
 #[derive(Debug, Clone)]
 struct Lines(Arc<Mutex<Memory>>);
 
-impl Lines {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Memory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl<S: Subscriber> Filter<S> for Lines {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         true
@@ -147,7 +142,7 @@ impl<S: Subscriber> Filter<S> for Lines {
             event.record(&mut line);
             line.0
         };
-        self.lock().admit(line, now())
+        lock(&self.0).admit(line, now())
     }
 }
 
