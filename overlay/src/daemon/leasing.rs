@@ -71,7 +71,10 @@ impl Start<'_> {
         if Family::of(endpoint.public_ip) != family {
             (surroundings, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
-        let networks = surroundings.survey(network.network, backend, &**leases).await?.clone();
+        let networks = surroundings
+            .survey(network.network, backend, &leases.endpoints(), leases.are_assigned())
+            .await?
+            .clone();
         let ipv6 = if let Some(ipv6) = network.ipv6 {
             let mut host = Ipv6Host::find(netlink, config, ipv6, left, &**leases, backend, second).await?;
             host.setup.has_moved = self.has_moved;

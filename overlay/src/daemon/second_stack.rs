@@ -46,7 +46,8 @@ impl Ipv6Host {
             found = HostWatch::over(netlink, config, Family::V6, *other).await;
         }
         let (mut surroundings, endpoint) = found?;
-        let host = surroundings.survey(network, backend, leases).await?.clone();
+        let host =
+            surroundings.survey(network, backend, &leases.endpoints(), leases.are_assigned()).await?.clone();
         surroundings.check().await?;
         let previous = Previous::of(Family::V6, left);
         let Endpoint { external, public_ip } = endpoint;

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::DaemonError;
-use super::source::Leases;
 use crate::backend::Backend;
 use crate::backend::claim::of_other_networks;
 use crate::config::Config;
@@ -37,7 +36,7 @@ const AWAY: Duration = Duration::from_secs(70);
 pub(super) struct HostWatch {
     netlink: Netlink,
     wishes: Wishes,
-    /// As [`Leases::are_assigned`].
+    /// Whether Kubernetes assigns the hosts' subnets.
     are_assigned: bool,
     watch: Watch,
     /// The overlay network, once the config is known.
@@ -200,17 +199,18 @@ impl HostWatch {
         &mut self,
         network: Subnet,
         backend: &dyn Backend,
-        leases: &dyn Leases,
+        endpoints: &[String],
+        are_assigned: bool,
     ) -> Result<&HostNetworks, DaemonError> {
         (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
-        self.are_assigned = leases.are_assigned();
+        self.are_assigned = are_assigned;
         let host = self.host().await?;
         let endpoint = choose(&self.wishes, &host)?;
         if endpoint != *self.watch.in_use() {
             return Err(DaemonError::Moved(Box::new(endpoint)));
         }
         self.store.clear();
-        self.members = addresses(&leases.endpoints()).await;
+        self.members = addresses(endpoints).await;
         for address in self.members.clone() {
             self.store.extend(self.member(&host, address).await?);
         }

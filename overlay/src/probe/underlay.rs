@@ -13,9 +13,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
+use crate::diagnosis::trace::IP_IN_IP;
 use crate::mesh::PORT;
 use crate::mesh::port_test::QUESTION;
-use crate::net::trace_events::IP_IN_IP;
 use crate::types::{Family, Wrapping};
 
 /// How often each host is asked, and how long each time.

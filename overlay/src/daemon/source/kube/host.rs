@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use tracing::{info, warn};
 
-use crate::config::InterfaceChoice;
 use crate::kube::own_node::left_by_flanneld;
 use crate::net::netlink::Netlink;
 use crate::plan::Route;
 use crate::types::{Family, Subnet};
 use crate::underlay::endpoint::{Wishes, check, choose};
+use crate::underlay::iface::InterfaceChoice;
 use crate::underlay::iface::InterfaceError;
 
 /// The interface in whose network `address` lies, if this host does not have that address. What others send there does not arrive.

@@ -28,7 +28,7 @@ use self::own::{NodeUpkeep, Status};
 use self::peers::Listed;
 use self::retry::Retry;
 use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
-use crate::config::{Config, InterfaceChoice, KubeOptions, NodeName};
+use crate::config::{Config, KubeOptions, NodeName};
 use crate::daemon::twin::Claim;
 use crate::daemon::{DaemonError, saved_subnet};
 use crate::exchange::Exchange;
@@ -43,6 +43,7 @@ use crate::registry::{Keys, Update};
 use crate::system::mutex::lock;
 use crate::telemetry::repeated_warning::log_only;
 use crate::types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
+use crate::underlay::iface::InterfaceChoice;
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
