@@ -27,7 +27,7 @@
 //! [`config`], [`lease`], [`masq`], [`mesh`], [`netconf`], [`plan`], [`runtimes`], [`types`], [`underlay`] and [`wire`] do no I/O and read no
 //! clock.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![allow(
     missing_docs,
     reason = "a comment that repeats a name says nothing; what a reader needs to know is there"

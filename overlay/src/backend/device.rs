@@ -18,7 +18,7 @@ use crate::plan::{
     Change, Desired, KindSpec, KindState, LinkSpec, LinkState, Observed, additions, incompatibility, plan,
 };
 use crate::telemetry::repeated_warning::should_log;
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
 use crate::underlay::iface::External;
 
@@ -248,7 +248,7 @@ impl Device {
             let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_to_device);
             if changes.is_empty() && entries.is_empty() {
                 // Only now: whoever reads the counts takes the device for repaired.
-                vitals::count_repairs(&repaired);
+                stats::count_repairs(&repaired);
                 return Ok((made, observed));
             }
             let mut index = observed.link.map_or(0, |link| link.index);
@@ -259,7 +259,7 @@ impl Device {
                 let is_told = |change: &&Change| !is_new || **change == Change::CreateLink;
                 let news = all.filter(is_told).filter(|change| !repaired.contains(*change));
                 let news: Vec<Change> = news.cloned().collect();
-                vitals::log_repairs(self.name(), &news);
+                stats::log_repairs(self.name(), &news);
                 repaired.extend(news);
             } else {
                 all.for_each(|change| self.announce(change, is_new));
@@ -285,7 +285,7 @@ impl Device {
         let left: Vec<Change> = plan(&self.desired, &observed).into_iter().filter(wanted).collect();
         match left.first() {
             None => {
-                vitals::count_repairs(&repaired);
+                stats::count_repairs(&repaired);
                 Ok((made, observed))
             }
             Some(first) => Err(DeviceError::NotReconciled {

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use serde_json::{Map, Value};
 
 use super::device::inner_mtu;
-use super::routed::{Routed, Way};
+use super::routed::{RouteMode, Routed};
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, no_ipv6, vxlan};
 use crate::plan::KindSpec;
@@ -56,7 +56,7 @@ impl Backend for IpIp {
             let mtu = inner_mtu(None, &place.external, ("IP in IP", OVERHEAD_BYTES))?;
             let kind = KindSpec::IpIp(place.external.address);
             let tunnel = Tunnel::open(&place, "ipip", (DEVICE, kind), mtu, 0).await?;
-            let way = Way::Far { direct: self.direct_routing };
+            let way = RouteMode::Far { direct: self.direct_routing };
             Ok(Box::new(Routed::new(place, Vni::DEFAULT, way, Some(Box::new(tunnel)))) as Box<dyn DataPath>)
         })
     }

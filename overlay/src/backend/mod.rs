@@ -39,7 +39,7 @@ pub use self::routed::remove_devices;
 pub use self::status::DualStack;
 use self::vxlan::Vxlan;
 pub use self::vxlan::VxlanConfig;
-use self::vxlan::userspace::{HostOptions, RustVxlan};
+use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::datapath::status::Source;
 use crate::net::netlink::Netlink;
 use crate::shortcut::Reach;
@@ -156,7 +156,7 @@ pub struct HostSetup {
     /// Random bytes for the MAC of a new device.
     pub random: [u8; 6],
     /// The user-space data path of the previous run, if it was resumed.
-    pub resumed: Option<RustVxlan>,
+    pub resumed: Option<UserspaceVxlan>,
     /// Whether this is a restart within the process, because the host's address or subnet has changed.
     pub has_moved: bool,
 }

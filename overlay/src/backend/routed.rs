@@ -26,7 +26,7 @@ use crate::underlay::networks::is_overlay_device;
 
 /// How packets reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum RouteMode {
     /// Through the tunnel, which finds out by itself where they go.
     Tunnel,
     /// The same, and in no other way, because only the tunnel encrypts them.
@@ -44,7 +44,7 @@ pub(super) enum Way {
 /// A tunnel, if there is one, and the routes beside it.
 pub(super) struct Routed {
     host: Host,
-    way: Way,
+    way: RouteMode,
     tunnel: Option<Box<dyn DataPath>>,
     status: Arc<DeviceStatus>,
     /// Whether what other backends have left is gone.
@@ -66,7 +66,7 @@ struct Host {
 }
 
 impl Routed {
-    pub(super) fn new(place: Place, vni: Vni, way: Way, tunnel: Option<Box<dyn DataPath>>) -> Self {
+    pub(super) fn new(place: Place, vni: Vni, way: RouteMode, tunnel: Option<Box<dyn DataPath>>) -> Self {
         let Place { netlink, external, network, former, has_blackhole, .. } = place;
         let status = Arc::new(DeviceStatus::of("host-gw", &external.name, external.mtu, 0, external.address));
         let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
@@ -75,7 +75,7 @@ impl Routed {
 
     /// What keeps packets from leaving unencrypted while there is no route through the tunnel, and those for the own subnet from leaving at all.
     fn guard(&self) -> BTreeSet<OwnRoute> {
-        let guard = (self.way == Way::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
+        let guard = (self.way == RouteMode::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
         let blackhole = self.host.own.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
         guard.into_iter().chain(blackhole).collect()
     }
@@ -112,10 +112,10 @@ impl Host {
     /// Splits the peers into those that are reached without a tunnel, with their routes, and all others.
     async fn split(
         &self,
-        way: Way,
+        way: RouteMode,
         peers: &BTreeMap<Subnet, Peer>,
     ) -> Result<(BTreeSet<OwnRoute>, BTreeMap<Subnet, Peer>), DeviceError> {
-        if way == (Way::Far { direct: false }) {
+        if way == (RouteMode::Far { direct: false }) {
             return Ok((BTreeSet::new(), peers.clone()));
         }
         let (mut routes, mut others) = (BTreeSet::new(), BTreeMap::new());
@@ -176,14 +176,14 @@ impl DataPath for Routed {
     }
 
     fn uplink(&self) -> Option<&str> {
-        let is_direct = matches!(self.way, Way::DirectOrTunnel | Way::Far { direct: true });
+        let is_direct = matches!(self.way, RouteMode::DirectOrTunnel | RouteMode::Far { direct: true });
         is_direct.then_some(&self.host.external.name)
     }
 
     fn reach(&self) -> Reach {
         match &self.tunnel {
             Some(tunnel) => tunnel.reach(),
-            None if self.way == Way::Nowhere => Reach::Nowhere("the backend alloc carries no packets"),
+            None if self.way == RouteMode::Nowhere => Reach::Nowhere("the backend alloc carries no packets"),
             None => Reach::Device,
         }
     }
@@ -233,11 +233,14 @@ impl DataPath for Routed {
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
-            if let Way::Tunnel | Way::OnlyTunnel | Way::Nowhere = self.way {
+            if let RouteMode::Tunnel | RouteMode::OnlyTunnel | RouteMode::Nowhere = self.way {
                 let mut guard = self.guard();
                 // Where the other hosts' probes are answered.
                 guard.extend(
-                    self.host.own.filter(|_| self.way == Way::Nowhere).map(|own| OwnRoute::Here(own.base())),
+                    self.host
+                        .own
+                        .filter(|_| self.way == RouteMode::Nowhere)
+                        .map(|own| OwnRoute::Here(own.base())),
                 );
                 let mut made = match &mut self.tunnel {
                     Some(tunnel) => tunnel.sync_new(peers, new).await?,
@@ -245,7 +248,7 @@ impl DataPath for Routed {
                 };
                 if new.is_none() && !(self.is_clean && guard.is_empty()) {
                     // Whoever routes by himself may have such routes, too.
-                    let peers = Some(peers).filter(|_| self.way != Way::Nowhere);
+                    let peers = Some(peers).filter(|_| self.way != RouteMode::Nowhere);
                     made += self.host.keep_routes(peers, &guard).await?;
                     self.is_clean = true;
                 }
@@ -267,7 +270,7 @@ impl DataPath for Routed {
             };
             // First the tunnel's: a host that is not next to this one any more needs that route before the other one goes.
             let made = tunnel.sync(&others).await?;
-            if matches!(self.way, Way::Far { .. }) {
+            if matches!(self.way, RouteMode::Far { .. }) {
                 let device = self.host.index(tunnel.device()).await?;
                 let far = |(subnet, peer): (&Subnet, &Peer)| OwnRoute::ToPeer {
                     subnet: *subnet,

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tracing::{debug, info};
 
 use super::device::{inner_mtu, retry_while_taken};
-use super::routed::{Routed, Way};
+use super::routed::{RouteMode, Routed};
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, Place, no_ipv6, vxlan};
 use crate::datapath::kernel::tap;
@@ -80,8 +80,8 @@ impl Backend for Udp {
         Box::pin(async move {
             let HostSetup { place, local, resumed, .. } = host;
             vxlan::end(resumed, &local);
-            let carrier = Carrier::open(&place, self.port).await?;
-            Ok(Box::new(Routed::new(place, Vni::DEFAULT, Way::Tunnel, Some(Box::new(carrier))))
+            let carrier = UdpDataPath::open(&place, self.port).await?;
+            Ok(Box::new(Routed::new(place, Vni::DEFAULT, RouteMode::Tunnel, Some(Box::new(carrier))))
                 as Box<dyn DataPath>)
         })
     }
@@ -104,7 +104,7 @@ impl Table {
 
 /// What to do with a packet from the device.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum Action {
     /// To this host.
     Send(Ipv4Addr),
     /// Back into the device.
@@ -113,20 +113,23 @@ enum Fate {
 }
 
 /// Decides on a packet, and takes one hop off its time to live.
-fn decide(packet: &mut [u8], table: &Table) -> Fate {
-    let Ok(header) = Ipv4HeaderSlice::from_slice(packet) else { return Fate::Drop };
+fn decide(packet: &mut [u8], table: &Table) -> Action {
+    let Ok(header) = Ipv4HeaderSlice::from_slice(packet) else { return Action::Drop };
     let Some(host) = table.host_of(header.destination_addr()) else {
-        return table.own.and_then(|own| unreachable(packet, &header, own)).map_or(Fate::Drop, Fate::Answer);
+        return table
+            .own
+            .and_then(|own| unreachable(packet, &header, own))
+            .map_or(Action::Drop, Action::Answer);
     };
     if header.ttl() <= 1 {
-        return Fate::Drop;
+        return Action::Drop;
     }
     let length = header.slice().len();
     packet[8] -= 1;
     packet[10..12].fill(0);
     let sum = Sum::default().add(&packet[..length]).checksum();
     packet[10..12].copy_from_slice(&sum.to_be_bytes());
-    Fate::Send(host)
+    Action::Send(host)
 }
 
 /// "Network unreachable", unless the packet is ICMP itself or not the first fragment.
@@ -143,7 +146,7 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
 }
 
 /// The TUN device, and the tasks that read it and the socket.
-struct Carrier {
+struct UdpDataPath {
     place: Place,
     port: u16,
     mtu: Mtu,
@@ -152,7 +155,7 @@ struct Carrier {
     tasks: JoinSet<()>,
 }
 
-impl Carrier {
+impl UdpDataPath {
     async fn open(place: &Place, port: u16) -> Result<Self, DeviceError> {
         let mtu = inner_mtu(None, &place.external, ("UDP", OVERHEAD_BYTES))?;
         let table = Arc::default();
@@ -209,11 +212,11 @@ async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, ta
             return;
         };
         let packet = &mut buffer[..length];
-        let fate = decide(packet, &table.read().unwrap_or_else(PoisonError::into_inner));
-        let done = match fate {
-            Fate::Send(host) => socket.send_to(packet, SocketAddrV4::new(host, port)).await,
-            Fate::Answer(answer) => device.get_ref().write(&answer),
-            Fate::Drop => continue,
+        let action = decide(packet, &table.read().unwrap_or_else(PoisonError::into_inner));
+        let done = match action {
+            Action::Send(host) => socket.send_to(packet, SocketAddrV4::new(host, port)).await,
+            Action::Answer(answer) => device.get_ref().write(&answer),
+            Action::Drop => continue,
         };
         if let Err(error) = done {
             debug!("a packet to another host is lost: {error}");
@@ -237,7 +240,7 @@ async fn arrive(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<R
     }
 }
 
-impl DataPath for Carrier {
+impl DataPath for UdpDataPath {
     fn device(&self) -> &str {
         self.tunnel.device()
     }
@@ -320,20 +323,20 @@ mod tests {
     #[test]
     fn packets_are_flannels_byte_for_byte() {
         let mut packet = before();
-        assert_eq!(decide(&mut packet, &table()), Fate::Send([10, 99, 0, 3].into()));
+        assert_eq!(decide(&mut packet, &table()), Action::Send([10, 99, 0, 3].into()));
         assert_eq!(packet, PING);
         packet[8] = 1;
-        assert_eq!(decide(&mut packet, &table()), Fate::Drop, "its time is over");
-        assert_eq!(decide(&mut [0x60; 40], &table()), Fate::Drop, "no IPv4");
+        assert_eq!(decide(&mut packet, &table()), Action::Drop, "its time is over");
+        assert_eq!(decide(&mut [0x60; 40], &table()), Action::Drop, "no IPv4");
     }
 
     #[test]
     fn who_calls_nobody_is_told_at_once() {
         let mut packet = before();
         packet[18] = 11;
-        assert_eq!(decide(&mut packet, &table()), Fate::Drop, "no answer to ICMP");
+        assert_eq!(decide(&mut packet, &table()), Action::Drop, "no answer to ICMP");
         packet[9] = 6;
-        let Fate::Answer(answer) = decide(&mut packet, &table()) else { panic!("no answer") };
+        let Action::Answer(answer) = decide(&mut packet, &table()) else { panic!("no answer") };
         let header = Ipv4HeaderSlice::from_slice(&answer).unwrap();
         assert_eq!((header.source(), header.destination()), ([172, 17, 45, 0], [172, 17, 45, 0]));
         assert_eq!((header.ttl(), answer[20], answer[21]), (8, 3, 0));

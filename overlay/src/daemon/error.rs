@@ -7,7 +7,7 @@ use store_client::ClientError;
 
 use crate::backend::DeviceError;
 use crate::backend::claim::VniTaken;
-use crate::daemon::twin::TwinError;
+use crate::daemon::duplicate::DuplicateError;
 use crate::kube::AccessError;
 use crate::kube::own_node::NoSubnet;
 use crate::lease::{LeaseError, Loss};
@@ -80,7 +80,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Lease(#[from] LeaseError),
     #[error(transparent)]
-    Twin(#[from] TwinError),
+    Duplicate(#[from] DuplicateError),
     #[error(transparent)]
     Lost(#[from] Loss),
     #[error("flag -healthz-port: cannot listen on {address}: {error}")]

@@ -3,13 +3,13 @@
 use tracing::info;
 
 use super::DaemonError;
+use super::host_watch::HostWatch;
 use super::second_stack::{Ipv6Host, SecondStack};
 use super::source::Upkeep;
 use super::start::{Resumed, Start};
-use super::surroundings::HostWatch;
 use crate::backend::claim::VniClaim;
 use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
-use crate::daemon::twin::Claim;
+use crate::daemon::duplicate::Claim;
 use crate::lease::KeeperSettings;
 use crate::status_socket::server::StatusServer;
 use crate::system::file::Directory;
@@ -21,7 +21,7 @@ use crate::wire::lease::{LeaseName, LeaseValue};
 
 /// What was found out about this host, before anything on it is changed.
 pub(super) struct SurveyedHost {
-    surroundings: HostWatch,
+    host_watch: HostWatch,
     endpoint: Endpoint,
     /// The host's own networks that lie inside the overlay network.
     networks: HostNetworks,
@@ -33,7 +33,7 @@ pub(super) struct SurveyedHost {
 
 /// This host once it has a lease. Its devices have no address yet.
 pub(super) struct LeasedHost {
-    pub(super) surroundings: HostWatch,
+    pub(super) host_watch: HostWatch,
     pub(super) endpoint: Endpoint,
     pub(super) datapath: Box<dyn DataPath>,
     /// Only in a dual-stack network.
@@ -57,7 +57,7 @@ impl Start<'_> {
     /// Inspects the host, and checks that the backend can carry the network on it.
     pub(super) async fn survey(
         &self,
-        mut surroundings: HostWatch,
+        mut host_watch: HostWatch,
         mut endpoint: Endpoint,
         [(local, resumed), second]: [Resumed; 2],
         mac: [u8; 6],
@@ -69,9 +69,9 @@ impl Start<'_> {
             return Err(DeviceError::Family(why).into());
         }
         if Family::of(endpoint.public_ip) != family {
-            (surroundings, endpoint) = HostWatch::new(netlink, config, family).await?;
+            (host_watch, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
-        let networks = surroundings
+        let networks = host_watch
             .survey(network.network, backend, &leases.endpoints(), leases.are_assigned())
             .await?
             .clone();
@@ -102,7 +102,7 @@ impl Start<'_> {
         };
         let random = leases.former_mac(family).map_or(mac, VtepMac::octets);
         let setup = HostSetup { place, local, random, resumed, has_moved: self.has_moved };
-        Ok(SurveyedHost { surroundings, endpoint, networks, setup, ipv6 })
+        Ok(SurveyedHost { host_watch, endpoint, networks, setup, ipv6 })
     }
 
     /// Fails if another network on this host uses the same files or VNI. Call it before changing anything.
@@ -120,8 +120,8 @@ impl Start<'_> {
         mut host: SurveyedHost,
         mac: &mut [u8; 6],
     ) -> Result<LeasedHost, DaemonError> {
-        self.settle_identity(&mut host).await?;
-        let SurveyedHost { surroundings, endpoint, networks, setup, ipv6 } = host;
+        self.check_identity(&mut host).await?;
+        let SurveyedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
         let backend = &*self.network.backend;
         let (datapath, second) = match ipv6 {
             Some(host) => host.open(backend, setup).await.map(|(first, second)| (first, Some(second)))?,
@@ -152,12 +152,12 @@ impl Start<'_> {
             seed: rand::random(),
         };
         let (name, upkeep) = self.leases.acquire(self.config, settings).await?;
-        Ok(LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id })
+        Ok(LeasedHost { host_watch, endpoint, datapath, second, upkeep, name, id })
     }
 
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
     /// another.
-    async fn settle_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
+    async fn check_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
         let (backend, previous) = (&*self.network.backend, self.previous().subnet);
         let id = backend.known_id(&host.setup.place).await?;
         let is_there = match previous {
@@ -166,9 +166,9 @@ impl Start<'_> {
         };
         let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
         let claim = Claim { public_ip, id, previous, is_there, has_moved: self.has_moved, network };
-        let is_copy = self.leases.settle(self.config, &self.netlink, claim).await?;
+        let is_copy = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
         // Checked second, because a duplicate address makes the more helpful error.
-        host.surroundings.check().await?;
+        host.host_watch.check().await?;
         if is_copy {
             backend.take_new_id(&mut host.setup).await?;
             if let Some(ipv6) = &mut host.ipv6 {

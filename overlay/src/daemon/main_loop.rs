@@ -81,17 +81,17 @@ impl MainLoop {
                 }
                 () = self.upkeep.step() => {
                     if *self.ready.borrow() != self.is_ready() {
-                        self.tell_whether_ready();
+                        self.publish_readiness();
                     }
                 }
                 Some(()) = self.device_changes.recv() => {
                     for stack in &mut self.stacks {
-                        stack.surroundings.have_changed();
+                        stack.host_watch.invalidate();
                     }
                     reconcile = reconcile.min(tokio::time::Instant::now() + CHANGE_DELAY);
                 }
                 () = tokio::time::sleep_until(reconcile) => {
-                    reconcile = match self.compare().await {
+                    reconcile = match self.reconcile_all().await {
                         Ok(next) => next,
                         Err(error) => return error,
                     };
@@ -124,7 +124,7 @@ impl MainLoop {
                 continue;
             }
             self.upkeep.handle_skipped(stack.skipped());
-            let soon = if is_unchanged && stack.surroundings.were_good_just_now() {
+            let soon = if is_unchanged && stack.host_watch.is_fresh() {
                 stack.program(&mut *self.upkeep, true, change).await
             } else {
                 let change = if is_unchanged { change } else { PeerChange::Other };
@@ -133,23 +133,23 @@ impl MainLoop {
             next = Some(earlier(next, soon));
         }
         if next.is_some() {
-            self.tell_whether_ready();
+            self.publish_readiness();
         }
         Ok(next)
     }
 
     /// Reconciles the kernel's whole state with the leases. Returns the time of the next reconciliation.
-    async fn compare(&mut self) -> Result<tokio::time::Instant, DaemonError> {
+    async fn reconcile_all(&mut self) -> Result<tokio::time::Instant, DaemonError> {
         let mut next = None;
         for stack in &mut self.stacks {
-            let store = stack.surroundings.follow_store(&self.endpoints, stack.peers());
+            let store = stack.host_watch.follow_store(&self.endpoints, stack.peers());
             if let Some(Err(moved)) = self.upkeep.during(store).await {
                 return Err(moved);
             }
             let soon = stack.sync(&mut *self.upkeep, self.is_listed, PeerChange::Other).await?;
             next = Some(earlier(next, soon));
         }
-        self.tell_whether_ready();
+        self.publish_readiness();
         Ok(next.unwrap_or_else(|| tokio::time::Instant::now() + RECONCILE_RETRY))
     }
 
@@ -157,7 +157,7 @@ impl MainLoop {
         self.upkeep.is_ready() && self.stacks.iter().all(|stack| stack.is_ready)
     }
 
-    fn tell_whether_ready(&self) {
+    fn publish_readiness(&self) {
         self.ready.send_replace(self.is_ready());
     }
 

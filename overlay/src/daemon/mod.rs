@@ -19,7 +19,9 @@
 //! peers are programmed.
 
 mod cni;
+pub mod duplicate;
 mod error;
+mod host_watch;
 mod last_report;
 mod leasing;
 pub mod leftovers;
@@ -35,9 +37,7 @@ mod setting_up;
 mod source;
 mod stack;
 mod start;
-mod surroundings;
 mod tunnel_filter;
-pub mod twin;
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     drop(files);
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
     let outcome = tokio::select! {
-        outcome = start_anew_when_moved(&config, &waiting, names.as_ref()) => outcome,
+        outcome = run_with_restarts(&config, &waiting, names.as_ref()) => outcome,
         name = stop.wait() => {
             info!(signal = name, "shutdownHandler sent cancel signal...");
             Ok(())
@@ -132,7 +132,7 @@ impl Stop {
     }
 }
 
-async fn start_anew_when_moved(
+async fn run_with_restarts(
     config: &Config,
     waiting: &[Waiting; 2],
     names: Option<&Names>,

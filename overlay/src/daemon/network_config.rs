@@ -78,11 +78,11 @@ async fn network_config(
         }
         Err(error) => return Err(error),
     };
-    tell_keyspace(&found);
+    log_keyspace(&found);
     Ok((registry, config))
 }
 
-fn tell_keyspace(found: &FoundNetwork) {
+fn log_keyspace(found: &FoundNetwork) {
     let (api, other) = if matches!(found.keys, Keys::V2(_)) { (2, 3) } else { (3, 2) };
     if found.is_in_both {
         info!(

@@ -12,7 +12,7 @@ use crate::types::{Peer, Subnet};
 const NAMED: usize = 100;
 
 /// Logs the differences between two sets of peers.
-pub(super) fn tell(old: &BTreeMap<Subnet, Peer>, new: &BTreeMap<Subnet, Peer>) {
+pub(super) fn log_changes(old: &BTreeMap<Subnet, Peer>, new: &BTreeMap<Subnet, Peer>) {
     let differs = new.iter().filter(|(subnet, peer)| old.get(subnet) != Some(*peer));
     let (changed, added): (Vec<_>, Vec<_>) = differs.partition(|(subnet, _)| old.contains_key(subnet));
     let removed: Vec<_> = old.iter().filter(|(subnet, _)| !new.contains_key(subnet)).collect();

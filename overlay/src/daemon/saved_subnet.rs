@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use super::cni;
-use super::surroundings::HostWatch;
+use super::host_watch::HostWatch;
 use crate::config::Config;
 use crate::lease::Held;
 use crate::masq::FirewallConfig;
@@ -80,7 +80,7 @@ pub(super) fn last_family(config: &Config) -> Family {
 }
 
 /// The subnet saved before a reboot, if its lease is still valid.
-pub(super) fn of_before_the_reboot(config: &Config, public_ip: IpAddr) -> Option<SavedSubnet> {
+pub(super) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<SavedSubnet> {
     // `subnet.env` survives a restart of the daemon, but not a reboot.
     if config.subnet_file.exists() {
         return None;
@@ -101,14 +101,9 @@ pub(super) fn of_before_the_reboot(config: &Config, public_ip: IpAddr) -> Option
 }
 
 /// Writes `subnet.env` as it was before the reboot. For when the store does not answer.
-pub(super) async fn restore(
-    config: &Config,
-    saved: &SavedSubnet,
-    surroundings: &HostWatch,
-    netlink: &Netlink,
-) {
+pub(super) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &HostWatch, netlink: &Netlink) {
     let before = Previous::parse(&saved.subnet_env);
-    if let Some(reached) = surroundings.hidden_by(&before).await {
+    if let Some(reached) = host_watch.hidden_by(&before).await {
         warn!(
             "this host's subnet from before the reboot overlaps {reached}: containers wait until the store gives it another one"
         );
@@ -151,7 +146,7 @@ pub(super) async fn restore(
 pub(super) async fn keep_rules(
     config: &Config,
     saved: &SavedSubnet,
-    surroundings: &HostWatch,
+    host_watch: &HostWatch,
     netlink: &Netlink,
     tasks: &mut JoinSet<()>,
 ) {
@@ -174,7 +169,7 @@ pub(super) async fn keep_rules(
             network,
             subnet,
             vni: last.backend.vni(),
-            device: DeviceName::new(&surroundings.endpoint().external.name),
+            device: DeviceName::new(&host_watch.endpoint().external.name),
             uplink: None,
             basis: grounds.basis,
             is_divided: grounds.is_divided,

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use super::DaemonError;
+use super::host_watch::HostWatch;
 use super::source::Leases;
-use super::surroundings::HostWatch;
-use crate::backend::vxlan::userspace::{HostOptions, RustVxlan};
+use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{Backend, DataPath, HostSetup, Place};
 use crate::config::Config;
 use crate::lease::Ipv6Settings;
@@ -19,7 +19,7 @@ use crate::wire::lease::{Ipv6Half, LeaseValue};
 
 /// What was found out about this host's IPv6 side.
 pub(super) struct Ipv6Host {
-    surroundings: HostWatch,
+    host_watch: HostWatch,
     public_ip: IpAddr,
     settings: Ipv6Settings,
     /// The settings for opening the device.
@@ -38,17 +38,17 @@ impl Ipv6Host {
         left: &str,
         leases: &dyn Leases,
         backend: &dyn Backend,
-        (local, resumed): (HostOptions, Option<RustVxlan>),
+        (local, resumed): (HostOptions, Option<UserspaceVxlan>),
     ) -> Result<Self, DaemonError> {
         let underlays = backend.underlays_of_ipv6();
         let mut found = HostWatch::over(netlink, config, Family::V6, underlays[0]).await;
         if let (Err(_), Some(other)) = (&found, underlays.get(1)) {
             found = HostWatch::over(netlink, config, Family::V6, *other).await;
         }
-        let (mut surroundings, endpoint) = found?;
+        let (mut host_watch, endpoint) = found?;
         let host =
-            surroundings.survey(network, backend, &leases.endpoints(), leases.are_assigned()).await?.clone();
-        surroundings.check().await?;
+            host_watch.survey(network, backend, &leases.endpoints(), leases.are_assigned()).await?.clone();
+        host_watch.check().await?;
         let previous = Previous::of(Family::V6, left);
         let Endpoint { external, public_ip } = endpoint;
         let place = Place {
@@ -62,7 +62,7 @@ impl Ipv6Host {
         let random = leases.former_mac(Family::V6).map_or_else(rand::random, VtepMac::octets);
         let setup = HostSetup { place, local, random, resumed, has_moved: false };
         let settings = Ipv6Settings { network, range, host, previous: previous.subnet };
-        Ok(Self { surroundings, public_ip, settings, setup })
+        Ok(Self { host_watch, public_ip, settings, setup })
     }
 
     /// The host's own IPv6 networks that lie inside the overlay network.
@@ -79,20 +79,20 @@ impl Ipv6Host {
         backend: &dyn Backend,
         ipv4: HostSetup,
     ) -> Result<(Box<dyn DataPath>, SecondStack), DaemonError> {
-        let Self { surroundings, public_ip, settings, setup } = self;
+        let Self { host_watch, public_ip, settings, setup } = self;
         let [first, datapath] = backend.open_both(ipv4, setup).await?;
         let (backend_type, backend_data) = (backend.lease_type().to_owned(), datapath.lease_data());
         let value = LeaseValue { public_ip, backend_type, backend_data, ipv6: None };
         let id = value.host_id().unwrap_or(HostId::Address);
         let half =
             Ipv6Half { public_ip: Some(public_ip).filter(IpAddr::is_ipv6), backend_data: value.backend_data };
-        Ok((first, SecondStack { surroundings, datapath, settings, half, id }))
+        Ok((first, SecondStack { host_watch, datapath, settings, half, id }))
     }
 }
 
 /// The IPv6 half once its device is open. The device has no address yet.
 pub(super) struct SecondStack {
-    pub(super) surroundings: HostWatch,
+    pub(super) host_watch: HostWatch,
     pub(super) datapath: Box<dyn DataPath>,
     /// Which subnets may be leased.
     pub(super) settings: Ipv6Settings,

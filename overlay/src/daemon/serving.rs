@@ -12,7 +12,7 @@ use super::leasing::LeasedHost;
 use super::main_loop::MainLoop;
 use super::reporter::Reporter;
 use super::saved_subnet::Saver;
-use super::setting_up::SettingUp;
+use super::setting_up::StackSetup;
 use super::source::Upkeep;
 use super::stack::Stack;
 use super::start::Start;
@@ -73,7 +73,7 @@ impl Start<'_> {
         tasks: &mut JoinSet<()>,
     ) -> Result<Node, DaemonError> {
         let Self { config, netlink, network, left, .. } = self;
-        let LeasedHost { surroundings, endpoint, datapath, second, upkeep, name, id } = host;
+        let LeasedHost { host_watch, endpoint, datapath, second, upkeep, name, id } = host;
         let us = |name: &LeaseName, id, of| ThisHost {
             name: name.clone(),
             id,
@@ -82,15 +82,15 @@ impl Start<'_> {
             shortest: self.leases.shortest_prefix(of),
             networks: HostNetworks::default(),
         };
-        let setting_up = SettingUp { config, network, left };
+        let setting_up = StackSetup { config, network, left };
         let (stack, probed) =
-            setting_up.stack(us(&name, id, network.network), datapath, surroundings, tasks).await?;
+            setting_up.stack(us(&name, id, network.network), datapath, host_watch, tasks).await?;
         for other in
             Family::ALL.into_iter().filter(|other| network.networks().all(|it| it.family() != *other))
         {
             leftovers::remove(netlink, other, left, network.backend.vni(), network.nftables).await?;
         }
-        setting_up.tell_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
+        setting_up.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
         let (first_mtu, mut ipv6_mtu) = (stack.datapath.mtu(), None);
         let mut source = stack.datapath.source();
         let (mut stacks, mut probed) = (vec![stack], vec![probed]);
@@ -98,14 +98,14 @@ impl Start<'_> {
         if let Some((second, half)) = second.zip(name.of_ipv6()) {
             ipv6 = Some((second.settings.network, half.subnet));
             let us = us(&half, second.id, second.settings.network);
-            let (stack, context) = setting_up.stack(us, second.datapath, second.surroundings, tasks).await?;
+            let (stack, context) = setting_up.stack(us, second.datapath, second.host_watch, tasks).await?;
             probed.push(context);
             ipv6_mtu = Some(stack.datapath.mtu());
             source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
             stacks.push(stack);
         }
         for context in &probed {
-            self.filter.cover(context.wanted.subnet).await;
+            self.filter.restore_routes(context.wanted.subnet).await;
             tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()));
         }
         let source = setting_up.shortcut(&stacks, source, tasks)?;
@@ -154,7 +154,7 @@ impl Start<'_> {
         let (device_changed, device_changes) = mpsc::channel(1);
         for stack in &stacks {
             let devices =
-                [stack.datapath.device(), &stack.surroundings.endpoint().external.name].map(str::to_owned);
+                [stack.datapath.device(), &stack.host_watch.endpoint().external.name].map(str::to_owned);
             tasks.spawn(watch_kernel(devices, device_changed.clone()));
         }
         let (asked, is_asked) = watch::channel(0);
@@ -198,7 +198,7 @@ impl Start<'_> {
         let backend = &self.network.backend;
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {
             subnet: context.wanted.subnet,
-            public_ip: stack.surroundings.endpoint().public_ip,
+            public_ip: stack.host_watch.endpoint().public_ip,
             hostname: sysctl::hostname(),
             network: context.wanted.network,
             vni: backend.vni(),

@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::DaemonError;
+use super::host_watch::HostWatch;
 use super::stack::Stack;
-use super::surroundings::HostWatch;
 use crate::backend::DataPath;
 use crate::config::Config;
 use crate::datapath::status::Source;
@@ -28,25 +28,25 @@ use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
 use crate::wire::env::Previous;
 
 /// The inputs that both families share.
-pub(super) struct SettingUp<'a> {
+pub(super) struct StackSetup<'a> {
     pub(super) config: &'a Config,
     pub(super) network: &'a NetworkConfig,
     /// The `subnet.env` of the previous run.
     pub(super) left: &'a str,
 }
 
-impl SettingUp<'_> {
+impl StackSetup<'_> {
     /// Gives the device its address, and starts the task that maintains the packet filter rules.
     pub(super) async fn stack(
         &self,
         us: ThisHost,
         mut datapath: Box<dyn DataPath>,
-        mut surroundings: HostWatch,
+        mut host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, left } = *self;
         let (own, family) = (us.name.subnet, us.network.family());
-        surroundings.warn_of_overlaps(own);
+        host_watch.warn_of_overlaps(own);
         datapath.configure(own).await?;
         datapath.reserve(us.network);
         info!(device = datapath.device(), subnet = %own, mtu = %datapath.mtu(), "lease acquired, device ready");
@@ -64,7 +64,7 @@ impl SettingUp<'_> {
             is_divided: false,
         };
         let (targets, known_targets) = watch::channel(None);
-        let (grounds, known_grounds) = watch::channel(BasisChoice::of(surroundings.networks(), own));
+        let (grounds, known_grounds) = watch::channel(BasisChoice::of(host_watch.networks(), own));
         let earlier = Previous::of(family, left).network;
         if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
             tasks.spawn(firewall.keep(config.iptables_resync, known_grounds));
@@ -77,7 +77,7 @@ impl SettingUp<'_> {
                  or run `sysctl -w {parameter}=1`, which lasts until the next boot"
             ));
         }
-        let external = &surroundings.endpoint().external;
+        let external = &host_watch.endpoint().external;
         let context = ProbeContext {
             heard: SharedSenders::default(),
             wanted,
@@ -87,11 +87,11 @@ impl SettingUp<'_> {
             routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
             targets: known_targets,
         };
-        Ok((Stack::new(datapath, surroundings, us, targets, grounds), context))
+        Ok((Stack::new(datapath, host_watch, us, targets, grounds), context))
     }
 
     /// If the subnet has changed from `before` to `own`, logs how to move the containers.
-    pub(super) async fn tell_of_new_subnet(&self, netlink: &Netlink, own: Subnet, before: Option<Subnet>) {
+    pub(super) async fn warn_of_new_subnet(&self, netlink: &Netlink, own: Subnet, before: Option<Subnet>) {
         let Some(before) = before.filter(|before| *before != own) else { return };
         let bridges = netlink.of(own.family()).bridges().await.unwrap_or_default();
         let runtime = match Bridge::of_containers(&bridges, before) {
@@ -122,7 +122,7 @@ impl SettingUp<'_> {
             network,
             own: stack.own(),
             device: stack.datapath.device().to_owned(),
-            uplink: stack.surroundings.endpoint().external.name.clone(),
+            uplink: stack.host_watch.endpoint().external.name.clone(),
         };
         let halves = stacks.iter().zip(self.network.networks()).map(half).collect();
         let reach = stacks.first().map_or(Reach::Device, |stack| stack.datapath.reach());

@@ -7,16 +7,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{debug, info};
 
+use super::host_watch::HostWatch;
 use super::source::Upkeep;
-use super::surroundings::HostWatch;
 use super::{DaemonError, peer_log};
 use crate::backend::DataPath;
 use crate::lease::peers::{Skipped, ThisHost};
-use crate::lease::table::{LeaseTable, News};
+use crate::lease::table::{LeaseTable, VerdictChange};
 use crate::masq::basis::BasisChoice;
 use crate::mesh::ProbeTarget;
 use crate::telemetry::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Family, Peer, Subnet};
 use crate::wire::lease::{Lease, LeaseName};
 
@@ -36,7 +36,7 @@ pub(super) enum PeerChange {
 
 pub(super) struct Stack {
     pub(super) datapath: Box<dyn DataPath>,
-    pub(super) surroundings: HostWatch,
+    pub(super) host_watch: HostWatch,
     /// This host, as its lease describes it.
     us: ThisHost,
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
@@ -58,14 +58,14 @@ impl Stack {
     /// Changes are published through `targets` and `grounds`.
     pub(super) fn new(
         datapath: Box<dyn DataPath>,
-        surroundings: HostWatch,
+        host_watch: HostWatch,
         us: ThisHost,
         targets: watch::Sender<Option<Vec<ProbeTarget>>>,
         grounds: watch::Sender<BasisChoice>,
     ) -> Self {
         Self {
             datapath,
-            surroundings,
+            host_watch,
             table: LeaseTable::new(us.clone()),
             us,
             targets,
@@ -129,16 +129,16 @@ impl Stack {
 
     /// Computes the peers from the leases and logs the differences.
     pub(super) fn refresh(&mut self) -> PeerChange {
-        self.us.networks.clone_from(self.surroundings.networks());
+        self.us.networks.clone_from(self.host_watch.networks());
         let before = match self.table.judge(&self.us) {
             None => return PeerChange::None,
-            Some(News::Added(peers)) => {
-                peer_log::tell(&BTreeMap::new(), &peers);
-                vitals::leases(self.table.leases().len());
+            Some(VerdictChange::Added(peers)) => {
+                peer_log::log_changes(&BTreeMap::new(), &peers);
+                stats::leases(self.table.leases().len());
                 self.targets.send_modify(|targets| add_targets(targets.get_or_insert_default(), &peers));
                 return PeerChange::Added(peers);
             }
-            Some(News::Other(before)) => before,
+            Some(VerdictChange::Other(before)) => before,
         };
         let now = self.table.verdict();
         self.apart.retain(|skip, _| now.apart.contains(skip));
@@ -151,8 +151,8 @@ impl Stack {
             let line = format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
             log_only(&line);
         }
-        peer_log::tell(&before.peers, &now.peers);
-        vitals::leases(self.table.leases().len());
+        peer_log::log_changes(&before.peers, &now.peers);
+        stats::leases(self.table.leases().len());
         let changed = *now != before;
         if changed || self.targets.borrow().is_none() {
             self.targets.send_replace(Some(self.mesh_targets()));
@@ -161,8 +161,8 @@ impl Stack {
     }
 
     /// Warns of parts of other hosts' subnets that the host's own routes divert from the overlay.
-    fn tell_of_detours(&mut self) {
-        let detours = self.surroundings.networks().detours(&self.table.verdict().peers);
+    fn warn_of_detours(&mut self) {
+        let detours = self.host_watch.networks().detours(&self.table.verdict().peers);
         self.detours.set(detours.map(|route| {
             format!("containers in {route}, cannot be reached from here: delete that route if they should be")
         }));
@@ -194,8 +194,8 @@ impl Stack {
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
         // Inspect first, so that a route which the host has gained meanwhile is not replaced.
-        let look = self.surroundings.look(self.us.name.subnet);
-        let is_reachable = match upkeep.during(look).await {
+        let inspection = self.host_watch.inspect(self.us.name.subnet);
+        let is_reachable = match upkeep.during(inspection).await {
             Some(Ok(is_reachable)) => is_reachable,
             Some(Err(error)) => {
                 self.is_ready = false;
@@ -204,9 +204,9 @@ impl Stack {
             None => return Ok(tokio::time::Instant::now()),
         };
         if !self.is_second() {
-            upkeep.handle_address(self.surroundings.has_address());
+            upkeep.handle_address(self.host_watch.has_address());
         }
-        let grounds = BasisChoice::of(self.surroundings.networks(), self.own());
+        let grounds = BasisChoice::of(self.host_watch.networks(), self.own());
         if *self.grounds.borrow() != grounds {
             self.grounds.send_replace(grounds);
         }
@@ -225,7 +225,7 @@ impl Stack {
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {
-        self.tell_of_detours();
+        self.warn_of_detours();
         let new = match &change {
             PeerChange::Added(peers) => Some(peers),
             PeerChange::None | PeerChange::Other => None,

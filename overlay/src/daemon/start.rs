@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::host_watch::HostWatch;
 use super::source::{self, Connected, LeaseSource, Leases};
-use super::surroundings::HostWatch;
 use super::tunnel_filter::TunnelFilter;
 use super::{DaemonError, cni, saved_subnet};
 use crate::backend::vxlan;
-use crate::backend::vxlan::userspace::{HostOptions, RustVxlan};
+use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
 use crate::datapath::status::Source;
@@ -31,13 +31,13 @@ use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
 
 /// How long to wait for the store after a reboot before containers may start without it.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the store after removing the overlay's routes to it. A connection attempt that began with those
 /// routes has to time out first.
 const WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 
 /// The data path options of one family, and the previous run's data path if it was resumed.
-pub(super) type Resumed = (HostOptions, Option<RustVxlan>);
+pub(super) type Resumed = (HostOptions, Option<UserspaceVxlan>);
 
 /// What all steps share once the store has answered.
 pub(super) struct Start<'a> {
@@ -68,22 +68,22 @@ pub(super) async fn start(
     let source = source::open(config)?;
     tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()));
     let config = &source.adjust(config).await;
-    let (surroundings, endpoint) = choose_endpoint(config, &netlink).await?;
+    let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, waiting, tasks).await;
 
-    let saved = saved_subnet::of_before_the_reboot(config, endpoint.public_ip);
+    let saved = saved_subnet::from_before_reboot(config, endpoint.public_ip);
     let left = saved.as_ref().map_or_else(|| left_in(&config.subnet_file), |saved| saved.subnet_env.clone());
-    protect_host_routes(&netlink, &surroundings, &left).await;
+    protect_host_routes(&netlink, &host_watch, &left).await;
     let (ready, is_ready) = watch::channel(false);
     let (carries, carrying) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
         tasks.spawn(health.serve(is_ready.clone(), carrying, netlink.clone()));
     }
-    let (leases, network) = wait_for_store(config, &netlink, &*source, &surroundings, saved.as_ref()).await?;
+    let (leases, network) = wait_for_store(config, &netlink, &*source, &host_watch, saved.as_ref()).await?;
     let start = Start { config, netlink, filter, leases, network, left, has_moved, carries };
 
-    let host = start.survey(surroundings, endpoint, resumed, *mac).await?;
+    let host = start.survey(host_watch, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;
     start.filter.configure(&start.network, config.kube.is_some()).await;
     let leased = Box::pin(start.lease(host, mac)).await?;
@@ -135,9 +135,9 @@ async fn resume_datapaths(
 }
 
 /// Makes sure that the state `left` by the previous run does not break the host's own routes.
-async fn protect_host_routes(netlink: &Netlink, surroundings: &HostWatch, left: &str) {
+async fn protect_host_routes(netlink: &Netlink, host_watch: &HostWatch, left: &str) {
     if let Some(network) = Previous::parse(left).network {
-        surroundings.withdraw(network).await;
+        host_watch.withdraw(network).await;
     }
     if Previous::of(Family::V6, left).subnet.is_some() {
         // Containers may start, and turn on forwarding, before the store answers.
@@ -150,26 +150,26 @@ async fn wait_for_store(
     config: &Config,
     netlink: &Netlink,
     source: &dyn LeaseSource,
-    surroundings: &HostWatch,
+    host_watch: &HostWatch,
     saved: Option<&SavedSubnet>,
 ) -> Result<Connected, DaemonError> {
     let mut waiting = source.connect(config);
-    if let Ok(found) = timeout(STORE_PATIENCE, &mut waiting).await {
+    if let Ok(found) = timeout(STORE_TIMEOUT, &mut waiting).await {
         return found;
     }
     // These tasks end when the store answers.
     let mut meanwhile = JoinSet::new();
     if let Some(saved) = saved {
-        saved_subnet::restore(config, saved, surroundings, netlink).await;
-        saved_subnet::keep_rules(config, saved, surroundings, netlink, &mut meanwhile).await;
+        saved_subnet::restore(config, saved, host_watch, netlink).await;
+        saved_subnet::keep_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
     }
     cni::restore(config);
-    let routes = surroundings.uncover(&source.endpoints()).await;
+    let routes = host_watch.remove_routes_to_store(&source.endpoints()).await;
     let patience = if routes.is_empty() { Duration::ZERO } else { WITHOUT_ROUTES };
     if let Ok(found) = timeout(patience, &mut waiting).await {
         return found;
     }
-    surroundings.cover(routes).await;
+    host_watch.restore_routes(routes).await;
     waiting.await
 }
 

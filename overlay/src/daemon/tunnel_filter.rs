@@ -24,7 +24,7 @@ use crate::registry::addresses;
 use crate::system::file;
 use crate::telemetry::recent_warnings::{log_lasting, withdraw};
 use crate::telemetry::repeated_warning::{RepeatedWarning, log_info};
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Family, Subnet, Vni};
 use crate::underlay::networks::{Reached, ReachedBy};
 
@@ -125,7 +125,7 @@ impl TunnelFilter {
     }
 
     /// Puts the rules for this host's subnet into the kernel, before containers get addresses there.
-    pub(super) async fn cover(&self, own: Subnet) {
+    pub(super) async fn restore_routes(&self, own: Subnet) {
         let mut state = self.state.lock().await;
         let Some(kept) = state.kept.iter_mut().find(|kept| kept.filter.network.contains_subnet(own)) else {
             return;
@@ -271,7 +271,7 @@ impl State {
             }
             match installer.ensure(filter).await {
                 Ok(true) => {
-                    vitals::count_repair("rule");
+                    stats::count_repair("rule");
                     log_info(&format!(
                         "another program had removed or changed the filter that keeps {network} in the tunnel: it is set again"
                     ));

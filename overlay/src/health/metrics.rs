@@ -6,7 +6,7 @@ use std::time::Instant;
 use netlink_packet_route::link::Stats64;
 
 use crate::datapath::status::{PeerReport, Report, ShortcutReport};
-use crate::telemetry::vitals::{REPAIRS, Vitals};
+use crate::telemetry::stats::{REPAIRS, Stats};
 
 /// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
 type OfPeer = (&'static str, &'static str, fn(&PeerReport) -> u64);
@@ -45,7 +45,7 @@ fn label(name: &str, value: impl Display) -> String {
 pub(crate) fn render(
     is_ready: bool,
     complaints: usize,
-    vitals: &Vitals,
+    stats: &Stats,
     datapath: Option<&Report>,
     device: Option<&Stats64>,
     now: Instant,
@@ -59,19 +59,19 @@ pub(crate) fn render(
         "What is wrong and overlayd cannot mend; `cli health` says what.",
         [("", complaints)],
     );
-    add(t, "leases", "Leases in the store.", [("", vitals.leases)]);
-    let repairs = REPAIRS.map(|what| (label("what", what), vitals.repairs.get(what).unwrap_or(&0)));
+    add(t, "leases", "Leases in the store.", [("", stats.leases)]);
+    let repairs = REPAIRS.map(|what| (label("what", what), stats.repairs.get(what).unwrap_or(&0)));
     add(t, "repairs_total", "What differed from what it should be and was put right.", repairs);
     add(
         t,
         "store_answers_total",
         "Answers of the store, without those to watches.",
-        [("", vitals.store_answers)],
+        [("", stats.store_answers)],
     );
-    let seconds = vitals.store_time.as_secs_f64();
+    let seconds = stats.store_time.as_secs_f64();
     add(t, "store_answer_seconds_total", "Time that these answers took.", [("", seconds)]);
-    add(t, "store_failures_total", "Requests that the store did not answer.", [("", vitals.store_failures)]);
-    let age = vitals.heard.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
+    add(t, "store_failures_total", "Requests that the store did not answer.", [("", stats.store_failures)]);
+    let age = stats.heard.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
     add(t, "watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
     if let Some(report) = datapath {
         carried(t, report);
@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn every_number_has_its_line() {
         let now = Instant::now();
-        let mut vitals = Vitals { leases: 3, store_answers: 2, heard: Some(now), ..Vitals::new() };
-        vitals.store_time = Duration::from_millis(5);
-        vitals.repairs.insert("route", 7);
+        let mut stats = Stats { leases: 3, store_answers: 2, heard: Some(now), ..Stats::new() };
+        stats.store_time = Duration::from_millis(5);
+        stats.repairs.insert("route", 7);
         let peer = PeerReport {
             subnet: "172.17.65.0/24".parse().unwrap(),
             underlay: [192, 168, 31, 65].into(),
@@ -186,7 +186,7 @@ mod tests {
             ..ShortcutReport::default()
         };
         let report = Report { engine: Some(engine), shortcut: Some(shortcut), ..doubles::kernel() };
-        let text = render(true, 1, &vitals, Some(&report), None, now + Duration::from_secs(12));
+        let text = render(true, 1, &stats, Some(&report), None, now + Duration::from_secs(12));
         let begin = "# HELP overlayd_ready Whether the subnet is leased and the peers are programmed.\n\
                      # TYPE overlayd_ready gauge\n\
                      overlayd_ready 1\n";
@@ -217,8 +217,8 @@ mod tests {
     fn the_kernels_device_has_the_same_names() {
         let mut device = Stats64::default();
         (device.tx_packets, device.tx_bytes, device.rx_errors) = (3, 300, 2);
-        let (vitals, now) = (Vitals::new(), Instant::now());
-        let text = render(true, 0, &vitals, Some(&doubles::kernel()), Some(&device), now);
+        let (stats, now) = (Stats::new(), Instant::now());
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), Some(&device), now);
         for line in [
             "overlayd_peers 2",
             "overlayd_packets_total{direction=\"sent\"} 3",
@@ -236,14 +236,14 @@ mod tests {
             counters: PeerSnapshot { received_frames: 8, ..PeerSnapshot::default() },
         };
         let mut counting = Report { traffic: vec![peer], ..doubles::kernel() };
-        let text = render(true, 0, &vitals, Some(&counting), Some(&device), now);
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
         assert!(text.contains("overlayd_peer_received_packets_total{peer=\"172.17.65.0/24\"} 8\n"), "{text}");
         assert!(!text.contains("peer_dropped"), "{text}");
         counting.knows_drops = true;
-        let text = render(true, 0, &vitals, Some(&counting), Some(&device), now);
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
         assert!(text.contains("overlayd_peer_dropped_packets_total{peer=\"172.17.65.0/24\"} 0\n"), "{text}");
         // The device is gone.
-        let text = render(true, 0, &vitals, Some(&doubles::kernel()), None, now);
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), None, now);
         assert!(text.contains("overlayd_peers 2\n") && !text.contains("packets"), "{text}");
     }
 }

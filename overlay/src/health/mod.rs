@@ -23,7 +23,7 @@ use crate::datapath::status::Source;
 use crate::health::metrics::render;
 use crate::net::netlink::Netlink;
 use crate::telemetry::repeated_warning::standing;
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 
 pub struct Health {
     listener: TcpListener,
@@ -83,7 +83,7 @@ async fn metrics(
         _ => None,
     };
     let text =
-        render(is_ready, standing().len(), &vitals::now(), report.as_ref(), device.as_ref(), Instant::now());
+        render(is_ready, standing().len(), &stats::now(), report.as_ref(), device.as_ref(), Instant::now());
     let mut response = Response::new(Full::new(text.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
     response

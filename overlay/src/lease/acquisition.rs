@@ -23,9 +23,9 @@ impl Keeper {
         match (request, reply) {
             (_, Reply::Listed { leases, claimed }) => {
                 // By the modified index, to catch an old lease that the other host has taken over since.
-                let is_twins = |lease: &&Lease| self.is_twins(lease, lease.modified_index);
-                if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_twins) {
-                    return Err(LeaseError::Twin { subnet: *subnet, public_ip: value.public_ip });
+                let is_duplicate = |lease: &&Lease| self.is_duplicate(lease, lease.modified_index);
+                if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_duplicate) {
+                    return Err(LeaseError::Duplicate { subnet: *subnet, public_ip: value.public_ip });
                 }
                 let newest = leases.iter().map(|lease| lease.modified_index).max();
                 self.examined.get_or_insert(newest.unwrap_or_default());

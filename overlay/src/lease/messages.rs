@@ -74,7 +74,7 @@ pub enum Reply {
 
 /// What the watch saw of our own subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seen {
+pub enum OwnLeaseEvent {
     /// All leases were listed, at this index of the store's.
     Listed {
         index: u64,
@@ -112,7 +112,7 @@ pub enum LeaseError {
         "another host advertises this host's public address {public_ip} too, and has just leased {subnet}. \
          Give each its own with -iface or -public-ip"
     )]
-    Twin { subnet: Subnet, public_ip: std::net::IpAddr },
+    Duplicate { subnet: Subnet, public_ip: std::net::IpAddr },
     #[error("no subnet could be leased, because other hosts were faster each time: start overlayd again")]
     MaxRetries,
     #[error("the store refuses the lease: {0}")]
@@ -135,7 +135,7 @@ pub enum Loss {
         "another host advertises this host's public address {public_ip} too, and leased {subnet} a moment before this one got \
          its lease. Give each its own with -iface or -public-ip"
     )]
-    Twin { subnet: Subnet, public_ip: std::net::IpAddr, left: LeaseRequest },
+    Duplicate { subnet: Subnet, public_ip: std::net::IpAddr, left: LeaseRequest },
     /// An older lease has our VTEP address.
     #[error(
         "this host has the VTEP address of another one, which has leased {subnet} and was there first: overlayd takes another \

@@ -10,7 +10,7 @@
 //!
 //! [`Keeper`] is the state machine of this host's lease. Its caller performs the requests that [`Keeper::poll_request`]
 //! returns, one at a time, and passes each result to [`Keeper::handle_reply`]. It passes what the watch reports to
-//! [`Keeper::handle_seen`], and calls [`Keeper::handle_timeout`] at the time that [`Keeper::poll_timeout`] returns.
+//! [`Keeper::handle_own_event`], and calls [`Keeper::handle_timeout`] at the time that [`Keeper::poll_timeout`] returns.
 //!
 //! | phase | event | next step |
 //! |---|---|---|
@@ -40,7 +40,7 @@ pub mod table;
 
 use std::time::{Duration, Instant};
 
-pub use self::messages::{LeaseError, LeaseRequest, Loss, Reply, Seen};
+pub use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
 use self::peers::Skipped;
 use crate::lease::alloc::Range;
 use crate::telemetry::repeated_warning::Recent;
@@ -116,7 +116,7 @@ pub struct Keeper {
     /// Whether the host has its address now, and whether it had when the request in flight was made.
     has_address: bool,
     had_address: bool,
-    /// The highest modified index in the first listing. Up to there, [`crate::daemon::twin`] has checked for hosts with our
+    /// The highest modified index in the first listing. Up to there, [`crate::daemon::duplicate`] has checked for hosts with our
     /// addresses.
     examined: Option<u64>,
     /// The index at which we created our lease; 0 if it existed already.
@@ -222,17 +222,17 @@ impl Keeper {
     /// wrote its lease first.
     pub fn handle_other(&mut self, lease: &Lease) {
         let Some(held) = self.held else { return };
-        if lease.created_index < self.created_index && self.is_twins(lease, lease.created_index) {
+        if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
             let (subnet, public_ip) = (lease.subnet, lease.value.public_ip);
             let left = LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
             self.held = None;
-            self.lost = Some(Loss::Twin { subnet, public_ip, left });
+            self.lost = Some(Loss::Duplicate { subnet, public_ip, left });
         }
     }
 
     /// Whether `lease` belongs to another host with our public address, and its write at `index` came after our check for
     /// such hosts.
-    fn is_twins(&self, lease: &Lease, index: u64) -> bool {
+    fn is_duplicate(&self, lease: &Lease, index: u64) -> bool {
         self.examined.is_some_and(|newest| index > newest)
             && lease.value.public_ip == self.settings.value.public_ip
             && lease.value.host_id().is_ok_and(|id| id != self.settings.id)

@@ -4,33 +4,35 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use super::{Held, Keeper, LeaseRequest, Loss, RETRY_FIRST, Reply, Seen, write};
+use super::{Held, Keeper, LeaseRequest, Loss, OwnLeaseEvent, RETRY_FIRST, Reply, write};
 use crate::types::{Subnet, not_of_a_host};
 use crate::wire::lease::{Lease, TTL_S};
 
 impl Keeper {
     /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
-    pub fn handle_seen(&mut self, seen: Seen, now: Instant) {
+    pub fn handle_own_event(&mut self, seen: OwnLeaseEvent, now: Instant) {
         let Some(held) = self.held else { return };
         match seen {
             // Either the listing was read before our last write, or the store was restored from a backup or replaced. In
             // that case indexes cannot be compared, so read the key.
-            Seen::Listed { index } if index < held.modified_index => {
+            OwnLeaseEvent::Listed { index } if index < held.modified_index => {
                 self.pending = Some(LeaseRequest::Read(held.subnet));
             }
             // Somebody has written an impossible address, which the peers ignore. Restore our value.
-            Seen::Put(Lease { modified_index: index, value, .. })
+            OwnLeaseEvent::Put(Lease { modified_index: index, value, .. })
                 if index > held.modified_index
                     && not_of_a_host(value.public_ip).is_some()
                     && !self.is_ours(&value) =>
             {
                 self.write_again(held, index, &format!("its PublicIP is {}", value.public_ip), now);
             }
-            Seen::Unreadable { index, why } if index > held.modified_index => {
+            OwnLeaseEvent::Unreadable { index, why } if index > held.modified_index => {
                 self.write_again(held, index, &why, now);
             }
-            Seen::Put(lease) if lease.modified_index > held.modified_index => self.examine(lease, now),
-            Seen::Gone { index } if index > held.modified_index => {
+            OwnLeaseEvent::Put(lease) if lease.modified_index > held.modified_index => {
+                self.examine(lease, now);
+            }
+            OwnLeaseEvent::Gone { index } if index > held.modified_index => {
                 self.lose(Loss::Revoked { subnet: held.subnet });
             }
             _ => {}

@@ -20,7 +20,7 @@ pub struct LeaseTable {
 
 /// How the verdict has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
+pub enum VerdictChange {
     /// These peers are new, and nothing else has changed.
     Added(BTreeMap<Subnet, Peer>),
     /// In any way, if at all. This is how it was before.
@@ -79,7 +79,7 @@ impl LeaseTable {
     }
 
     /// Brings the verdict up to date. While only new leases come, that takes no longer with thousands of others.
-    pub fn judge(&mut self, us: &ThisHost) -> Option<News> {
+    pub fn judge(&mut self, us: &ThisHost) -> Option<VerdictChange> {
         let is_valid = !self.is_outdated && self.judged.us() == Some(us);
         if is_valid && self.new.is_empty() {
             return None;
@@ -97,13 +97,13 @@ impl LeaseTable {
             let anew = Judgement::new(self.leases.values(), us.clone());
             self.is_outdated = false;
             let before = std::mem::replace(&mut self.judged, anew).into_verdict();
-            return Some(News::Other(before.without(&added)));
+            return Some(VerdictChange::Other(before.without(&added)));
         }
         if self.verdict().left_out().count() > left_out {
-            return Some(News::Other(self.verdict().clone().without(&added)));
+            return Some(VerdictChange::Other(self.verdict().clone().without(&added)));
         }
         let peers = &self.verdict().peers;
-        Some(News::Added(
+        Some(VerdictChange::Added(
             added.into_iter().filter_map(|subnet| Some((subnet, *peers.get(&subnet)?))).collect(),
         ))
     }
@@ -127,7 +127,7 @@ mod tests {
         let mut table = LeaseTable::new(us());
         assert!(table.take(bad.clone()) && table.take(good.clone()) && !table.take(bad));
         assert_eq!(table.leases().collect::<Vec<_>>(), [&good]);
-        assert_eq!(table.judge(&us()), Some(News::Other(Verdict::default())));
+        assert_eq!(table.judge(&us()), Some(VerdictChange::Other(Verdict::default())));
         assert_eq!(table.verdict().peers.len(), 1);
         let renewed = Lease { modified_index: 900, ..good };
         assert!(table.take(renewed) && table.judge(&us()).is_none(), "renewals change nothing");
@@ -140,14 +140,14 @@ mod tests {
             assert!(table.take(lease));
             table.judge(&us())
         };
-        assert_eq!(news_of(vxlan("172.17.6.0/24", 6, 6, 3)), Some(News::Other(Verdict::default())));
+        assert_eq!(news_of(vxlan("172.17.6.0/24", 6, 6, 3)), Some(VerdictChange::Other(Verdict::default())));
         let peer = Peer { id: HostId::Vtep(mac(7)), public_ip: [10, 0, 0, 7].into(), port: None };
         let added = [("172.17.7.0/24".parse().unwrap(), peer)].into();
-        assert_eq!(news_of(vxlan("172.17.7.0/24", 7, 7, 4)), Some(News::Added(added)));
+        assert_eq!(news_of(vxlan("172.17.7.0/24", 7, 7, 4)), Some(VerdictChange::Added(added)));
         // One that is left out is told as well.
         let news = news_of(vxlan("172.17.7.128/25", 8, 8, 5));
         assert!(
-            matches!(news, Some(News::Other(before)) if before.peers.len() == 2 && before.skipped.is_empty())
+            matches!(news, Some(VerdictChange::Other(before)) if before.peers.len() == 2 && before.skipped.is_empty())
         );
     }
 
@@ -240,8 +240,8 @@ mod tests {
                         let before = table.verdict().clone();
                         match table.judge(&us) {
                             None => prop_assert_eq!(table.verdict(), &before),
-                            Some(News::Other(was)) => prop_assert_eq!(was, before),
-                            Some(News::Added(peers)) => {
+                            Some(VerdictChange::Other(was)) => prop_assert_eq!(was, before),
+                            Some(VerdictChange::Added(peers)) => {
                                 let mut now = before;
                                 now.peers.extend(peers);
                                 prop_assert_eq!(table.verdict(), &now);

@@ -397,7 +397,7 @@ fn renewal_comes_a_margin_before_expiry() {
 fn a_reservation_is_never_renewed_but_its_loss_is_noticed() {
     let mut keeper = holding(Instant::now(), None);
     assert_eq!(keeper.poll_timeout(), None);
-    keeper.handle_seen(Seen::Gone { index: 11 }, Instant::now());
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
     assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
 }
 
@@ -452,16 +452,16 @@ fn a_conflict_at_renewal_is_read_and_judged() {
 fn a_shortened_ttl_renews_at_once_and_an_event_of_the_past_changes_nothing() {
     let now = Instant::now();
     let mut keeper = holding(now, Some(TTL_S));
-    keeper.handle_seen(Seen::Gone { index: 10 }, now);
-    keeper.handle_seen(Seen::Put(lease(5, 2, 8)), now);
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 10 }, now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 2, 8)), now);
     assert!(keeper.lost().is_none());
-    keeper.handle_seen(Seen::Put(Lease { ttl_s: Some(60), ..lease(5, 1, 12) }), now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(60), ..lease(5, 1, 12) }), now);
     assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
     // Our own write, reported later, does not make the lease last longer.
-    keeper.handle_seen(Seen::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
     assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
     // Made a reservation by hand: no more renewals.
-    keeper.handle_seen(Seen::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
     assert_eq!(keeper.poll_timeout(), None);
 }
 
@@ -469,18 +469,21 @@ fn a_shortened_ttl_renews_at_once_and_an_event_of_the_past_changes_nothing() {
 fn a_lease_that_is_spoilt_is_written_again_unless_that_was_before_our_own_write() {
     let spoilt = |seen| {
         let mut keeper = holding(Instant::now(), Some(TTL_S));
-        keeper.handle_seen(seen, Instant::now());
+        keeper.handle_own_event(seen, Instant::now());
         assert!(keeper.lost().is_none());
         keeper.poll_request()
     };
-    let unreadable = |index| spoilt(Seen::Unreadable { index, why: "PublicIP is missing".into() });
+    let unreadable = |index| spoilt(OwnLeaseEvent::Unreadable { index, why: "PublicIP is missing".into() });
     assert_eq!((unreadable(9), unreadable(10)), (None, None));
     let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 11, ttl_s: Some(TTL_S) };
     assert_eq!(unreadable(11), Some(again.clone()));
     let mut nowhere = lease(5, 2, 11);
     nowhere.value.public_ip = [127, 0, 0, 1].into();
     let before = Lease { modified_index: 10, ..nowhere.clone() };
-    assert_eq!((spoilt(Seen::Put(before)), spoilt(Seen::Put(nowhere))), (None, Some(again)));
+    assert_eq!(
+        (spoilt(OwnLeaseEvent::Put(before)), spoilt(OwnLeaseEvent::Put(nowhere))),
+        (None, Some(again))
+    );
 }
 
 #[test]
@@ -491,7 +494,7 @@ fn a_renewal_may_be_heard_of_before_its_answer() {
         let mut keeper = holding(now, Some(TTL_S));
         keeper.handle_timeout(due);
         assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
-        keeper.handle_seen(Seen::Put(lease(5, 1, 20)), due);
+        keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 1, 20)), due);
         assert_eq!(keeper.poll_timeout(), None, "the answer is still to come");
         keeper
     };
@@ -530,8 +533,8 @@ fn a_store_that_went_back_is_asked_for_our_key() {
     let now = Instant::now();
     let behind = |index| {
         let mut keeper = holding(now, Some(TTL_S));
-        keeper.handle_seen(Seen::Listed { index }, now);
-        keeper.handle_seen(Seen::Gone { index }, now);
+        keeper.handle_own_event(OwnLeaseEvent::Listed { index }, now);
+        keeper.handle_own_event(OwnLeaseEvent::Gone { index }, now);
         keeper
     };
     // A listing as new as our write needs no question.
@@ -561,7 +564,7 @@ fn two_hosts_with_one_address_are_told_apart_by_their_mac() {
     let mut keeper = holding(Instant::now(), Some(TTL_S));
     let mut twin = lease(5, 1, 12);
     twin.value = LeaseValue::vxlan(twin.value.public_ip, mac(99));
-    keeper.handle_seen(Seen::Put(twin), Instant::now());
+    keeper.handle_own_event(OwnLeaseEvent::Put(twin), Instant::now());
     let text = keeper.lost().unwrap().to_string();
     assert!(text.contains("-public-ip") && text.contains("02:00:00:00:00:63"), "{text}");
 }
@@ -571,7 +574,7 @@ fn a_copy_of_this_host_that_has_its_subnet_is_another_host() {
     let mut keeper = holding(Instant::now(), Some(TTL_S));
     let mut copy = lease(5, 1, 12);
     copy.value.public_ip = [10, 99, 0, 200].into();
-    keeper.handle_seen(Seen::Put(copy.clone()), Instant::now());
+    keeper.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
     assert!(
         matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
     );
@@ -587,7 +590,7 @@ fn the_copy_of_another_host_gives_way() {
     assert_eq!((keeper.held(), keeper.lost()), (None, Some(&Loss::Copy { subnet: subnet(9) })));
     // The first reason stays.
     let mut keeper = holding(Instant::now(), Some(TTL_S));
-    keeper.handle_seen(Seen::Gone { index: 11 }, Instant::now());
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
     keeper.handle_skipped(&[skipped(true)]);
     assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
 }
@@ -614,7 +617,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
         keeper.handle_reply(Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }, now).unwrap();
         keeper.handle_other(&twin(index));
         let left = match keeper.lost() {
-            Some(Loss::Twin { subnet, left, .. }) if *subnet == twin(0).subnet => Some(left.clone()),
+            Some(Loss::Duplicate { subnet, left, .. }) if *subnet == twin(0).subnet => Some(left.clone()),
             _ => None,
         };
         assert_eq!(left.is_some(), gives_way, "{:?}", keeper.lost());
@@ -625,7 +628,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     keeper.handle_reply(Reply::Conflict, now).unwrap();
     assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
     let refused = keeper.handle_reply(listed(vec![lease(3, 3, 4), twin(9)]), now);
-    assert!(matches!(refused, Err(LeaseError::Twin { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(LeaseError::Duplicate { .. })), "{refused:?}");
     // A lease with our address that was there before, and nobody answered for: the faster one has taken it over.
     let mut keeper = Keeper::new(settings(1));
     keeper.poll_request();
@@ -634,7 +637,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     keeper.handle_reply(Reply::Conflict, now).unwrap();
     keeper.poll_request();
     let taken = Lease { created_index: 4, ..twin(9) };
-    assert!(matches!(keeper.handle_reply(listed(vec![taken]), now), Err(LeaseError::Twin { .. })));
+    assert!(matches!(keeper.handle_reply(listed(vec![taken]), now), Err(LeaseError::Duplicate { .. })));
     // If nobody was faster it is our own.
     let mut keeper = Keeper::new(settings(1));
     keeper.poll_request();
@@ -657,7 +660,7 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     assert_eq!((keeper.poll_request(), keeper.value()), (write(10), value(1).without_address()));
     // The watch reports this before the answer comes.
     let away = Lease { value: keeper.value(), ..lease(5, 1, 11) };
-    keeper.handle_seen(Seen::Put(away.clone()), now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
     keeper.handle_reply(written(11), now).unwrap();
     assert_eq!((keeper.poll_request(), keeper.lost()), (None, None));
     // Renewals leave it so, and it comes back with the address.
@@ -681,7 +684,7 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     reserved.handle_address(false);
     assert_eq!((reserved.poll_request(), reserved.value()), (None, value(1)));
     // Somebody else says so.
-    keeper.handle_seen(Seen::Put(Lease { modified_index: 14, ..away }), now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
     assert_eq!((keeper.poll_request(), keeper.value()), (write(14), value(1)));
 }
 

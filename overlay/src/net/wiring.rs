@@ -15,7 +15,7 @@ use crate::types::{Family, VtepMac};
 /// A device, as far as it bears on the way of a packet through the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
-pub struct Wired {
+pub struct LinkInfo {
     pub index: u32,
     pub name: String,
     /// As `ip link` calls it: `veth`, `bridge`, `ipip`...
@@ -39,11 +39,11 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel cannot be asked.
-    pub async fn wiring(&self) -> Result<Vec<Wired>, NetlinkError> {
+    pub async fn wiring(&self) -> Result<Vec<LinkInfo>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
         let filtering = self.filtering_devices().await?;
-        let mut devices: Vec<Wired> = links.iter().map(wired).collect();
+        let mut devices: Vec<LinkInfo> = links.iter().map(wired).collect();
         for device in &mut devices {
             let own = addresses.iter().filter(|address| address.header.index == device.index);
             device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
@@ -86,13 +86,13 @@ impl Netlink {
     }
 }
 
-fn wired(link: &LinkMessage) -> Wired {
-    let mut device = Wired {
+fn wired(link: &LinkMessage) -> LinkInfo {
+    let mut device = LinkInfo {
         index: link.header.index,
         name: interface(link).name,
         kind: link_state(link).kind.name().to_owned(),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
-        ..Wired::default()
+        ..LinkInfo::default()
     };
     for attribute in &link.attributes {
         match attribute {

@@ -35,7 +35,7 @@ use crate::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use crate::lease::{LeaseRequest, Reply};
 use crate::netconf::NetworkConfig;
 use crate::telemetry::repeated_warning::{RepeatedWarning, log_info, log_only};
-use crate::telemetry::vitals::{heard, measured};
+use crate::telemetry::stats::{heard, measured};
 use crate::types::Subnet;
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};

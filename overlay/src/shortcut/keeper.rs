@@ -19,7 +19,7 @@ use crate::datapath::status::ShortcutReport;
 use crate::net::netlink::{Netlink, NetlinkError};
 use crate::net::notifications::WiringChanges;
 use crate::net::traffic_control::{Side, Slot};
-use crate::net::wiring::Wired;
+use crate::net::wiring::LinkInfo;
 use crate::net::{conntrack, sysctl};
 use crate::telemetry::repeated_warning::{log_info, log_warn};
 use crate::types::{Family, Subnet};
@@ -28,8 +28,8 @@ use crate::types::{Family, Subnet};
 const BEAT: Duration = Duration::from_millis(500);
 /// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
 /// rarely.
-const LOOK_SOON: Duration = Duration::from_secs(1);
-const LOOK_LATER: Duration = Duration::from_secs(60);
+const RECONCILE_SOON: Duration = Duration::from_secs(1);
+const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
 /// The index of `lo`, which every network namespace has.
@@ -61,11 +61,11 @@ impl Keeper {
     pub(super) async fn run(mut self, changes: WiringChanges) {
         loop {
             changes.forget();
-            let is_complete = self.look().await.unwrap_or_else(|error| {
+            let is_complete = self.reconcile().await.unwrap_or_else(|error| {
                 self.places.obstacle = Some(format!("the host's devices cannot be listed: {error}"));
                 false
             });
-            let due = Instant::now() + if is_complete { LOOK_LATER } else { LOOK_SOON };
+            let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
             loop {
                 self.confirm();
                 self.pass_on_resets().await;
@@ -88,7 +88,7 @@ impl Keeper {
     }
 
     /// Attaches the programs where they belong now. Returns whether nothing is left to do.
-    async fn look(&mut self) -> Result<bool, NetlinkError> {
+    async fn reconcile(&mut self) -> Result<bool, NetlinkError> {
         let devices = self.netlink.wiring().await?;
         let ports = devices.iter().filter(|device| device.master.is_some()).map(|device| device.index);
         let watched: BTreeSet<u32> = ports.filter(|port| self.is_watched(*port)).collect();
@@ -139,7 +139,7 @@ impl Keeper {
     }
 
     /// Detaches programs that are no longer wanted, and forgets filters that another program has removed.
-    async fn remove_outdated(&mut self, devices: &[Wired]) {
+    async fn remove_outdated(&mut self, devices: &[LinkInfo]) {
         let filters = super::filters_in(devices, self.slot);
         let wanted = &self.places.programs;
         let stays = |(place, (program, link)): &((u32, Side), Placed)| {

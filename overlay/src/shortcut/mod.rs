@@ -26,7 +26,7 @@ use crate::datapath::status::Source;
 use crate::net::netlink::Netlink;
 use crate::net::notifications::WiringChanges;
 use crate::net::traffic_control::{Side, Slot};
-use crate::net::wiring::Wired;
+use crate::net::wiring::LinkInfo;
 use crate::telemetry::recent_warnings::log_lasting;
 use crate::types::{Subnet, Vni};
 
@@ -105,8 +105,8 @@ pub async fn remove(netlink: Netlink, vni: Vni) {
 }
 
 /// The devices and directions that have a filter in this slot.
-fn filters_in(devices: &[Wired], slot: Slot) -> BTreeSet<(u32, Side)> {
-    let of = |device: &Wired| {
+fn filters_in(devices: &[LinkInfo], slot: Slot) -> BTreeSet<(u32, Side)> {
+    let of = |device: &LinkInfo| {
         let sides = device.filters.iter().filter(|(_, found)| *found == slot);
         sides.map(|(side, _)| (device.index, *side)).collect::<Vec<_>>()
     };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Half;
 use crate::datapath::kernel::shortcut::Program;
 use crate::net::traffic_control::Side;
-use crate::net::wiring::Wired;
+use crate::net::wiring::LinkInfo;
 use crate::runtimes::slices::is_named_bridge;
 
 /// A container that has sent so many packets is running. Its kernel sends fewer by itself while the network is set up.
@@ -54,24 +54,24 @@ pub(super) struct Places {
     pub(super) remarks: BTreeSet<String>,
 }
 
-fn filters_arriving(device: &Wired) -> bool {
+fn filters_arriving(device: &LinkInfo) -> bool {
     device.has_ingress_queue
         || device.filters.iter().any(|(side, slot)| *side == Side::Arriving && !slot.is_ours())
 }
 
-fn has_filters(device: &Wired) -> bool {
+fn has_filters(device: &LinkInfo) -> bool {
     device.has_ingress_queue || device.filters.iter().any(|(_, slot)| !slot.is_ours())
 }
 
-fn is_shaped(device: &Wired) -> bool {
+fn is_shaped(device: &LinkInfo) -> bool {
     device.has_queue || has_filters(device)
 }
 
 impl Places {
-    pub(super) fn of(devices: &[Wired], facts: &Facts<'_>) -> Self {
+    pub(super) fn of(devices: &[LinkInfo], facts: &Facts<'_>) -> Self {
         let mut places = Self::default();
         let named = |name: &str| devices.iter().find(|device| device.name == name);
-        let is_ours = |bridge: &&Wired| {
+        let is_ours = |bridge: &&LinkInfo| {
             let has_containers_of = |half: &Half| {
                 bridge.addresses.contains(&half.own.first_host())
                     || is_named_bridge(&bridge.name, &bridge.addresses, half.own)
@@ -114,7 +114,7 @@ impl Places {
         places
     }
 
-    fn add_port(&mut self, port: &Wired, facts: &Facts<'_>) {
+    fn add_port(&mut self, port: &LinkInfo, facts: &Facts<'_>) {
         let is_container = port.kind == "veth" && port.leads_elsewhere;
         // Packets wait in the queue of any other port as ever, and a TAP always has one.
         let is_passed_over = is_container && (port.has_queue || facts.watched.contains(&port.index));
@@ -139,7 +139,7 @@ impl Places {
     }
 
     /// The overlay's device, or the uplink.
-    fn add_end(&mut self, device: &Wired, facts: &Facts<'_>) {
+    fn add_end(&mut self, device: &LinkInfo, facts: &Facts<'_>) {
         // A link would come before the source check.
         let hook = if facts.has_links && device.kind != "vxlan" { Hook::Link } else { Hook::Filter };
         let [leaving, arriving] = if device.is_ethernet {

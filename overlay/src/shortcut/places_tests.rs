@@ -12,7 +12,7 @@ const PORT: usize = 3;
 const FOREIGN: Slot = Slot { priority: 49_152, handle: 1 };
 
 /// Each has its place in the list as its index.
-fn host() -> Vec<Wired> {
+fn host() -> Vec<LinkInfo> {
     let kinds = [
         ("eth0", "device", None),
         ("flannel.1", "vxlan", None),
@@ -22,7 +22,7 @@ fn host() -> Vec<Wired> {
         ("br-other", "bridge", None),
         ("veth2", "veth", Some(5)),
     ];
-    let wired = |(index, (name, kind, master)): (u32, (&str, &str, _))| Wired {
+    let wired = |(index, (name, kind, master)): (u32, (&str, &str, _))| LinkInfo {
         index,
         name: name.to_owned(),
         kind: kind.to_owned(),
@@ -30,15 +30,15 @@ fn host() -> Vec<Wired> {
         master,
         leads_elsewhere: kind == "veth",
         has_queue: kind == "device" || kind == "tap",
-        ..Wired::default()
+        ..LinkInfo::default()
     };
-    let mut devices: Vec<Wired> = (0..).zip(kinds).map(wired).collect();
+    let mut devices: Vec<LinkInfo> = (0..).zip(kinds).map(wired).collect();
     devices[BRIDGE].addresses.push([172, 20, 1, 1].into());
     devices[DEVICE].filters = Side::BOTH.map(|side| (side, Slot::TUNNEL)).to_vec();
     devices
 }
 
-fn places(has_links: bool, watched: &[u32], change: impl FnOnce(&mut [Wired])) -> Places {
+fn places(has_links: bool, watched: &[u32], change: impl FnOnce(&mut [LinkInfo])) -> Places {
     let mut devices = host();
     change(&mut devices);
     let (network, own) = ("172.20.0.0/16".parse().unwrap(), "172.20.1.0/24".parse().unwrap());
@@ -87,7 +87,7 @@ fn each_device_of_this_network_gets_its_programs() {
 
 #[test]
 fn no_queue_and_no_filter_of_another_is_passed_over() {
-    let shapes: [fn(&mut Wired); 4] = [
+    let shapes: [fn(&mut LinkInfo); 4] = [
         |device| device.has_queue = true,
         |device| device.has_ingress_queue = true,
         |device| device.filters.push((Side::Arriving, FOREIGN)),

@@ -2,4 +2,4 @@
 
 pub(crate) mod recent_warnings;
 pub(crate) mod repeated_warning;
-pub(crate) mod vitals;
+pub(crate) mod stats;

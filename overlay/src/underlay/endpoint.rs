@@ -35,7 +35,7 @@ const ELSEWHERE: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
-pub struct Wishes {
+pub struct EndpointFlags {
     /// `-iface`, `-iface-regex`, `-iface-can-reach`.
     pub interface: InterfaceChoice,
     /// `-public-ip`, or `-public-ipv6` for that family.
@@ -44,7 +44,7 @@ pub struct Wishes {
     pub family: Family,
 }
 
-impl Default for Wishes {
+impl Default for EndpointFlags {
     fn default() -> Self {
         Self { interface: InterfaceChoice::default(), public_ip: None, family: Family::V4 }
     }
@@ -89,14 +89,14 @@ pub struct Endpoint {
 ///
 /// # Errors
 /// When no interface fits.
-pub fn choose(wishes: &Wishes, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
+pub fn choose(wishes: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
     let up: Vec<Interface> = host.interfaces.iter().filter(|i| host.up.contains(&i.index)).cloned().collect();
     choose_among(&up, wishes, host).or_else(|_| choose_among(&host.interfaces, wishes, host))
 }
 
 fn choose_among(
     interfaces: &[Interface],
-    wishes: &Wishes,
+    wishes: &EndpointFlags,
     host: &HostInterfaces,
 ) -> Result<Endpoint, InterfaceError> {
     let select = |choice: &InterfaceChoice| select_uplink(choice, interfaces, wishes, host);
@@ -129,7 +129,7 @@ fn choose_among(
 fn select_uplink(
     choice: &InterfaceChoice,
     interfaces: &[Interface],
-    wishes: &Wishes,
+    wishes: &EndpointFlags,
     host: &HostInterfaces,
 ) -> Result<External, InterfaceError> {
     let select =
@@ -157,7 +157,11 @@ fn select_uplink(
 ///
 /// # Errors
 /// When `-public-ip` is in one of the host's networks, but is not the host's address.
-pub fn check(wishes: &Wishes, endpoint: &Endpoint, host: &HostInterfaces) -> Result<(), InterfaceError> {
+pub fn check(
+    wishes: &EndpointFlags,
+    endpoint: &Endpoint,
+    host: &HostInterfaces,
+) -> Result<(), InterfaceError> {
     let Endpoint { external, public_ip } = endpoint;
     if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) {
         return Ok(());
@@ -213,7 +217,7 @@ impl Watch {
     }
 
     /// Compares the endpoint with the host as it is at `now`.
-    pub fn judge(&mut self, wishes: &Wishes, host: &HostInterfaces, now: Instant) -> EndpointVerdict {
+    pub fn judge(&mut self, wishes: &EndpointFlags, host: &HostInterfaces, now: Instant) -> EndpointVerdict {
         let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
         self.lost = if is_held { None } else { self.lost.or(Some(now)) };
         let next = choose(wishes, host).and_then(|next| check(wishes, &next, host).map(|()| next));
@@ -287,7 +291,7 @@ impl Watch {
     }
 
     /// Why an unnumbered uplink is unusable despite its carrier: the default route has moved to `next`.
-    fn lost_route(&self, wishes: &Wishes, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
+    fn lost_route(&self, wishes: &EndpointFlags, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
         let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
         (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
             .then(|| format!("the default route no longer leads through {}", uplink.name))

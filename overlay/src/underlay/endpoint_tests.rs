@@ -31,14 +31,14 @@ fn host(interfaces: &[&str]) -> HostInterfaces {
     host
 }
 
-fn wishes(iface: &[&str], public_ip: &str) -> Wishes {
+fn wishes(iface: &[&str], public_ip: &str) -> EndpointFlags {
     let names = iface.iter().map(|&name| name.to_owned()).collect();
     let interface = InterfaceChoice { names, ..InterfaceChoice::default() };
-    Wishes { interface, public_ip: public_ip.parse().ok(), family: Family::V4 }
+    EndpointFlags { interface, public_ip: public_ip.parse().ok(), family: Family::V4 }
 }
 
 /// The interface, the address that packets leave from, and the one that is advertised.
-fn chosen(wishes: &Wishes, host: &HostInterfaces) -> String {
+fn chosen(wishes: &EndpointFlags, host: &HostInterfaces) -> String {
     match choose(wishes, host).and_then(|chosen| check(wishes, &chosen, host).map(|()| chosen)) {
         Ok(Endpoint { external, public_ip }) => format!("{} {} {public_ip}", external.name, external.address),
         Err(error) => error.to_string(),
@@ -122,7 +122,7 @@ fn an_interface_that_is_down_is_the_last_choice() {
 }
 
 /// Follows a host through `states`, one a second; returns what was said each time.
-fn follow(wishes: &Wishes, states: &[HostInterfaces]) -> Vec<String> {
+fn follow(wishes: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
     let mut watch = Watch::new(choose(wishes, &states[0]).unwrap());
     let start = Instant::now();
     let seconds = (0..).map(Duration::from_secs);
@@ -149,11 +149,12 @@ fn a_new_address_is_used_when_the_old_one_is_gone_and_it_stays() {
     let passing = host(&["eth0 10.77.0.200/24"]);
     let no_route = format!("{GONE}; {}", InterfaceError::NoDefaultRoute(Family::V4));
     let states = [before.clone(), both, none, passing, after.clone(), after.clone()];
-    let said = follow(&Wishes::default(), &states);
+    let said = follow(&EndpointFlags::default(), &states);
     assert_eq!(said, ["good", "good", &no_route, GONE, GONE, "now eth0 10.77.0.99"]);
     // The same for every way to choose the interface.
     let can_reach = InterfaceChoice { can_reach: Some([10, 77, 0, 1].into()), ..InterfaceChoice::default() };
-    for wishes in [wishes(&["eth0"], ""), Wishes { interface: can_reach, ..Wishes::default() }] {
+    for wishes in [wishes(&["eth0"], ""), EndpointFlags { interface: can_reach, ..EndpointFlags::default() }]
+    {
         let reaching = |mut state: HostInterfaces| {
             state.reach = state.default;
             state
@@ -168,11 +169,11 @@ fn an_address_is_lost_when_it_stays_away_and_not_with_its_cable() {
     let before = host(&["eth0 10.77.0.12/24"]);
     let pulled = HostInterfaces { carrier: [].into(), ..before.clone() };
     let none = host(&["eth0"]);
-    let mut watch = Watch::new(choose(&Wishes::default(), &before).unwrap());
+    let mut watch = Watch::new(choose(&EndpointFlags::default(), &before).unwrap());
     let start = Instant::now();
     let mut has_address = |state: &HostInterfaces, second| {
         let now = start + Duration::from_secs(second);
-        watch.judge(&Wishes::default(), state, now);
+        watch.judge(&EndpointFlags::default(), state, now);
         watch.has_address(now)
     };
     let states = [&before, &pulled, &none, &before, &none, &none, &before];
@@ -188,17 +189,17 @@ fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
     let no_carrier = "the external interface eth0 has no carrier";
     let mut states = vec![first.clone(), both.clone()];
     states.extend(std::iter::repeat_n(pulled.clone(), 31));
-    let said = follow(&Wishes::default(), &states);
+    let said = follow(&EndpointFlags::default(), &states);
     assert_eq!(said[..2], ["good", "good"]);
     assert!(said[2..32].iter().all(|text| text == no_carrier), "{said:#?}");
     assert_eq!(said[32], "now eth1 10.78.0.12");
     // A switch that starts anew.
-    let said = follow(&Wishes::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
+    let said = follow(&EndpointFlags::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
     assert_eq!(said[3], "good");
     // There is no other, or the flags allow none.
     let only = HostInterfaces { carrier: [2].into(), ..first.clone() };
     assert_eq!(
-        follow(&Wishes::default(), &[first.clone(), only.clone(), only])[1..],
+        follow(&EndpointFlags::default(), &[first.clone(), only.clone(), only])[1..],
         [no_carrier, no_carrier]
     );
     let down = HostInterfaces { up: [2].into(), ..pulled };
@@ -207,7 +208,7 @@ fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
     // The address has moved to a bridge above the interface.
     let bridged = HostInterfaces { default: Some(3), ..host(&["eth0", "eth1", "br0 10.77.0.12/24"]) };
     assert_eq!(
-        follow(&Wishes::default(), &[first, bridged.clone(), bridged])[1..],
+        follow(&EndpointFlags::default(), &[first, bridged.clone(), bridged])[1..],
         [GONE, "now br0 10.77.0.12"]
     );
 }
@@ -218,7 +219,7 @@ fn an_interface_that_was_deleted_and_made_anew_is_the_same() {
     let mut anew = before.clone();
     anew.interfaces[0].index = 7;
     (anew.up, anew.carrier, anew.default) = ([2, 7].into(), [2, 7].into(), Some(7));
-    assert_eq!(follow(&Wishes::default(), &[before, anew]), ["good", "good"]);
+    assert_eq!(follow(&EndpointFlags::default(), &[before, anew]), ["good", "good"]);
 }
 
 #[test]
@@ -263,9 +264,9 @@ fn an_uplink_without_an_address_borrows_that_of_lo() {
         );
     }
     // It may as well be a service's, which many hosts have.
-    assert!(chosen(&Wishes::default(), &host).contains("eth0 has no IPv4 address"));
+    assert!(chosen(&EndpointFlags::default(), &host).contains("eth0 has no IPv4 address"));
     let host = HostInterfaces { source: Some([10, 1, 1, 1].into()), ..host };
-    assert_eq!(chosen(&Wishes::default(), &host), "eth0 10.1.1.1 10.1.1.1");
+    assert_eq!(chosen(&EndpointFlags::default(), &host), "eth0 10.1.1.1 10.1.1.1");
 }
 
 #[test]
@@ -282,7 +283,7 @@ fn a_deprecated_address_is_given_up_for_its_successor() {
     let last = |public_ip: &str, other: &str| {
         let mut after = host(&[&format!("eth0 {other} {old}/64")]);
         after.deprecated.insert(old.parse().unwrap());
-        let wishes = Wishes { family: Family::V6, ..wishes(&[], public_ip) };
+        let wishes = EndpointFlags { family: Family::V6, ..wishes(&[], public_ip) };
         follow(&wishes, &[host(&[&format!("eth0 {old}/64")]), after.clone(), after]).remove(2)
     };
     assert_eq!(last("", "2001:db8:2::2/64"), "now eth0 2001:db8:2::2");

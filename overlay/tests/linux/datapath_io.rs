@@ -158,7 +158,7 @@ fn collect(receive: &mut Receive, count: usize) -> Vec<Datagram> {
 }
 
 /// What an operator sees of the device.
-fn look() -> String {
+fn inspect() -> String {
     sh(
         "ip -o link show flannel.1 | cut -d: -f1; ip -4 -o addr show flannel.1; ip route show dev flannel.1 | cut -d' ' -f1-3",
     )
@@ -176,12 +176,12 @@ fn a_restart_adopts_the_device_with_all_that_hangs_on_it() {
         for words in ["tun type tap pi off vnet_hdr on", "multi_queue", "numqueues 1", "persist on"] {
             assert!(link.contains(words), "{words}: {link}");
         }
-        let before = look();
+        let before = inspect();
         drop(taps);
         for queues in [4, 1, 2] {
             let (taps, again, adopted) = device("flannel.1", queues);
             assert_eq!((taps.len(), again, adopted), (queues, offloads, true));
-            assert_eq!(look(), before);
+            assert_eq!(inspect(), before);
         }
     });
 }

@@ -17,7 +17,7 @@ use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
 use overlay::backend::DatapathOptions;
 use overlay::backend::vxlan as carrier;
-use overlay::backend::vxlan::userspace::{HostOptions, RustVxlan};
+use overlay::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use overlay::backend::vxlan::waiting::Waiting;
 use overlay::backend::vxlan::{Vxlan, VxlanConfig};
 use overlay::backend::{DataPath, Place};
@@ -76,10 +76,10 @@ async fn running(choice: DatapathChoice, dir: &Path, count: u16) -> Box<dyn Data
     vxlan
 }
 
-async fn resume(dir: &Path) -> Option<RustVxlan> {
+async fn resume(dir: &Path) -> Option<UserspaceVxlan> {
     let netlink = Netlink::open().unwrap();
     let external = external(&netlink).await;
-    RustVxlan::resume(netlink, &external, local(DatapathChoice::Rust, dir)).await
+    UserspaceVxlan::resume(netlink, &external, local(DatapathChoice::Rust, dir)).await
 }
 
 fn report(vxlan: &dyn DataPath) -> Report {

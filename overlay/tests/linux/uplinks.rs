@@ -2,7 +2,7 @@
 
 use overlay::net::netlink::Netlink;
 use overlay::types::Family;
-use overlay::underlay::endpoint::{Wishes, choose};
+use overlay::underlay::endpoint::{EndpointFlags, choose};
 
 use crate::namespace::{in_own_namespace, sh};
 
@@ -16,7 +16,7 @@ fn plug(names: &str) {
 /// The interface and the address that overlayd would use without flags.
 async fn chosen(family: Family) -> String {
     let host = Netlink::open().unwrap().of(family).host_state(None, None).await.unwrap();
-    let external = choose(&Wishes { family, ..Wishes::default() }, &host).unwrap().external;
+    let external = choose(&EndpointFlags { family, ..EndpointFlags::default() }, &host).unwrap().external;
     format!("{} {}", external.name, external.address)
 }
 

@@ -18,7 +18,7 @@ use overlay::{
     plan::KindState,
     runtimes::RUNTIME_BRIDGES,
     types::{Family, Subnet},
-    underlay::endpoint::{Wishes, choose},
+    underlay::endpoint::{EndpointFlags, choose},
     underlay::networks::{Reached, ReachedBy, is_overlay_device},
     wire::saved_subnet::SavedSubnet,
 };
@@ -103,7 +103,9 @@ pub(super) async fn facts() -> Result<Facts> {
         has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
         addresses,
-        default_address: choose(&Wishes::default(), &state).ok().and_then(|found| ipv4(found.public_ip)),
+        default_address: choose(&EndpointFlags::default(), &state)
+            .ok()
+            .and_then(|found| ipv4(found.public_ip)),
         ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
         tunnel: tunnel(&netlink).await,
         names,
@@ -134,7 +136,7 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 /// Whether overlayd would find an address for IPv6.
 async fn has_ipv6(netlink: &Netlink) -> bool {
     let host = netlink.of(Family::V6).host_state(None, None).await.unwrap_or_default();
-    choose(&Wishes { family: Family::V6, ..Wishes::default() }, &host).is_ok()
+    choose(&EndpointFlags { family: Family::V6, ..EndpointFlags::default() }, &host).is_ok()
 }
 
 fn system_name(os_release: &str) -> &str {

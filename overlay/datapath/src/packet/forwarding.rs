@@ -132,9 +132,9 @@ impl ForwardingTable {
 
     /// Searches `last` first, because later entries win.
     #[inline]
-    fn find<'a>(&'a self, look: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
-        let last = if self.last.entries.is_empty() { None } else { look(&self.last) };
-        last.or_else(|| look(&self.first)).copied()
+    fn find<'a>(&'a self, get: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
+        let last = if self.last.entries.is_empty() { None } else { get(&self.last) };
+        last.or_else(|| get(&self.first)).copied()
     }
 
     /// The entry at an index that a lookup in this same table returned.

@@ -232,7 +232,7 @@ impl KernelVxlan {
     }
 
     /// Writes the peers into the programs' map.
-    fn tell(&self, new: Option<&BTreeMap<Subnet, VxlanPeer>>) {
+    fn write_peers(&self, new: Option<&BTreeMap<Subnet, VxlanPeer>>) {
         let mut tunnel = lock(&self.status.tunnel);
         let Some(tunnel) = tunnel.as_mut() else { return };
         let told = match new {
@@ -247,7 +247,7 @@ impl KernelVxlan {
     }
 
     /// Attaches the programs to the device with this index, replacing those of the previous run.
-    async fn put_programs(&mut self, index: u32) -> Result<(), DeviceError> {
+    async fn attach_programs(&mut self, index: u32) -> Result<(), DeviceError> {
         // Take the descriptors out, so that the lock is not held across the await.
         let programs = lock(&self.status.tunnel).as_ref().map(|tunnel| tunnel.programs_for(index));
         let Some(Ok([leaving, arriving])) = programs else { return Ok(()) };
@@ -312,7 +312,7 @@ impl DataPath for KernelVxlan {
                 && let Some(state) = self.device.state().await?
                 && !self.has_programs(state.index).await
             {
-                self.put_programs(state.index).await?;
+                self.attach_programs(state.index).await?;
             }
             self.device.address(own.base()).await
         })
@@ -330,7 +330,7 @@ impl DataPath for KernelVxlan {
             self.status.device.set_peers(peers.len());
             if has_changed {
                 // Update the map before adding the routes.
-                self.tell(new);
+                self.write_peers(new);
                 if lock(&self.status.tunnel).as_ref().is_some_and(|tunnel| !tunnel.names_local()) {
                     let hosts = new.unwrap_or(&self.device.desired.peers).values().map(|peer| peer.public_ip);
                     check_sources(&self.device.netlink, self.options.local, hosts.collect()).await;
@@ -341,7 +341,7 @@ impl DataPath for KernelVxlan {
                 && let Some(index) = self.device.index()
                 && !(self.has_programs == Some(index) && self.has_programs(index).await)
             {
-                self.put_programs(index).await?;
+                self.attach_programs(index).await?;
             }
             self.device.settle();
             Ok(made)

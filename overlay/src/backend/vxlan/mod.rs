@@ -27,8 +27,8 @@ use tracing::{info, warn};
 
 pub use self::config::VxlanConfig;
 use self::kernel::KernelVxlan;
-use self::userspace::{HostOptions, RustVxlan};
-use super::routed::{Routed, Way};
+use self::userspace::{HostOptions, UserspaceVxlan};
+use super::routed::{RouteMode, Routed};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
 use crate::datapath::kernel::tunnel::PeerMap;
 use crate::net::netlink::Netlink;
@@ -114,7 +114,7 @@ impl Backend for Vxlan {
         Box::pin(async move {
             let HostSetup { place, local, random, resumed, .. } = host;
             let tunnel = open(&place, self, local, random, resumed).await?;
-            let way = if self.config.direct_routing { Way::DirectOrTunnel } else { Way::Tunnel };
+            let way = if self.config.direct_routing { RouteMode::DirectOrTunnel } else { RouteMode::Tunnel };
             Ok(Box::new(Routed::new(place, self.config.vni, way, Some(tunnel))) as Box<dyn DataPath>)
         })
     }
@@ -130,7 +130,7 @@ impl Backend for Vxlan {
 }
 
 /// Stops a resumed user-space data path, because something else replaces it.
-pub(crate) fn end(resumed: Option<RustVxlan>, local: &HostOptions) {
+pub(crate) fn end(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
     // It holds the UDP port.
     drop(resumed);
     local.waiting.close();
@@ -155,23 +155,23 @@ fn device_name(vni: Vni, family: Family) -> String {
 
 /// Resumes the user-space data path of the previous run, before the network config is known. `None` if there was none, or
 /// the flag chooses the kernel.
-pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions) -> Option<RustVxlan> {
+pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions) -> Option<UserspaceVxlan> {
     match local.options.choice {
         Some(DatapathChoice::Kernel) => None,
-        _ => RustVxlan::resume(netlink.clone(), external, local.clone()).await,
+        _ => UserspaceVxlan::resume(netlink.clone(), external, local.clone()).await,
     }
 }
 
 /// Opens the data path that the flag chooses, or else the config, or else `auto`. `random` makes the MAC of a new device.
 ///
 /// # Errors
-/// As [`KernelVxlan::open`] or [`RustVxlan::open`].
+/// As [`KernelVxlan::open`] or [`UserspaceVxlan::open`].
 pub async fn open(
     place: &Place,
     vxlan: &Vxlan,
     local: HostOptions,
     random: [u8; 6],
-    resumed: Option<RustVxlan>,
+    resumed: Option<UserspaceVxlan>,
 ) -> Result<Box<dyn DataPath>, DeviceError> {
     let (netlink, external, config) = (place.netlink.clone(), &place.external, &vxlan.config);
     for flag in &local.options.without_effect {
@@ -195,7 +195,7 @@ pub async fn open(
     }
     if let Some(Err(why)) = programs {
         log_lasting(&format!("overlayd carries the packets itself, which takes more processor time: {why}"));
-        let vxlan = RustVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
+        let vxlan = UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
         info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
         return Ok(Box::new(vxlan));
     }

@@ -30,7 +30,7 @@ use crate::net::netlink::Netlink;
 use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::system::file::{self, write_atomically};
 use crate::telemetry::repeated_warning::{log_warn, should_log};
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use crate::underlay::iface::External;
 use crate::wire::handover::Handover;
@@ -45,7 +45,7 @@ pub struct HostOptions {
 }
 
 /// A `flannel.<VNI>` TAP with its routes and neighbours, and the engine that carries its packets.
-pub struct RustVxlan {
+pub struct UserspaceVxlan {
     device: Device,
     vtep: Vtep,
     local: HostOptions,
@@ -60,7 +60,7 @@ pub struct RustVxlan {
     status: Arc<EngineStatus>,
 }
 
-impl RustVxlan {
+impl UserspaceVxlan {
     /// Opens the device that an earlier run left, or creates one, and opens its queues and sockets. An existing TAP
     /// keeps its MAC; `random` makes the MAC of a new one. Packets wait in the kernel's queues until
     /// [`DataPath::configure`] starts the engine. `resumed` is kept if it fits the config.
@@ -214,7 +214,7 @@ impl RustVxlan {
         if self.own.is_none() {
             return Ok(0);
         }
-        vitals::count_repair("device");
+        stats::count_repair("device");
         if should_log(reason) {
             warn!(device = self.device(), "{reason}: restarting the data path");
         }
@@ -288,7 +288,7 @@ fn restart_reason(state: Option<&LinkState>, index: u32, running: bool) -> Optio
     }
 }
 
-impl Drop for RustVxlan {
+impl Drop for UserspaceVxlan {
     fn drop(&mut self) {
         // New peers are not in the file yet.
         self.hand_over();
@@ -298,7 +298,7 @@ impl Drop for RustVxlan {
     }
 }
 
-impl DataPath for RustVxlan {
+impl DataPath for UserspaceVxlan {
     fn device(&self) -> &str {
         self.device.name()
     }

@@ -21,9 +21,9 @@ use tokio::sync::watch;
 use tracing::info;
 
 use self::key::{OwnKey, key_file};
-use self::peers::{Hosts, Mode, Moves};
+use self::peers::{AddressChanges, Hosts, Mode};
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
-use super::routed::{Routed, Way};
+use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
 use super::{Backend, BackendError, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
@@ -154,9 +154,9 @@ impl WireGuard {
         // The prefix may have changed while overlayd was down.
         let may_have_moved = place.external.address.is_ipv6()
             && !place.netlink.host_state(None, None).await?.deprecated.is_empty();
-        let moves = Moves::new(has_moved || may_have_moved);
+        let moves = AddressChanges::new(has_moved || may_have_moved);
         let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), moves, status };
-        Ok(Box::new(Routed::new(place, Vni::DEFAULT, Way::OnlyTunnel, Some(Box::new(encrypted)))))
+        Ok(Box::new(Routed::new(place, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(encrypted)))))
     }
 }
 
@@ -236,7 +236,7 @@ struct Encrypted {
     role: Role,
     /// The peers as they were last written to the device.
     told: Hosts,
-    moves: Moves,
+    moves: AddressChanges,
     status: Arc<Status>,
 }
 
@@ -286,7 +286,7 @@ impl Source for Status {
 
 impl Encrypted {
     /// Writes keys and peers to the device. Returns the number of changes.
-    fn tell(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
+    fn write_peers(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
         let port = self.config.port;
         let hosts = match &self.role {
             Role::Alone => peers::of_one_family(peers, port),
@@ -375,7 +375,7 @@ impl DataPath for Encrypted {
             let device = &self.tunnel.device;
             make(&device.netlink, &device.desired.link).await?;
             // Set the peers before adding the route.
-            let told = self.tell(peers).map_err(|error| match error.kind() {
+            let told = self.write_peers(peers).map_err(|error| match error.kind() {
                 ErrorKind::AddrInUse => DeviceError::WireGuardPort(self.config.port),
                 _ => DeviceError::WireGuard(error),
             })?;

@@ -37,14 +37,14 @@ pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
 /// Who has got another address. After a change of the IPv6 prefix the old address stays for a while. WireGuard goes on sending from it, and the
 /// other hosts take that for the endpoint, whatever the lease says.
 #[derive(Debug, Default)]
-pub(super) struct Moves {
+pub(super) struct AddressChanges {
     /// This host has.
     own: bool,
     /// The IPv6 prefixes in which the other hosts' leases had them before.
     former: BTreeMap<WireGuardKey, Subnet>,
 }
 
-impl Moves {
+impl AddressChanges {
     pub(super) fn new(own: bool) -> Self {
         Self { own, former: BTreeMap::new() }
     }
@@ -120,7 +120,7 @@ pub(super) fn changes(
     config: &WireGuard,
     private_key: [u8; 32],
     (told, hosts): (&Hosts, &Hosts),
-    moves: &Moves,
+    moves: &AddressChanges,
     state: &DeviceState,
 ) -> DeviceChange {
     let gone: Vec<WireGuardKey> =
@@ -205,21 +205,22 @@ mod tests {
 
     /// The peers that are set, each with its endpoint and whether it is greeted.
     fn told(before: &Hosts, now: &Hosts, state: &DeviceState) -> Vec<(WireGuardKey, SocketAddr, bool)> {
-        let change = changes(&USUAL, [9; 32], (before, now), &Moves::default(), state);
+        let change = changes(&USUAL, [9; 32], (before, now), &AddressChanges::default(), state);
         change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.greet)).collect()
     }
 
     #[test]
     fn only_what_differs_is_told_and_a_way_through_nat_is_kept() {
         let (none, now) = (Hosts::new(), hosts(&[(1, 1, 1), (2, 2, 2)]));
-        let first = changes(&USUAL, [9; 32], (&none, &now), &Moves::default(), &DeviceState::default());
+        let first =
+            changes(&USUAL, [9; 32], (&none, &now), &AddressChanges::default(), &DeviceState::default());
         assert_eq!((first.private_key, first.port, first.peers.len()), (Some([9; 32]), Some(51820), 2));
         assert!(
             !first.peers.iter().any(|peer| peer.greet),
             "thousands of hosts may never talk to each other"
         );
         assert_eq!(
-            changes(&USUAL, [9; 32], (&none, &now), &Moves::default(), &device(5)),
+            changes(&USUAL, [9; 32], (&none, &now), &AddressChanges::default(), &device(5)),
             DeviceChange::default()
         );
 
@@ -232,7 +233,10 @@ mod tests {
     #[test]
     fn a_host_with_a_new_key_is_greeted_where_it_was_heard_last() {
         let (before, now) = (hosts(&[(1, 1, 1), (2, 2, 2)]), hosts(&[(1, 1, 1), (2, 5, 2)]));
-        assert_eq!(changes(&USUAL, [9; 32], (&before, &now), &Moves::default(), &device(5)).gone, [key(2)]);
+        assert_eq!(
+            changes(&USUAL, [9; 32], (&before, &now), &AddressChanges::default(), &device(5)).gone,
+            [key(2)]
+        );
         assert_eq!(told(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
         // Another host may have got the subnet.
         let elsewhere = hosts(&[(1, 1, 1), (2, 5, 7)]);
@@ -243,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_host_that_has_moved_sets_every_endpoint_once() {
-        let (now, moves) = (hosts(&[(1, 1, 1), (2, 2, 2)]), Moves::new(true));
+        let (now, moves) = (hosts(&[(1, 1, 1), (2, 2, 2)]), AddressChanges::new(true));
         let set = |before: &Hosts| -> Vec<SocketAddr> {
             let change = changes(&USUAL, [9; 32], (before, &now), &moves, &device(5));
             change.peers.iter().map(|peer| peer.endpoint).collect()
@@ -257,7 +261,7 @@ mod tests {
         let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 51820);
         let lease =
             |ip| Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into() })]);
-        let (now, mut moves) = (lease("2001:db8:2::1"), Moves::default());
+        let (now, mut moves) = (lease("2001:db8:2::1"), AddressChanges::default());
         moves.note(&lease("2001:db8:1::1"), &now);
         moves.note(&now, &now);
         for (learned, is_kept) in

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::daemon::twin::Claim;
+use crate::daemon::duplicate::Claim;
 use crate::exchange::Exchange;
 use crate::lease::peers::Skipped;
 use crate::lease::{Held, KeeperSettings};
@@ -98,7 +98,7 @@ pub(super) trait Leases: Send + Sync {
     }
 
     /// Waits until this host may take a lease. Returns whether another host has its id, in which case it needs a new id.
-    fn settle<'a>(
+    fn check_duplicates<'a>(
         &'a self,
         config: &'a Config,
         netlink: &'a Netlink,

@@ -8,8 +8,8 @@ use tracing::info;
 use super::store_upkeep::StoreUpkeep;
 use super::{Acquired, Connected, LeaseSource, Leases};
 use crate::config::Config;
+use crate::daemon::duplicate::{self, Claim, DuplicateError};
 use crate::daemon::network_config::{client, wait_for_config};
-use crate::daemon::twin::{self, Claim, TwinError};
 use crate::daemon::{DaemonError, last_report, saved_subnet};
 use crate::exchange::{Exchange, StoreKeys};
 use crate::lease::{KeeperSettings, peers};
@@ -71,15 +71,16 @@ impl Leases for Registry {
         peers::shortest(network)
     }
 
-    fn settle<'a>(
+    fn check_duplicates<'a>(
         &'a self,
         config: &'a Config,
         netlink: &'a Netlink,
         claim: Claim,
     ) -> BoxFuture<'a, Result<bool, DaemonError>> {
         Box::pin(async move {
-            let settled = twin::settle(self, netlink, claim, &config.kept("refused.json")).await;
-            if let Err(TwinError::SamePublicIp { .. } | TwinError::Neighbour { .. }) = &settled {
+            let settled =
+                duplicate::check_duplicates(self, netlink, claim, &config.kept("refused.json")).await;
+            if let Err(DuplicateError::SamePublicIp { .. } | DuplicateError::Neighbour { .. }) = &settled {
                 // This host has no lease, and its saved subnet may belong to the other host.
                 saved_subnet::forget(config);
             }

@@ -11,7 +11,7 @@ use super::{Acquired, Upkeep};
 use crate::daemon::DaemonError;
 use crate::lease::events::{InvalidKey, LeaseEvent, Listing};
 use crate::lease::peers::Skipped;
-use crate::lease::{Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss, Reply, Seen};
+use crate::lease::{Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
 use crate::registry::{Registry, Update};
 use crate::wire::lease::LeaseName;
 
@@ -87,19 +87,19 @@ impl StoreUpkeep {
     fn observe_listing(&mut self, own: &LeaseName, listing: &Listing) -> bool {
         let (keeper, now) = (&mut self.keeper, Instant::now());
         let is_older = keeper.held().is_some_and(|held| listing.index < held.modified_index);
-        keeper.handle_seen(Seen::Listed { index: listing.index }, now);
+        keeper.handle_own_event(OwnLeaseEvent::Listed { index: listing.index }, now);
         let invalid = listing.invalid.iter().find(|invalid| invalid.name.as_ref() == Some(own));
         let seen = match (listing.leases.iter().find(|lease| lease.name() == *own), invalid) {
-            (Some(lease), _) => Seen::Put(lease.clone()),
+            (Some(lease), _) => OwnLeaseEvent::Put(lease.clone()),
             (None, Some(InvalidKey { index, why, .. })) => {
-                Seen::Unreadable { index: *index, why: why.clone() }
+                OwnLeaseEvent::Unreadable { index: *index, why: why.clone() }
             }
-            (None, None) => Seen::Gone { index: listing.index },
+            (None, None) => OwnLeaseEvent::Gone { index: listing.index },
         };
         // A wiped store has no leases at all. Keep the peers, so that forwarding goes on; the keeper will read our key and
         // find it gone.
-        let is_wiped = is_older && matches!(seen, Seen::Gone { .. });
-        keeper.handle_seen(seen, now);
+        let is_wiped = is_older && matches!(seen, OwnLeaseEvent::Gone { .. });
+        keeper.handle_own_event(seen, now);
         for lease in &listing.leases {
             keeper.handle_other(lease);
         }
@@ -111,15 +111,18 @@ impl StoreUpkeep {
         match event {
             LeaseEvent::Put(lease) => {
                 if lease.name() == *own {
-                    keeper.handle_seen(Seen::Put(lease.clone()), now);
+                    keeper.handle_own_event(OwnLeaseEvent::Put(lease.clone()), now);
                 }
                 keeper.handle_other(lease);
             }
             LeaseEvent::Gone(name) if name != own => {}
-            LeaseEvent::Gone(_) | LeaseEvent::AllGone => keeper.handle_seen(Seen::Gone { index }, now),
+            LeaseEvent::Gone(_) | LeaseEvent::AllGone => {
+                keeper.handle_own_event(OwnLeaseEvent::Gone { index }, now);
+            }
             LeaseEvent::Invalid(InvalidKey { name, index, why, .. }) => {
                 if name.as_ref() == Some(own) {
-                    keeper.handle_seen(Seen::Unreadable { index: *index, why: why.clone() }, now);
+                    keeper
+                        .handle_own_event(OwnLeaseEvent::Unreadable { index: *index, why: why.clone() }, now);
                 }
             }
             LeaseEvent::Unrelated => {}
@@ -142,7 +145,7 @@ impl Upkeep for StoreUpkeep {
     }
 
     fn give_up(&mut self) -> BoxFuture<'_, ()> {
-        let Some(Loss::Twin { left, .. }) = self.keeper.lost() else { return Box::pin(async {}) };
+        let Some(Loss::Duplicate { left, .. }) = self.keeper.lost() else { return Box::pin(async {}) };
         let deleting = tokio::time::timeout(GIVING_UP, self.perform(left));
         Box::pin(async { drop(deleting.await) })
     }

@@ -25,7 +25,7 @@ use crate::masq::nftables;
 use crate::masq::{FirewallConfig, chains, dockerd_drops};
 use crate::telemetry::recent_warnings::log_lasting;
 use crate::telemetry::repeated_warning::{RepeatedWarning, log_info, should_log};
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Family, Subnet, Vni};
 use crate::underlay::networks::is_overlay_device;
 
@@ -124,7 +124,7 @@ impl Firewall {
             let checked = self.check(were_right).await;
             // Several changes, to keep the order, where one rule was removed.
             if were_right && matches!(checked, Ok(1..)) {
-                vitals::count_repair("rule");
+                stats::count_repair("rule");
                 let line = "repairing the packet filter rules: some were missing, or not in their places";
                 log_info(line);
             }

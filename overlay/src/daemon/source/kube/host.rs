@@ -9,7 +9,7 @@ use crate::kube::own_node::left_by_flanneld;
 use crate::net::netlink::Netlink;
 use crate::plan::Route;
 use crate::types::{Family, Subnet};
-use crate::underlay::endpoint::{Wishes, check, choose};
+use crate::underlay::endpoint::{EndpointFlags, check, choose};
 use crate::underlay::iface::InterfaceChoice;
 use crate::underlay::iface::InterfaceError;
 
@@ -20,7 +20,7 @@ pub(super) async fn lan_of_foreign(
     address: IpAddr,
 ) -> Option<String> {
     let family = Family::of(address);
-    let wishes = Wishes { interface: interface.clone(), public_ip: Some(address), family };
+    let wishes = EndpointFlags { interface: interface.clone(), public_ip: Some(address), family };
     let host = netlink.of(family).host_state(interface.can_reach, None).await.ok()?;
     match choose(&wishes, &host).and_then(|endpoint| check(&wishes, &endpoint, &host)) {
         Err(InterfaceError::PublicIp { interface, .. }) => Some(interface),

@@ -29,7 +29,7 @@ use self::peers::Listed;
 use self::retry::Retry;
 use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
 use crate::config::{Config, KubeOptions, NodeName};
-use crate::daemon::twin::Claim;
+use crate::daemon::duplicate::Claim;
 use crate::daemon::{DaemonError, saved_subnet};
 use crate::exchange::Exchange;
 use crate::exchange::kube::Mailbox;
@@ -326,7 +326,7 @@ impl Leases for Nodes {
         self.former_macs[usize::from(family == Family::V6)]
     }
 
-    fn settle<'a>(
+    fn check_duplicates<'a>(
         &'a self,
         config: &'a Config,
         netlink: &'a Netlink,

@@ -23,7 +23,7 @@ use crate::kube::table::NodeTable;
 use crate::kube::{ApiError, Node, NodeEvent, NodeWatch};
 use crate::registry::Update;
 use crate::telemetry::repeated_warning::log_info;
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::Subnet;
 
 /// How long a watch may bring nothing. Bookmarks come about once a minute.
@@ -68,7 +68,7 @@ impl Cluster {
     pub(super) async fn follow(&self, mut listed: Listed, updates: mpsc::Sender<Update>) {
         let mut retry = Retry::default();
         while updates.send(Update::All(listed.table.listing())).await.is_ok() {
-            vitals::heard();
+            stats::heard();
             match self.watch(listed, &updates, &mut retry).await {
                 Ok(()) => {}
                 Err(error) if error.code() == Some(410) => {
@@ -124,7 +124,7 @@ impl Cluster {
         loop {
             let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(End::Silent) };
             let Some(event) = event? else { return Ok(End::Closed) };
-            vitals::heard();
+            stats::heard();
             let (changes, node, is_there) = match event {
                 NodeEvent::Put(node) => (table.put(&node), node, true),
                 NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),

@@ -51,7 +51,7 @@ const ADDRESSES: usize = 8;
 
 /// Why this host gets no lease.
 #[derive(Debug, thiserror::Error)]
-pub enum TwinError {
+pub enum DuplicateError {
     #[error(
         "another host advertises this host's public address {public_ip}: {hostname:?} with \
          the subnet {subnet}, which was there first and keeps it. Give this host an address of its own with -iface or \
@@ -84,7 +84,7 @@ pub struct Claim {
 
 /// How an existing lease relates to this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Meaning {
+enum Relation {
     Unrelated,
     /// It has our public address. It is ours from before a reboot, unless its holder answers.
     SamePublicIp,
@@ -95,23 +95,23 @@ enum Meaning {
 }
 
 impl Claim {
-    fn meaning(&self, lease: &Lease) -> Meaning {
+    fn relation(&self, lease: &Lease) -> Relation {
         let Lease { subnet, value, ttl_s, .. } = lease;
         // An invalid lease has no holder.
         let Some(theirs) = value.host_id().ok().filter(|_| peers::is_possible(*subnet, self.network)) else {
-            return Meaning::Unrelated;
+            return Relation::Unrelated;
         };
         // Neither has a reservation that no host has taken yet.
         if theirs == HostId::Address && (ttl_s.is_none() || self.previous == Some(*subnet)) {
-            return Meaning::Unrelated;
+            return Relation::Unrelated;
         }
         match (value.public_ip == self.public_ip, Some(theirs) == self.id && theirs != HostId::Address) {
-            (true, false) if self.previous == Some(*subnet) && self.is_there => Meaning::Unrelated,
-            (true, false) => Meaning::SamePublicIp,
-            (false, true) if self.previous == Some(*subnet) && self.has_moved => Meaning::Unrelated,
-            (false, true) if self.previous == Some(*subnet) => Meaning::SameIdAndOurs,
-            (false, true) => Meaning::SameId,
-            (true, true) | (false, false) => Meaning::Unrelated,
+            (true, false) if self.previous == Some(*subnet) && self.is_there => Relation::Unrelated,
+            (true, false) => Relation::SamePublicIp,
+            (false, true) if self.previous == Some(*subnet) && self.has_moved => Relation::Unrelated,
+            (false, true) if self.previous == Some(*subnet) => Relation::SameIdAndOurs,
+            (false, true) => Relation::SameId,
+            (true, true) | (false, false) => Relation::Unrelated,
         }
     }
 }
@@ -121,17 +121,17 @@ impl Claim {
 ///
 /// # Errors
 /// When another host advertises our public address, or another machine has it.
-pub async fn settle(
+pub async fn check_duplicates(
     registry: &Registry,
     netlink: &Netlink,
     claim: Claim,
     memory: &Path,
-) -> Result<bool, TwinError> {
+) -> Result<bool, DuplicateError> {
     let holder = remembered(memory, claim.public_ip);
-    let look = || look(registry, claim, holder.as_ref());
-    let who = match look().await {
-        Err(TwinError::SamePublicIp { hostname, .. }) => format!("{hostname:?} advertises"),
-        Err(TwinError::Neighbour { card, .. }) => format!("the machine with the MAC address {card} has"),
+    let check = || check_once(registry, claim, holder.as_ref());
+    let who = match check().await {
+        Err(DuplicateError::SamePublicIp { hostname, .. }) => format!("{hostname:?} advertises"),
+        Err(DuplicateError::Neighbour { card, .. }) => format!("the machine with the MAC address {card} has"),
         outcome => {
             if outcome.is_ok() {
                 let _ = file::remove(memory);
@@ -141,10 +141,10 @@ pub async fn settle(
     };
     warn!("{who} this host's public address {}: asking again in {} s", claim.public_ip, MOVING.as_secs());
     sleep(MOVING).await;
-    let outcome = look().await;
+    let outcome = check().await;
     let (subnet, hostname, neighbour) = match &outcome {
-        Err(TwinError::SamePublicIp { hostname, subnet, .. }) => (*subnet, hostname.clone(), None),
-        Err(TwinError::Neighbour { card, subnet, .. }) => {
+        Err(DuplicateError::SamePublicIp { hostname, subnet, .. }) => (*subnet, hostname.clone(), None),
+        Err(DuplicateError::Neighbour { card, subnet, .. }) => {
             (*subnet, "another machine".to_owned(), Some(card.to_string()))
         }
         _ => return outcome,
@@ -168,20 +168,24 @@ fn remembered(memory: &Path, public_ip: IpAddr) -> Option<Holder> {
     (refusal.public_ip == public_ip).then_some(refusal.holder)
 }
 
-async fn look(registry: &Registry, claim: Claim, first: Option<&Holder>) -> Result<bool, TwinError> {
+async fn check_once(
+    registry: &Registry,
+    claim: Claim,
+    first: Option<&Holder>,
+) -> Result<bool, DuplicateError> {
     let Some(leases) = leases(registry).await else { return Ok(false) };
     let mut copied = None;
     let mut with_our_ip = Vec::new();
     for lease in &leases {
-        match claim.meaning(lease) {
-            Meaning::Unrelated => {}
-            Meaning::SameId => copied = Some(lease),
-            Meaning::SameIdAndOurs => {
+        match claim.relation(lease) {
+            Relation::Unrelated => {}
+            Relation::SameId => copied = Some(lease),
+            Relation::SameIdAndOurs => {
                 if answer(registry, lease.subnet).await.is_some() {
                     copied = Some(lease);
                 }
             }
-            Meaning::SamePublicIp => with_our_ip.push(lease),
+            Relation::SamePublicIp => with_our_ip.push(lease),
         }
     }
     with_our_ip.sort_by_key(|lease| lease.created_index);
@@ -193,11 +197,11 @@ async fn look(registry: &Registry, claim: Claim, first: Option<&Holder>) -> Resu
         for (subnet, answer) in subnets.iter().copied().zip(answers) {
             let absent = first.filter(|first| first.subnet == subnet).map(|first| first.hostname.clone());
             if let Some(hostname) = answer.or(absent) {
-                return Err(TwinError::SamePublicIp { public_ip, hostname, subnet });
+                return Err(DuplicateError::SamePublicIp { public_ip, hostname, subnet });
             }
         }
         if let Some(card) = neighbour {
-            return Err(TwinError::Neighbour { public_ip, card, subnet: subnets[0] });
+            return Err(DuplicateError::Neighbour { public_ip, card, subnet: subnets[0] });
         }
     }
     let (Some(lease), Some(id)) = (copied, claim.id) else { return Ok(false) };
@@ -317,39 +321,39 @@ mod tests {
             has_moved: false,
             network: "172.17.0.0/16".parse().unwrap(),
         };
-        for (lease, meaning) in [
-            (lease(5, 1, 1), Meaning::Unrelated),
-            (lease(5, 2, 2), Meaning::Unrelated),
-            (lease(5, 1, 2), Meaning::SamePublicIp),
-            (lease(6, 1, 2), Meaning::SamePublicIp),
-            (lease(5, 2, 1), Meaning::SameIdAndOurs),
-            (lease(6, 2, 1), Meaning::SameId),
+        for (lease, relation) in [
+            (lease(5, 1, 1), Relation::Unrelated),
+            (lease(5, 2, 2), Relation::Unrelated),
+            (lease(5, 1, 2), Relation::SamePublicIp),
+            (lease(6, 1, 2), Relation::SamePublicIp),
+            (lease(5, 2, 1), Relation::SameIdAndOurs),
+            (lease(6, 2, 1), Relation::SameId),
         ] {
-            assert_eq!(claim.meaning(&lease), meaning, "{lease:?}");
+            assert_eq!(claim.relation(&lease), relation, "{lease:?}");
         }
         let moved = Claim { has_moved: true, ..claim };
-        assert_eq!(moved.meaning(&lease(5, 2, 1)), Meaning::Unrelated);
-        assert_eq!(moved.meaning(&lease(6, 2, 1)), Meaning::SameId);
+        assert_eq!(moved.relation(&lease(5, 2, 1)), Relation::Unrelated);
+        assert_eq!(moved.relation(&lease(6, 2, 1)), Relation::SameId);
         // The backend has changed, or the device was deleted and made again.
         let there = Claim { is_there: true, ..claim };
-        assert_eq!(there.meaning(&lease(5, 1, 2)), Meaning::Unrelated);
-        assert_eq!(there.meaning(&lease(6, 1, 2)), Meaning::SamePublicIp);
-        assert_eq!(there.meaning(&lease(5, 2, 1)), Meaning::SameIdAndOurs);
+        assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
+        assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
+        assert_eq!(there.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
         // Without a device every VTEP address is another one.
         let claim = Claim { id: None, ..claim };
-        assert_eq!(claim.meaning(&lease(5, 1, 1)), Meaning::SamePublicIp);
-        assert_eq!(claim.meaning(&lease(6, 2, 1)), Meaning::Unrelated);
+        assert_eq!(claim.relation(&lease(5, 1, 1)), Relation::SamePublicIp);
+        assert_eq!(claim.relation(&lease(6, 2, 1)), Relation::Unrelated);
         // A reservation that waits for this host, and a lease that nobody can hold.
         let waiting = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
-        assert_eq!(claim.meaning(&Lease { value: waiting, ..lease(5, 1, 2) }), Meaning::Unrelated);
+        assert_eq!(claim.relation(&Lease { value: waiting, ..lease(5, 1, 2) }), Relation::Unrelated);
         // A host that is known by its address alone knows its lease by the subnet.
         let host_gw = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1","BackendType":"host-gw"}"#).unwrap();
-        for (third, meaning) in [(5, Meaning::Unrelated), (6, Meaning::SamePublicIp)] {
+        for (third, relation) in [(5, Relation::Unrelated), (6, Relation::SamePublicIp)] {
             let lease = Lease { value: host_gw.clone(), ttl_s: Some(9), ..lease(third, 1, 2) };
-            assert_eq!(claim.meaning(&lease), meaning);
+            assert_eq!(claim.relation(&lease), relation);
         }
         let outside = Lease { subnet: "0.0.0.0/0".parse().unwrap(), ..lease(5, 1, 2) };
-        assert_eq!(claim.meaning(&outside), Meaning::Unrelated);
+        assert_eq!(claim.relation(&outside), Relation::Unrelated);
     }
 
     #[test]

@@ -18,9 +18,11 @@ use crate::net::sysctl;
 use crate::registry::addresses;
 use crate::telemetry::recent_warnings::{log_lasting, withdraw};
 use crate::telemetry::repeated_warning::RepeatedWarning;
-use crate::telemetry::vitals;
+use crate::telemetry::stats;
 use crate::types::{Family, Peer, Routing, Subnet, Vni};
-use crate::underlay::endpoint::{Endpoint, EndpointVerdict, HostInterfaces, Watch, Wishes, check, choose};
+use crate::underlay::endpoint::{
+    Endpoint, EndpointFlags, EndpointVerdict, HostInterfaces, Watch, check, choose,
+};
 use crate::underlay::iface::{Interface, public_ip_flag};
 use crate::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::wire::env::Previous;
@@ -35,7 +37,7 @@ const AWAY: Duration = Duration::from_secs(70);
 /// The monitor for one address family.
 pub(super) struct HostWatch {
     netlink: Netlink,
-    wishes: Wishes,
+    wishes: EndpointFlags,
     /// Whether Kubernetes assigns the hosts' subnets.
     are_assigned: bool,
     watch: Watch,
@@ -48,7 +50,7 @@ pub(super) struct HostWatch {
     members: BTreeSet<IpAddr>,
     networks: HostNetworks,
     /// When an inspection last found nothing wrong.
-    were_good: Option<Instant>,
+    last_good: Option<Instant>,
     /// Set while no packets can pass.
     cut_off: RepeatedWarning,
     /// Set while our own subnet hides one of the host's networks.
@@ -74,7 +76,7 @@ impl HostWatch {
         family: Family,
         underlay: Family,
     ) -> Result<(Self, Endpoint), DaemonError> {
-        let wishes = Wishes {
+        let wishes = EndpointFlags {
             interface: config.interface.clone(),
             public_ip: config.public_ip(underlay),
             family: underlay,
@@ -101,7 +103,7 @@ impl HostWatch {
             let is_settled = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
             netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
         }
-        let surroundings = Self {
+        let host_watch = Self {
             netlink: netlink.of(family),
             wishes,
             are_assigned: false,
@@ -112,12 +114,12 @@ impl HostWatch {
             store: Vec::new(),
             members: BTreeSet::new(),
             networks: HostNetworks::default(),
-            were_good: None,
+            last_good: None,
             cut_off: RepeatedWarning::default(),
             hidden: RepeatedWarning::default(),
             overlaps: Vec::new(),
         };
-        Ok((surroundings, endpoint))
+        Ok((host_watch, endpoint))
     }
 
     /// Removes the previous run's routes into `network` that hide a network to which the host is now connected, because the
@@ -148,7 +150,7 @@ impl HostWatch {
 
     /// Removes the previous run's routes that cover the store's address. The store does not answer, and may have moved to an
     /// address in another host's subnet. Returns the routes, because the store may also be a container there.
-    pub(super) async fn uncover(&self, endpoints: &[String]) -> Vec<(Interface, Subnet)> {
+    pub(super) async fn remove_routes_to_store(&self, endpoints: &[String]) -> Vec<(Interface, Subnet)> {
         let host = match self.netlink.host_state(None, None).await {
             Ok(host) => host,
             Err(error) => {
@@ -173,7 +175,7 @@ impl HostWatch {
     }
 
     /// Restores the routes that [`Self::remove_routes_to_store`] removed, when that did not help.
-    pub(super) async fn cover(&self, routes: Vec<(Interface, Subnet)>) {
+    pub(super) async fn restore_routes(&self, routes: Vec<(Interface, Subnet)>) {
         for (device, subnet) in routes {
             match self.netlink.restore_peer(&device, subnet).await {
                 Ok(()) => {
@@ -255,7 +257,7 @@ impl HostWatch {
         endpoints: &[String],
         peers: &BTreeMap<Subnet, Peer>,
     ) -> Result<(), DaemonError> {
-        if vitals::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
+        if stats::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
             return Ok(());
         }
         let now = addresses(endpoints).await;
@@ -271,8 +273,8 @@ impl HostWatch {
     ///
     /// # Errors
     /// When the host has another address to use, needs other flags, or needs another subnet and has no containers yet.
-    pub(super) async fn look(&mut self, own: Subnet) -> Result<bool, DaemonError> {
-        self.were_good = None;
+    pub(super) async fn inspect(&mut self, own: Subnet) -> Result<bool, DaemonError> {
+        self.last_good = None;
         let host = match self.host().await {
             Ok(host) => host,
             Err(error) => {
@@ -314,7 +316,7 @@ impl HostWatch {
                 if self.cut_off.resolve() {
                     info!("this host has its address again");
                 }
-                self.were_good = Some(Instant::now());
+                self.last_good = Some(Instant::now());
                 Ok(true)
             }
             EndpointVerdict::Waiting(why) => {
@@ -337,13 +339,13 @@ impl HostWatch {
     }
 
     /// Whether an inspection a moment ago found nothing wrong.
-    pub(super) fn were_good_just_now(&self) -> bool {
-        self.were_good.is_some_and(|then| then.elapsed() < FRESH)
+    pub(super) fn is_fresh(&self) -> bool {
+        self.last_good.is_some_and(|then| then.elapsed() < FRESH)
     }
 
     /// Discards the last inspection, because an interface or address has changed.
-    pub(super) fn have_changed(&mut self) {
-        self.were_good = None;
+    pub(super) fn invalidate(&mut self) {
+        self.last_good = None;
     }
 
     /// The host's networks at the last inspection.

@@ -14,13 +14,13 @@ use tracing::{debug, info};
 use crate::plan::Change;
 use crate::telemetry::repeated_warning::should_log;
 
-static VITALS: Mutex<Vitals> = Mutex::new(Vitals::new());
+static STATS: Mutex<Stats> = Mutex::new(Stats::new());
 
 /// How many simultaneous repairs of one kind are logged individually.
 const NAMED: usize = 20;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Vitals {
+pub(crate) struct Stats {
     /// Leases in the store, including those that are not programmed.
     pub(crate) leases: usize,
     /// Repairs by kind.
@@ -35,7 +35,7 @@ pub(crate) struct Vitals {
     pub(crate) heard: Option<Instant>,
 }
 
-impl Vitals {
+impl Stats {
     pub(crate) const fn new() -> Self {
         Self {
             leases: 0,
@@ -52,13 +52,13 @@ impl Vitals {
 pub(crate) const REPAIRS: [&str; 8] =
     ["address", "device", "fdb", "mac", "mtu", "neighbour", "route", "rule"];
 
-fn vitals() -> MutexGuard<'static, Vitals> {
-    VITALS.lock().unwrap_or_else(PoisonError::into_inner)
+fn stats() -> MutexGuard<'static, Stats> {
+    STATS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A snapshot of all counters.
-pub(crate) fn now() -> Vitals {
-    vitals().clone()
+pub(crate) fn now() -> Stats {
+    stats().clone()
 }
 
 /// The kind of repair that `change` is.
@@ -106,7 +106,7 @@ pub(crate) fn count_repairs<'a>(changes: impl IntoIterator<Item = &'a Change>) {
 }
 
 pub(crate) fn count_repair(what: &'static str) {
-    *vitals().repairs.entry(what).or_default() += 1;
+    *stats().repairs.entry(what).or_default() += 1;
 }
 
 /// Measures a request to the store.
@@ -117,16 +117,16 @@ pub(crate) fn measured<T>(
     async move {
         let begin = Instant::now();
         let answer = request.await;
-        let mut vitals = vitals();
+        let mut stats = stats();
         // "Key not found" is an answer too.
         let is_answer = |error: &ClientError| {
             error.api_code().is_some() || error.rpc_code().is_some() && !error.is_unavailable()
         };
         if answer.as_ref().map_or_else(is_answer, |_| true) {
-            vitals.store_answers += 1;
-            vitals.store_time += begin.elapsed();
+            stats.store_answers += 1;
+            stats.store_time += begin.elapsed();
         } else {
-            vitals.store_failures += 1;
+            stats.store_failures += 1;
         }
         answer
     }
@@ -134,12 +134,12 @@ pub(crate) fn measured<T>(
 
 /// Notes how many leases there are.
 pub(crate) fn leases(number: usize) {
-    vitals().leases = number;
+    stats().leases = number;
 }
 
 /// Notes that the watch of the leases has heard from the store.
 pub(crate) fn heard() {
-    vitals().heard = Some(Instant::now());
+    stats().heard = Some(Instant::now());
 }
 
 #[cfg(test)]
