@@ -113,11 +113,11 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
 
 /// Sets up a host of `cli cluster pack`, which could not be inspected beforehand. overlayd and Docker read the settings when they start.
 pub(super) async fn set_up(facts: Facts) -> Result<()> {
-    let seen = InspectedHost { facts, ..InspectedHost::default() };
-    notes(&seen).iter().for_each(crate::common::output::say);
-    let work = Work::new(&seen, Scope::Everywhere);
+    let inspected = InspectedHost { facts, ..InspectedHost::default() };
+    notes(&inspected).iter().for_each(crate::common::output::say);
+    let work = Work::new(&inspected, Scope::Everywhere);
     if work.serve {
-        let before = seen.facts.weft.file(files::OVERLAYD_ENV);
+        let before = inspected.facts.weft.file(files::OVERLAYD_ENV);
         let text = files::with_variables(before, "", &[(SERVE, true.to_string())]);
         replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
     }

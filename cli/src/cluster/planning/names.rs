@@ -36,8 +36,12 @@ pub(crate) enum Scope {
 
 impl Scope {
     /// The scope for a host that gets no new features: only a setup that was already begun is finished.
-    pub(crate) fn as_chosen(self, seen: &InspectedHost) -> Self {
-        if self != Self::Nowhere && chosen(seen) == Some(true) { Self::WithoutStops } else { Self::Nowhere }
+    pub(crate) fn as_chosen(self, inspected: &InspectedHost) -> Self {
+        if self != Self::Nowhere && chosen(inspected) == Some(true) {
+            Self::WithoutStops
+        } else {
+            Self::Nowhere
+        }
     }
 }
 
@@ -53,26 +57,28 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    pub(crate) fn new(seen: &InspectedHost, scope: Scope) -> Self {
+    pub(crate) fn new(inspected: &InspectedHost, scope: Scope) -> Self {
         let is_left_out = match scope {
             Scope::Nowhere => true,
-            Scope::NewHosts => seen.file(files::HOSTS).is_some() && chosen(seen).is_none(),
+            Scope::NewHosts => inspected.file(files::HOSTS).is_some() && chosen(inspected).is_none(),
             Scope::WithoutStops | Scope::Everywhere => false,
         };
-        if is_left_out || is_declined(seen) || !has_runtime(seen) || !is_supported(seen) {
+        if is_left_out || is_declined(inspected) || !has_runtime(inspected) || !is_supported(inspected) {
             return Self::default();
         }
-        let settings = wanted(seen).filter(|wanted| Some(*wanted) != seen.network_settings());
-        let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(seen));
-        let names = &seen.facts.names;
-        let needed =
-            [(READER, serves(seen)), (network::UNIT, settings.or(seen.network_settings()).is_some())];
+        let settings = wanted(inspected).filter(|wanted| Some(*wanted) != inspected.network_settings());
+        let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(inspected));
+        let names = &inspected.facts.names;
+        let needed = [
+            (READER, serves(inspected)),
+            (network::UNIT, settings.or(inspected.network_settings()).is_some()),
+        ];
         let missing = needed
             .into_iter()
             .filter(|(service, is_needed)| *is_needed && !names.services.iter().any(|runs| runs == service));
-        let is_set = chosen(seen).is_some() && names.is_served;
+        let is_set = chosen(inspected).is_some() && names.is_served;
         Self {
-            serve: serves(seen) && !is_set,
+            serve: serves(inspected) && !is_set,
             start: missing.map(|(service, _)| service).collect(),
             settings,
         }
@@ -96,49 +102,47 @@ impl Work {
 }
 
 /// The operator has turned names off before the host got the network, so docker0 keeps the whole subnet.
-fn is_declined(seen: &InspectedHost) -> bool {
-    chosen(seen) == Some(false) && present(seen).is_none()
+fn is_declined(inspected: &InspectedHost) -> bool {
+    chosen(inspected) == Some(false) && inspected.network_settings().is_none()
 }
 
-/// A host that only has a member of the store gets no DNS server, and no further services of root's.
-fn has_runtime(seen: &InspectedHost) -> bool {
-    seen.facts.docker.is_some() || seen.facts.has_other_runtime || seen.facts.names.has_netavark
+/// A host without a container runtime gets no DNS server, and no further services that run as root.
+fn has_runtime(inspected: &InspectedHost) -> bool {
+    inspected.facts.docker.is_some()
+        || inspected.facts.has_other_runtime
+        || inspected.facts.names.has_netavark
 }
 
-fn is_supported(seen: &InspectedHost) -> bool {
-    seen.facts.weft.has_names || seen.lacks_programs()
+fn is_supported(inspected: &InspectedHost) -> bool {
+    inspected.facts.weft.has_names || inspected.lacks_programs()
 }
 
 /// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
-fn chosen(seen: &InspectedHost) -> Option<bool> {
-    flags::parse_bool(files::variable(seen.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
+fn chosen(inspected: &InspectedHost) -> Option<bool> {
+    flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
 }
 
-fn serves(seen: &InspectedHost) -> bool {
-    chosen(seen).unwrap_or(seen.facts.names.port_holder.is_none())
+fn serves(inspected: &InspectedHost) -> bool {
+    chosen(inspected).unwrap_or(inspected.facts.names.port_holder.is_none())
 }
 
-fn present(seen: &InspectedHost) -> Option<Settings> {
-    seen.network_settings()
-}
-
-fn wanted(seen: &InspectedHost) -> Option<Settings> {
-    let network = runtimes(seen).ok()?;
-    let docker =
-        network.docker && seen.facts.docker.as_ref().is_none_or(|docker| own_dns(seen, docker).is_none());
-    let names = if serves(seen) { Runtimes { docker, ..network } } else { Runtimes::default() };
+fn wanted(inspected: &InspectedHost) -> Option<Settings> {
+    let network = runtimes(inspected).ok()?;
+    let docker = network.docker
+        && inspected.facts.docker.as_ref().is_none_or(|docker| own_dns(inspected, docker).is_none());
+    let names = if serves(inspected) { Runtimes { docker, ..network } } else { Runtimes::default() };
     Some(Settings { network, names })
 }
 
 /// Whether the new settings alone would cause a restart of Docker that stops containers.
-fn stops_containers(seen: &InspectedHost) -> bool {
-    let stops = |settings| super::docker::Work::new(seen, settings).stops_containers();
-    stops(wanted(seen)) && !stops(None)
+fn stops_containers(inspected: &InspectedHost) -> bool {
+    let stops = |settings| super::docker::Work::new(inspected, settings).stops_containers();
+    stops(wanted(inspected)) && !stops(None)
 }
 
 /// The runtimes that can get the network. The error says why none can, if that is worth saying.
-fn runtimes(seen: &InspectedHost) -> Result<Runtimes, Option<String>> {
-    let (facts, subnet_env) = (&seen.facts, seen.facts.weft.file(files::SUBNET_ENV));
+fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
+    let (facts, subnet_env) = (&inspected.facts, inspected.facts.weft.file(files::SUBNET_ENV));
     let podman = facts.names.has_netavark;
     let runtimes = match facts.docker.as_ref().map(|docker| Setup::of(docker, subnet_env)) {
         Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
@@ -160,7 +164,7 @@ fn runtimes(seen: &InspectedHost) -> Result<Runtimes, Option<String>> {
 }
 
 /// Why Docker's containers cannot use overlayd as their DNS server.
-fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
+fn own_dns(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     const LACK: &str = "so its containers do not find those of other hosts by name";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
@@ -169,7 +173,7 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
             files::OVERLAYD_ENV
         ));
     }
-    let is_chosen = seen.network_settings().is_some_and(|settings| settings.names.docker);
+    let is_chosen = inspected.network_settings().is_some_and(|settings| settings.names.docker);
     let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
     Some(format!(
         "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not sent there, {LACK}: give those their own \
@@ -179,25 +183,25 @@ fn own_dns(seen: &InspectedHost, docker: &Docker) -> Option<String> {
 }
 
 /// Why a host cannot have names or the network.
-pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
-    if !has_runtime(seen) || is_declined(seen) {
+pub(crate) fn notes(inspected: &InspectedHost) -> Vec<String> {
+    if !has_runtime(inspected) || is_declined(inspected) {
         return Vec::new();
     }
-    if !is_supported(seen) {
+    if !is_supported(inspected) {
         return vec!["its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`".to_owned()];
     }
-    let mut found = Vec::from_iter(runtimes(seen).err().flatten());
-    if chosen(seen) == Some(false) {
+    let mut found = Vec::from_iter(runtimes(inspected).err().flatten());
+    if chosen(inspected) == Some(false) {
         return found;
     }
-    if let Some(program) = &seen.facts.names.port_holder {
+    if let Some(program) = &inspected.facts.names.port_holder {
         found.push(format!(
             "{program} has port 53 at the address where containers ask for names, so this host has no names: let it listen only at its own \
              addresses, and run `cli cluster up`"
         ));
     }
-    if let Some(docker) = &seen.facts.docker {
-        found.extend(own_dns(seen, docker));
+    if let Some(docker) = &inspected.facts.docker {
+        found.extend(own_dns(inspected, docker));
         let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
         found.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
             let place = dockerd::place(option);
@@ -207,9 +211,9 @@ pub(crate) fn notes(seen: &InspectedHost) -> Vec<String> {
     found
 }
 
-fn is_postponed(seen: &InspectedHost, scope: Scope) -> bool {
+fn is_postponed(inspected: &InspectedHost, scope: Scope) -> bool {
     scope == Scope::WithoutStops
-        && Work::new(seen, Scope::Everywhere).settings != Work::new(seen, scope).settings
+        && Work::new(inspected, Scope::Everywhere).settings != Work::new(inspected, scope).settings
 }
 
 /// Reports the hosts whose Docker is left unchanged in this scope.
@@ -234,8 +238,8 @@ pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 }
 
 /// The line in the plan for podman's containers on a host that leaves.
-pub(crate) fn release_in_words(host: &str, seen: &InspectedHost) -> String {
-    match &seen.facts.names.podman_containers[..] {
+pub(crate) fn release_in_words(host: &str, inspected: &InspectedHost) -> String {
+    match &inspected.facts.names.podman_containers[..] {
         [] => String::new(),
         names => format!("  {host}: remove podman's network weft, which stops {}\n", names.join(", ")),
     }
@@ -249,16 +253,16 @@ mod tests {
 
     /// A host of an earlier cluster after `cli cluster upgrade`, with a container.
     fn host() -> InspectedHost {
-        let mut seen = InspectedHost::default();
+        let mut inspected = InspectedHost::default();
         let contents = [
             (files::HOSTS, ""),
             (dockerd::DROP_IN, "[Service]"),
             (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24\nFLANNEL_MTU=1450"),
         ];
-        let weft = &mut seen.facts.weft;
+        let weft = &mut inspected.facts.weft;
         weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
         (weft.version, weft.has_names) = (Some("cli".to_owned()), true);
-        seen.facts.docker = Some(Docker {
+        inspected.facts.docker = Some(Docker {
             is_running: true,
             command: "/usr/bin/dockerd -H fd://".to_owned(),
             bridge: Some([172, 17, 9, 1].into()),
@@ -266,21 +270,21 @@ mod tests {
             containers: vec![("shop".to_owned(), true)],
             ..Docker::default()
         });
-        seen
+        inspected
     }
 
-    fn settings(seen: &InspectedHost) -> String {
-        let text = Work::new(seen, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
+    fn settings(inspected: &InspectedHost) -> String {
+        let text = Work::new(inspected, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
         text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn an_earlier_cluster_gets_names_by_one_restart_of_docker() {
-        let mut seen = host();
-        let work = Work::new(&seen, Scope::Everywhere);
+        let mut inspected = host();
+        let work = Work::new(&inspected, Scope::Everywhere);
         assert_eq!((work.serve, &work.start[..]), (true, &SERVICES[..]));
         assert!(
-            docker::Work::new(&seen, work.settings)
+            docker::Work::new(&inspected, work.settings)
                 .in_words("web1")
                 .contains("restart Docker, which stops a container")
         );
@@ -289,35 +293,40 @@ mod tests {
             (settings::FILE, work.settings.unwrap().render()),
             (files::OVERLAYD_ENV, format!("{SERVE}=true")),
         ];
-        seen.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
-        (seen.facts.names.is_served, seen.facts.names.services) = (true, SERVICES.map(str::to_owned).into());
-        assert!(!Work::new(&seen, Scope::Everywhere).is_due());
-        assert!(docker::Work::new(&seen, None).restart, "the command was cut off before the restart");
-        let dockerd = seen.facts.docker.as_mut().unwrap();
+        inspected.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
+        (inspected.facts.names.is_served, inspected.facts.names.services) =
+            (true, SERVICES.map(str::to_owned).into());
+        assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
+        assert!(docker::Work::new(&inspected, None).restart, "the command was cut off before the restart");
+        let dockerd = inspected.facts.docker.as_mut().unwrap();
         (dockerd.bridge_len, dockerd.asks_overlayd) = (Some(25), true);
-        assert_eq!(docker::Work::new(&seen, None), docker::Work::default());
+        assert_eq!(docker::Work::new(&inspected, None), docker::Work::default());
     }
 
     #[test]
     fn containers_are_not_stopped_for_names_without_consent() {
-        let mut seen = host();
-        let work = Work::new(&seen, Scope::WithoutStops);
+        let mut inspected = host();
+        let work = Work::new(&inspected, Scope::WithoutStops);
         assert_eq!(work, Work { serve: true, start: vec![READER], settings: None });
-        assert!(is_postponed(&seen, Scope::WithoutStops));
-        assert!(!Work::new(&seen, Scope::Nowhere).is_due() && !Work::new(&seen, Scope::NewHosts).is_due());
-        seen.facts.docker.as_mut().unwrap().containers.clear();
-        assert!(Work::new(&seen, Scope::WithoutStops).settings.is_some());
-        seen.facts.weft.has_names = false;
+        assert!(is_postponed(&inspected, Scope::WithoutStops));
         assert!(
-            !Work::new(&seen, Scope::Everywhere).is_due() && notes(&seen)[0].contains("cli cluster upgrade")
+            !Work::new(&inspected, Scope::Nowhere).is_due()
+                && !Work::new(&inspected, Scope::NewHosts).is_due()
+        );
+        inspected.facts.docker.as_mut().unwrap().containers.clear();
+        assert!(Work::new(&inspected, Scope::WithoutStops).settings.is_some());
+        inspected.facts.weft.has_names = false;
+        assert!(
+            !Work::new(&inspected, Scope::Everywhere).is_due()
+                && notes(&inspected)[0].contains("cli cluster upgrade")
         );
     }
 
     #[test]
     fn a_host_that_has_declined_names_stays_as_it_is() {
-        let mut seen = host();
-        seen.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), format!("{SERVE}=false"));
-        assert!(!Work::new(&seen, Scope::Everywhere).is_due() && notes(&seen).is_empty());
+        let mut inspected = host();
+        inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), format!("{SERVE}=false"));
+        assert!(!Work::new(&inspected, Scope::Everywhere).is_due() && notes(&inspected).is_empty());
     }
 
     #[test]
@@ -334,23 +343,23 @@ mod tests {
         own.facts.docker.as_mut().unwrap().options.push(option);
         let mut macvlan = host();
         macvlan.facts.docker.as_mut().unwrap().networks_without_host.push("lan".to_owned());
-        for (seen, told) in
+        for (inspected, told) in
             [(taken, "dnsmasq has port 53"), (own, "\"dns\" in daemon.json"), (macvlan, "network lan")]
         {
-            assert_eq!(settings(&seen), "WEFT_NETWORK=docker WEFT_NAMES=");
-            assert!(notes(&seen)[0].contains(told), "{:?}", notes(&seen));
+            assert_eq!(settings(&inspected), "WEFT_NETWORK=docker WEFT_NAMES=");
+            assert!(notes(&inspected)[0].contains(told), "{:?}", notes(&inspected));
         }
     }
 
     #[test]
     fn podman_gets_a_slice_unless_containerd_has_the_subnet() {
-        let mut seen = host();
-        seen.facts.names.has_netavark = true;
-        assert_eq!(settings(&seen), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
-        seen.facts.docker = None;
-        assert_eq!(settings(&seen), "WEFT_NETWORK=podman WEFT_NAMES=podman");
+        let mut inspected = host();
+        inspected.facts.names.has_netavark = true;
+        assert_eq!(settings(&inspected), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
+        inspected.facts.docker = None;
+        assert_eq!(settings(&inspected), "WEFT_NETWORK=podman WEFT_NAMES=podman");
         assert!(!Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(), "no runtime");
-        seen.facts.has_other_runtime = true;
-        assert_eq!((settings(&seen).as_str(), notes(&seen).len()), ("", 1));
+        inspected.facts.has_other_runtime = true;
+        assert_eq!((settings(&inspected).as_str(), notes(&inspected).len()), ("", 1));
     }
 }

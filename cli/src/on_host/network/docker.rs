@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{
     NAME,
-    docker_network::{MEMBER_FORMAT, Member, Network, Wanted},
+    docker_network::{DesiredNetwork, MEMBER_FORMAT, Member, Network},
     settings::Layout,
 };
 use crate::common::{
@@ -55,7 +55,7 @@ async fn network(name: &str) -> Result<Option<(String, Network)>> {
 }
 
 /// What is wanted, and what there is.
-async fn compare(layout: &Layout) -> Result<(Wanted, Option<(String, Network)>)> {
+async fn compare(layout: &Layout) -> Result<(DesiredNetwork, Option<(String, Network)>)> {
     let (_, default) =
         network("bridge").await?.context("Docker has no default network: remove its setting \"bridge\"")?;
     let found = network(NAME).await?;
@@ -63,11 +63,11 @@ async fn compare(layout: &Layout) -> Result<(Wanted, Option<(String, Network)>)>
         found.as_ref().is_none_or(|(_, found)| found.is_ours()),
         "somebody else has made a network {NAME}, which is outside the overlay: remove it with `docker network rm {NAME}`"
     );
-    Ok((Wanted::new(layout, &default)?, found))
+    Ok((DesiredNetwork::new(layout, &default)?, found))
 }
 
 /// The network, if it is as it should be.
-pub(super) async fn check(layout: &Layout) -> Result<Wanted> {
+pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     ensure!(process().is_some(), "it does not run: see `systemctl status docker`");
     match compare(layout).await? {
         (wanted, Some((_, found))) if wanted.is(&found) => {

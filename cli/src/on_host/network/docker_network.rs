@@ -65,13 +65,13 @@ impl Network {
 
 /// The network `weft` as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct DesiredNetwork {
     pub(super) slices: Vec<Slice>,
     pub(super) mtu: u32,
     binding: Option<IpAddr>,
 }
 
-impl Wanted {
+impl DesiredNetwork {
     /// It follows Docker's `default` network. That changes only with a restart of Docker, so running containers are never moved unasked.
     pub(super) fn new(layout: &Layout, default: &Network) -> Result<Self> {
         let found = default.subnets();
@@ -157,7 +157,7 @@ impl Member {
     }
 
     /// The arguments of `docker` that connect it, with its aliases and fixed addresses.
-    pub(super) fn connect(&self, wanted: &Wanted) -> Vec<String> {
+    pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Vec<String> {
         let mut words = vec!["network".to_owned(), "connect".to_owned()];
         words.extend(self.endpoint.aliases.iter().flatten().map(|alias| format!("--alias={alias}")));
         for (option, address) in
@@ -184,8 +184,8 @@ mod tests {
         serde_json::from_value(printed).unwrap()
     }
 
-    fn wanted(default: &Network) -> Result<Wanted> {
-        Wanted::new(
+    fn wanted(default: &Network) -> Result<DesiredNetwork> {
+        DesiredNetwork::new(
             &layout("WEFT_NETWORK=docker", "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00::1/64"),
             default,
         )

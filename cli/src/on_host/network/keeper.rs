@@ -19,7 +19,7 @@ const RETRY: u32 = 40;
 
 /// What shows cheaply that a network may have to be made again.
 #[derive(Debug, PartialEq, Eq)]
-struct Signs {
+struct ChangeMarkers {
     layout: Layout,
     process: Option<PathBuf>,
     /// The index of each bridge that is there.
@@ -27,7 +27,7 @@ struct Signs {
     file: Option<Vec<u8>>,
 }
 
-impl Signs {
+impl ChangeMarkers {
     fn new(layout: &Layout, bridges: &[&str]) -> Self {
         let bridges = bridges.iter().map(|name| nix::net::if_::if_nametoindex(*name).ok()).collect();
         Self { layout: *layout, process: None, bridges, file: None }
@@ -38,14 +38,14 @@ impl Signs {
 #[derive(Debug, Default)]
 struct Kept {
     /// At the last attempt.
-    signs: Option<Signs>,
+    markers: Option<ChangeMarkers>,
     failure: Option<String>,
 }
 
 impl Kept {
-    fn is_due(&mut self, signs: Signs, retries: bool) -> bool {
-        let has_changed = self.signs.as_ref() != Some(&signs);
-        self.signs = Some(signs);
+    fn is_due(&mut self, markers: ChangeMarkers, retries: bool) -> bool {
+        let has_changed = self.markers.as_ref() != Some(&markers);
+        self.markers = Some(markers);
         has_changed || retries && self.failure.is_some()
     }
 
@@ -67,22 +67,23 @@ pub(super) async fn keep(netlink: &Netlink) {
     for look in (0..RETRY).cycle() {
         let retries = look == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
-            let signs = Signs::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
-            if layout.settings.network.docker && signs.bridges[0].is_some() {
+            let markers = ChangeMarkers::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
+            if layout.settings.network.docker && markers.bridges[0].is_some() {
                 // Going through all processes is not cheap.
                 let search = || (look % 4 == 0).then(docker::process).flatten();
                 dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
-                if dockerd.is_some() && of_docker.is_due(Signs { process: dockerd.clone(), ..signs }, retries)
+                if dockerd.is_some()
+                    && of_docker.is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, retries)
                 {
                     of_docker.note("Docker", docker::apply(&layout).await);
                 }
             }
             if layout.settings.network.podman {
-                let signs = Signs {
+                let markers = ChangeMarkers {
                     file: fs::read(podman::FILE).ok(),
-                    ..Signs::new(&layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
+                    ..ChangeMarkers::new(&layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
                 };
-                if of_podman.is_due(signs, retries) || retries && podman::lacks_rules().await {
+                if of_podman.is_due(markers, retries) || retries && podman::lacks_rules().await {
                     of_podman.note("podman", podman::apply(&layout, netlink).await);
                 }
             }

@@ -58,7 +58,7 @@ impl Settings {
 
 /// A host's subnet of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Divided {
+pub(crate) struct DividedSubnet {
     pub(crate) subnet: Subnet,
     pub(crate) slices: Slices,
 }
@@ -67,8 +67,8 @@ pub(crate) struct Divided {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) settings: Settings,
-    pub(crate) ipv4: Divided,
-    pub(crate) ipv6: Option<Divided>,
+    pub(crate) ipv4: DividedSubnet,
+    pub(crate) ipv6: Option<DividedSubnet>,
     pub(crate) mtu: u32,
 }
 
@@ -79,7 +79,7 @@ impl Layout {
             let slices = Slices::of(subnet, settings.network).with_context(|| {
                 format!("the subnet {subnet} is too small to share with the network weft: lower SubnetLen in the network config")
             })?;
-            anyhow::Ok(Divided { subnet, slices })
+            anyhow::Ok(DividedSubnet { subnet, slices })
         };
         let [ipv4, ipv6] = [Family::V4, Family::V6].map(|family| Previous::of(family, subnet_env).subnet);
         let mtu = variables(subnet_env).get("FLANNEL_MTU").and_then(|mtu| mtu.parse().ok());
@@ -93,7 +93,7 @@ impl Layout {
         self.ipv4.subnet.first_host()
     }
 
-    pub(crate) fn families(&self) -> impl Iterator<Item = Divided> {
+    pub(crate) fn families(&self) -> impl Iterator<Item = DividedSubnet> {
         std::iter::once(self.ipv4).chain(self.ipv6)
     }
 
