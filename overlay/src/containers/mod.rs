@@ -1,7 +1,8 @@
-//! The containers of one host, and the names that they go by.
+//! The containers of one host, and their names.
 //!
-//! A runtime's socket is as good as root, so overlayd never has it. `cli watch-containers` reads it, and keeps a [`List`] in a
-//! [`mod@file`]. All text in it was chosen by whoever starts containers, so it is checked whenever it is read ([`Text`], [`Name`]).
+//! Access to a runtime's socket equals root, so overlayd never has it. `cli watch-containers` reads the socket, and keeps a
+//! [`List`] in a [`mod@file`]. Whoever starts a container chooses the text in that list, so it is validated on every read
+//! ([`Text`], [`Name`]).
 //!
 //! Only [`mod@file`] does I/O.
 
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::text::{InvalidText, Name, Text};
 
-/// The unit that writes the list.
+/// The systemd unit that writes the list.
 pub const UNIT: &str = "weft-containers.service";
 
 /// Containers in the list of one host.
@@ -39,7 +40,7 @@ pub const MOST_BYTES: usize = 4 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     pub containers: Vec<Container>,
-    /// The runtimes that are there but do not answer. Their containers may be missing.
+    /// The runtimes that are installed but do not answer. Their containers may be missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<Runtime>,
     /// How many containers are not in the list because of its limits.
@@ -56,14 +57,14 @@ pub struct Container {
     /// As the runtime shows it: Docker's and podman's have 12 digits.
     pub id: Text,
     pub runtime: Runtime,
-    /// As the runtime shows it, which need not be a [`Name`]. A runtime need not tell a CNI plugin any.
+    /// As the runtime shows it, which need not be a valid [`Name`]. A runtime may not give a CNI plugin any name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Compose>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub health: Health,
-    /// Also those outside the overlay. None for a container in another one's network namespace.
+    /// Includes networks outside the overlay. Empty for a container that shares another's network namespace.
     #[serde(default)]
     pub networks: Vec<Network>,
 }
@@ -73,9 +74,9 @@ pub struct Container {
 pub enum Runtime {
     Docker,
     Podman,
-    /// Any that has called our CNI plugin.
+    /// Any runtime that has called our CNI plugin.
     Cni,
-    /// One that a later version knows.
+    /// A runtime that only a later version knows.
     #[serde(other)]
     Other,
 }
@@ -85,7 +86,7 @@ pub enum Runtime {
 pub struct Compose {
     pub project: Text,
     pub service: Text,
-    /// From 1 on each host. None for a container of `compose run`, which does not serve the service.
+    /// Counts from 1 on each host. `None` for a container of `compose run`, which is not part of the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<u32>,
 }
@@ -96,32 +97,32 @@ pub struct Compose {
 pub enum Health {
     Starting,
     Healthy,
-    /// Also while it is paused.
+    /// Includes a paused container.
     Unhealthy,
     #[default]
     #[serde(other)]
     Unchecked,
 }
 
-/// A container's place in one network.
+/// A container's attachment to one network.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Network {
     pub name: Text,
-    /// None in the networks `host` and `none`.
+    /// Empty in the networks `host` and `none`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
-    /// Without what runtimes add by themselves: the container's name and ID, and Compose's service.
+    /// Excludes the aliases that runtimes add themselves: the container's name and ID, and the Compose service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
 }
 
-/// Whether a name is meant for one container.
+/// Whether a name belongs to one container or to a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NameKind {
-    /// The container's name, or its replica's. It counts whatever the container's health is, so that the members of a
+    /// The container's name, or its replica name. It resolves whatever the container's health, so that the members of a
     /// database can find each other before they are ready.
     Own,
-    /// A service or an alias. It leads to those that are ready ([`Health::is_ready`]).
+    /// A service or an alias. It resolves to the containers that are ready ([`Health::is_ready`]).
     Shared,
 }
 
@@ -141,7 +142,7 @@ impl List {
         containers.iter_mut().for_each(Container::cut_to_limits);
         containers.sort();
         containers.truncate(MOST_CONTAINERS);
-        // The rest is for the other fields.
+        // Leave room for the other fields.
         let mut room = MOST_BYTES - 1024;
         containers.retain(|container| {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
@@ -163,7 +164,7 @@ impl List {
     /// Reads what [`List::to_json`] has written.
     ///
     /// # Errors
-    /// When it is something else, or beyond a limit.
+    /// When it is no such list, or exceeds a limit.
     pub fn parse(json: &[u8]) -> Result<Self, InvalidList> {
         at_most(json.len(), MOST_BYTES, "bytes")?;
         let list: Self = serde_json::from_slice(json)
@@ -180,7 +181,8 @@ impl List {
 }
 
 impl Container {
-    /// The container with only these addresses, and only the networks that have one. None if it has none of them.
+    /// The container with only the wanted addresses, and only the networks that have one. `None` if it has no wanted
+    /// address.
     pub fn within(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
         let mut inside = self.clone();
         inside.networks.retain_mut(|network| {
@@ -199,7 +201,7 @@ impl Container {
         self.name.iter().chain([&self.id]).find_map(|text| text.as_str().parse().ok())
     }
 
-    /// All its names below the zone: `shop-db-1` and `1.db.shop` for itself, `db.shop` and its aliases with others.
+    /// All its names in the zone: its own (`shop-db-1`, `1.db.shop`), and those that it shares (`db.shop`, its aliases).
     pub fn names(&self) -> BTreeMap<Name, NameKind> {
         let aliases = self.networks.iter().flat_map(|network| network.aliases.iter().cloned());
         let shared = aliases.chain(self.compose.as_ref().and_then(Compose::service_name));

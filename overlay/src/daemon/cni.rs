@@ -1,6 +1,7 @@
 //! Gives container runtimes this host's subnet through CNI, where `-cni-conf` asks for it.
 //!
-//! overlayd's list is that file. With `-cni-state-dir` the file is root's, and leads to overlayd's list in that directory.
+//! overlayd normally writes its CNI list to that file. With `-cni-state-dir`, root owns that file, which then refers to
+//! overlayd's list in the state directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -22,7 +23,7 @@ use crate::system::file::{read, remove, write_atomically};
 use crate::telemetry::repeated_warning::{RepeatedWarning, log_warn};
 use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
 
-/// How often the lists are compared with what they should be, and a bridge with an earlier subnet is looked at.
+/// How often the lists are checked, and a bridge that still has an earlier subnet.
 const CHECK: Duration = Duration::from_secs(5);
 
 /// Where overlayd writes its list, if it does.
@@ -31,7 +32,8 @@ fn own_list(config: &Config) -> Option<PathBuf> {
     Some(config.cni_state_dir.as_ref().map_or_else(|| file.clone(), |dir| own_list_path(dir, file)))
 }
 
-/// The list outlives a reboot, and the packet filter of an encrypted network does not. `subnet.env` is written after that filter.
+/// The list survives a reboot, but the packet filter of an encrypted network does not. So the plugin waits for `subnet.env`,
+/// which is written after that filter.
 fn render(config: &Config, network: &CniNetwork, is_encrypted: bool) -> String {
     let file = &config.subnet_file;
     if is_encrypted {
@@ -65,7 +67,7 @@ pub(super) fn offer(
     Ok(network.bridge())
 }
 
-/// While the store is away, lets containers start in the subnet that `subnet.env` names, as Docker's do.
+/// While the store is unreachable, lets containers start in the subnet that `subnet.env` names, as Docker's do.
 pub(super) fn restore(config: &Config) {
     let Some(own) = own_list(config) else { return };
     let Some(NetworkConfig { backend, .. }) = super::read_config(&config.kept("config.json")) else { return };
@@ -76,7 +78,8 @@ pub(super) fn restore(config: &Config) {
     }
 }
 
-/// Removes the configuration, so that containers wait until this host has a subnet. Unlike `subnet.env` it is still there after a reboot.
+/// Removes the configuration, so that containers wait until this host has a subnet. Unlike `subnet.env`, it would survive a
+/// reboot.
 pub(super) fn withdraw(config: &Config) {
     if let Some(path) = own_list(config)
         && let Err(error) = remove(&path)
@@ -108,7 +111,7 @@ fn repair(own: &Path, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Warns while the list that runtimes read is not as `cli cni-list` writes it. Only root can repair that.
+/// Warns while the list that runtimes read differs from what `cli cni-list` writes. Only root can repair that.
 async fn watch_roots_list(file: PathBuf, own: PathBuf) {
     let (wanted, path) = (roots_list(&file, &own), file.display());
     let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
@@ -127,12 +130,12 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
             Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
                 "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
             )),
-            // As when the directory was deleted, and containerd has made it anew for root alone.
+            // For example, the directory was deleted, and containerd has recreated it for root alone.
             Err(error) if was_open => wrong.warn(&format!(
                 "the CNI list {path} can no longer be read, and may be missing ({}): {cure}",
                 error.kind()
             )),
-            // Runtimes are root, and may well read it.
+            // Runtimes run as root, so they may still be able to read it.
             Err(error) => {
                 debug!("{path} cannot be checked: {error}");
                 wrong.resolve();

@@ -1,5 +1,5 @@
-//! Keeps the filter of an encrypted network ([`crate::masq::tunnel_only`]) in place, from before the store answers, and saves it for the next
-//! boot. It stays when overlayd ends.
+//! Maintains the packet filter of an encrypted network ([`crate::masq::tunnel_only`]), starting before the store answers,
+//! and saves it for the next boot. The filter stays when overlayd exits.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,19 +28,19 @@ use crate::telemetry::stats;
 use crate::types::{Family, Subnet, Vni};
 use crate::underlay::networks::{Reached, ReachedBy};
 
-/// The least time between two checks, where rules or interfaces change all the time.
+/// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
 const SPACING: Duration = Duration::from_millis(200);
-/// How often the names of the store's members are looked up.
+/// How often the names of the store's members are resolved.
 const LOOKUP: Duration = Duration::from_secs(30);
 
-/// Sets the filter as it was when overlayd ran last, if the network was encrypted then. For `-filter-only`, which runs before the host has
-/// a network.
+/// Installs the filter of the previous run, if the network was encrypted then. For `-filter-only`, which runs before the
+/// host's network is up.
 ///
 /// # Errors
 /// When it cannot be set.
 pub async fn set_saved_filter(config: &Config) -> Result<(), DaemonError> {
     let mut state = State::load(config)?;
-    // Interfaces may not be up yet, so what was saved of them is better.
+    // Interfaces may not be up yet, so prefer what was saved about them.
     if state.saved.is_empty() {
         state.read_host().await;
     }
@@ -56,7 +56,7 @@ pub async fn set_saved_filter(config: &Config) -> Result<(), DaemonError> {
 #[derive(Clone)]
 pub(super) struct TunnelFilter {
     state: Arc<Mutex<State>>,
-    /// Says that the leases, the store's addresses or the networks are others.
+    /// Notified when the leases, the store's addresses or the networks change.
     changed: Arc<Notify>,
 }
 
@@ -65,7 +65,7 @@ struct State {
     file: PathBuf,
     /// What the file holds.
     saved: Vec<TunnelOnly>,
-    /// None if the network is not encrypted.
+    /// Empty if the network is not encrypted.
     kept: Vec<Kept>,
     members: BTreeSet<IpAddr>,
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
@@ -110,7 +110,7 @@ impl TunnelFilter {
             filter.set_range(ranges.into_iter().flatten().find(|range| filter.network.contains(range.min)));
         }
         state.read_host().await;
-        // An encrypted network counts as VNI 1, so a filter without a record is nobody else's.
+        // An encrypted network counts as VNI 1, so with that VNI a filter without a saved record must be ours.
         if had_one || config.backend.vni() == Vni::DEFAULT {
             for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
                 if let Err(error) = tunnel_only::remove(family, had_one).await {
@@ -135,7 +135,7 @@ impl TunnelFilter {
         state.check().await;
     }
 
-    /// Tells the filter of one family which subnets are leased, from now on.
+    /// Keeps the filter of one family up to date with the leased subnets.
     pub(super) async fn follow(self, own: Subnet, mut targets: watch::Receiver<Option<Vec<ProbeTarget>>>) {
         loop {
             let mut state = self.state.lock().await;
@@ -213,7 +213,8 @@ fn encrypted(config: &NetworkConfig) -> Vec<Subnet> {
     config.networks().filter(|_| config.backend.is_encrypted()).collect()
 }
 
-/// The subnets of the leases. One with a host's address on the underlay in it has no containers, and the tunnel needs that address.
+/// The leased subnets, except one that contains a host's underlay address: it has no containers, and the tunnel needs that
+/// address.
 fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
     let hosts: BTreeSet<IpAddr> = targets.iter().map(|target| target.public_ip).collect();
     let subnets = targets.iter().map(|target| target.subnet);
@@ -221,7 +222,7 @@ fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
 }
 
 impl State {
-    /// The saved network config says whether there is to be a filter: earlier releases have saved nothing else.
+    /// The saved network config decides whether there is a filter, because earlier releases saved nothing else.
     fn load(config: &Config) -> Result<Self, NetlinkError> {
         let file = config.kept("filter.json");
         let text = file::read(&file, true).unwrap_or_default();
@@ -251,7 +252,7 @@ impl State {
         }
     }
 
-    /// Finds what the host reaches inside the networks. If the kernel does not say, the rules stay as they are.
+    /// Reads the host's own networks inside the overlay networks. If that fails, the rules stay as they are.
     async fn read_host(&mut self) {
         for Kept { filter, .. } in &mut self.kept {
             match reached(&self.netlink.of(filter.network.family()), filter.network, &self.members).await {

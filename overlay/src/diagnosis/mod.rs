@@ -1,4 +1,5 @@
-//! Says why probes were lost, from what the kernel has said of them. No I/O: [`crate::probe`] sends the probes and asks.
+//! Explains why probes were lost, from the kernel's traces and counters. No I/O: [`crate::probe`] sends the probes and
+//! collects the data.
 //!
 //! | file | says |
 //! |---|---|

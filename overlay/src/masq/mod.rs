@@ -1,5 +1,5 @@
-//! The packet filter rules for the overlay, and the steps that put them in place. No I/O: [`crate::net::firewall`] runs
-//! the programs.
+//! The overlay's packet filter rules, and the steps that install them. No I/O: [`crate::net::firewall`] runs `iptables` or
+//! `nft`.
 //!
 //! | file | holds |
 //! |---|---|
@@ -27,19 +27,23 @@
 //! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](crate::runtimes::slices) | the same |
 //! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
-//! Where packets come from hosts in the same LAN without a tunnel, the one for `-d S -i D` is there for the uplink, too. If there is no tunnel at all, D is the
-//! uplink, where the LAN's packets are as well. So the second set has no rules for `-i D` and `-o D` then, and what containers send leaves with
-//! this host's address.
+//! If peers in the same LAN are routed directly, the `-d S -i D` rule exists for the uplink too. Without any tunnel, D is
+//! the uplink, which also carries the LAN's packets. The second set then has no `-i D` and `-o D` rules, and containers'
+//! packets leave with this host's address.
 //!
-//! Those of POSTROUTING and FORWARD are flannel v0.10's, and appended as there. In FORWARD they come before a rule that
-//! ends the chain for every packet, as the REJECT of `CentOS` does, in DOCKER-USER also before one that ends it for the overlay's packets, as
-//! those of `ufw-docker` do, and in POSTROUTING before those by which a container runtime masquerades the containers of S. What takes the place of another rule of ours stands where that stood.
+//! The first set's rules in POSTROUTING and FORWARD are flannel v0.10's, and are appended as flannel does, with three
+//! exceptions. In FORWARD they go before a rule that ends the chain for every packet, such as the REJECT of `CentOS`. In
+//! DOCKER-USER they also go before a rule that ends it for the overlay's packets, such as those of `ufw-docker`. In
+//! POSTROUTING they go before a container runtime's rules that masquerade S. A rule that replaces one of ours takes its
+//! position.
 //!
-//! The rule for the mark leaves to kube-proxy what that has marked for masquerading, because it clears the mark then. A mark that stayed would pass
-//! to the tunnel's packet, which would be masqueraded too. Newer flannels return for every packet with it, but in a chain of their own.
+//! The rule with the mark leaves packets that kube-proxy has marked for masquerading to kube-proxy, which then clears the
+//! mark. A remaining mark would pass to the tunnel's outer packet, which would be masqueraded too. Newer flannels return for
+//! every marked packet, but in a chain of their own.
 //!
-//! flannel has no second set. With it a LAN with addresses of N is treated like any other one. Its rules have a comment that names N,
-//! because others may have the like of them. The host's subnet of before has rules like those of S while containers are there.
+//! flannel has no second set. It treats a LAN that has addresses in N like any other LAN. Its rules carry a comment that
+//! names N, to tell them from similar rules of other programs. The host's previous subnet gets the same rules as S while
+//! containers still use it.
 //!
 //! | packets | FORWARD | source |
 //! |---|---|---|
@@ -49,11 +53,12 @@
 //! | from the LAN, or elsewhere, through this host to other hosts' containers | accepted | D's address, as what is not of N with flannel |
 //! | from the LAN to the LAN, or elsewhere | left to others' rules | stays, or as others' rules have it |
 //!
-//! The rule for DOCKER-USER and raw PREROUTING is there where dockerd (from version 28 on) drops what does not come in through its own bridge. It does
-//! so in its chain `DOCKER`, which comes before our rules in FORWARD, and for each container in raw PREROUTING.
+//! The rule in DOCKER-USER and raw PREROUTING is needed from dockerd 28 on, which drops packets that do not arrive through
+//! its own bridge. It drops them in its chain `DOCKER`, which precedes our rules in FORWARD, and for each container in raw
+//! PREROUTING.
 //!
-//! Departures: flannel v0.10 leaves the `-d S` rule of an earlier subnet, the rules of an earlier network, and all
-//! rules when `-ip-masq` is taken away; overlayd removes them. It also restores the order of its rules.
+//! Departures from flannel v0.10: overlayd removes the `-d S` rule of an earlier subnet, the rules of an earlier network,
+//! and the masquerade rules once `-ip-masq` is off. It also restores the order of its rules.
 
 use crate::runtimes::slices;
 use crate::types::{DeviceName, Subnet, Vni};
@@ -80,11 +85,11 @@ use self::iptables::{ChainRules, Position, RuleListing, Stale};
 pub struct FirewallConfig {
     pub network: Subnet,
     pub subnet: Subnet,
-    /// Tells the rules of this host's networks apart.
+    /// Distinguishes the rules of different networks on this host.
     pub vni: Vni,
     /// The device that the overlay's packets come from and go to.
     pub device: DeviceName,
-    /// The interface by which some of them come without the tunnel.
+    /// The interface on which packets of directly routed peers arrive.
     pub uplink: Option<DeviceName>,
     /// Which set of rules to keep.
     pub basis: Basis,
@@ -93,14 +98,14 @@ pub struct FirewallConfig {
     pub forward: bool,
     /// Whether to accept it also where dockerd would drop it.
     pub docker: bool,
-    /// Whether to accept DNS queries for [`crate::names`], which decides itself whom it answers.
+    /// Whether to accept DNS queries for [`crate::names`], which checks its clients itself.
     pub dns: bool,
-    /// Whether several bridges share the subnet, which dockerd would keep apart.
+    /// Whether several bridges share the subnet. dockerd would isolate them from each other.
     pub is_divided: bool,
 }
 
 impl FirewallConfig {
-    /// Those that bring the overlay's packets.
+    /// The devices on which the overlay's packets arrive.
     fn entries(&self) -> impl Iterator<Item = DeviceName> {
         std::iter::once(self.device).chain(self.uplink)
     }
@@ -110,7 +115,8 @@ impl FirewallConfig {
         if self.is_divided { &slices::BRIDGES } else { &[] }
     }
 
-    /// Accept what one of them brings for another. What stays on a bridge is left to dockerd (`--icc`), where the way out `is_routed` already.
+    /// Rules that accept packets from one of these bridges to another. If the packet `is_routed` already, so that its output
+    /// interface is known, traffic within a bridge is left to dockerd (`--icc`).
     fn bridge_rules(&self, is_routed: bool) -> Vec<String> {
         let Self { network, subnet, .. } = self;
         let rule = |bridge: &&str| {
@@ -120,12 +126,12 @@ impl FirewallConfig {
         self.bridges().iter().map(rule).collect()
     }
 
-    /// Accept what the [`entries`](Self::entries) bring from the overlay to our subnet, and nothing else.
+    /// Rules that accept packets from the overlay to our subnet, if they arrive on one of the [`entries`](Self::entries).
     fn entry_rules(&self) -> Vec<String> {
         let Self { network, subnet, .. } = self;
         let rule = |device: DeviceName| {
             let rule = format!("-s {network} -d {subnet} -i {device} -j ACCEPT");
-            // Others may have the like of it for an interface that is not ours.
+            // Mark the rule unless the device is ours, because another program may have the same rule.
             if is_overlay_device(device.as_str()) { rule } else { marked(*network, &rule) }
         };
         self.entries().map(rule).collect()
@@ -139,13 +145,13 @@ impl FirewallConfig {
     }
 }
 
-/// Whether dockerd's rules drop what comes in through other devices than its bridges.
+/// Whether dockerd's rules drop packets that arrive on other devices than its bridges.
 pub fn dockerd_drops(filter: &RuleListing<'_>) -> bool {
     filter.has("DOCKER-USER") && filter.rules("DOCKER").iter().any(|rule| rule.ends_with("-j DROP"))
 }
 
-/// The chains and our rules in them. `previous` is the network an earlier run had, if its rules are to go; `filter` is
-/// the table `filter` as it is.
+/// The chains, each with our rules for it. `previous` is an earlier network whose rules are to be removed. `filter` is the
+/// current content of the table `filter`.
 pub fn chains(
     wanted: &FirewallConfig,
     previous: Option<Subnet>,
@@ -169,7 +175,7 @@ pub fn chains(
     let drops = dockerd_drops(filter);
     let entry = |table, name, position| {
         let mut rules = if drops { wanted.entry_rules() } else { Vec::new() };
-        // Every version isolates its bridges from each other.
+        // Every version of dockerd isolates its bridges from each other.
         rules.extend(wanted.bridge_rules(table == "filter"));
         let stale = Stale::Entries(networks.clone());
         ChainRules { stale, ..chain(table, name, position, wanted.docker.then_some(rules)) }

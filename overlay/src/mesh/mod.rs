@@ -1,4 +1,5 @@
-//! The messages of `cli ping-mesh`, and the results of one round of probes. No I/O.
+//! The messages of `cli ping-mesh`, and the results of one round of probes. [`node_report`] has those of `cli health`. No
+//! I/O.
 //!
 //! 1. `cli` writes a [`ProbeRequest`] to `<prefix>/mesh/requests/<id>` (id: 16 hex digits; TTL [`TTL_S`]).
 //! 2. Every daemon sees it, sends an [`Echo`] over the overlay to the device address (the subnet base) of every other
@@ -6,13 +7,15 @@
 //!    TTL.
 //! 3. `cli` reads the reports. A lease without a report belongs to a host whose daemon is down or is flanneld.
 //!
-//! With [`ProbeRequest::containers`] each daemon is also a container of its host for a moment ([`station`]), and the probes
-//! between these take the way of containers' packets. Where the host has the shortcut, further ones test that ([`train`]).
-//! Where probes could open a firewall for each other, the [`port_test`] shows whether each host can begin.
+//! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in* ([`frames`]).
+//! Probes between stand-ins take the path of containers' packets. If the host has the shortcut, further probes test that
+//! ([`train`]). If one host's probes could open a stateful firewall for the other's, the [`port_test`] shows whether each
+//! host can start a flow.
 //!
-//! A daemon that takes long says so at [`started_key`], and `cli` waits for it.
+//! A daemon that needs longer writes [`started_key`], and `cli` then waits for it.
 //!
-//! A request can also be for one daemon only ([`ProbeRequest::only`]): it sends no probes, and its report says that it lives.
+//! A request can also address a single daemon ([`ProbeRequest::only`]). That one sends no probes, and its report only shows
+//! that it is alive.
 
 pub mod crossing;
 mod echo;
@@ -59,11 +62,11 @@ pub struct ProbeRequest {
     pub interval_ms: u64,
     /// Milliseconds to wait for answers after the last probe.
     pub timeout_ms: u64,
-    /// Whose report is wanted, without probes; all others ignore the request. Everybody's if there is none. Earlier
-    /// releases do not know this field, so they probe, and report all the same.
+    /// If set, only the holder of this subnet reports, without probing. Earlier releases do not know this field, so they
+    /// probe and report anyway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only: Option<Subnet>,
-    /// Whether the way of containers' packets is probed as well. Earlier releases do not know this field either.
+    /// Whether to probe the path of containers' packets as well. Earlier releases do not know this field either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
 }
@@ -84,7 +87,7 @@ pub enum RequestError {
 }
 
 impl ProbeRequest {
-    /// Asks the daemon that holds `subnet` whether it lives.
+    /// Asks the daemon that holds `subnet` whether it is alive.
     pub fn to_one(subnet: Subnet) -> Self {
         Self {
             version: VERSION,
@@ -99,7 +102,7 @@ impl ProbeRequest {
     /// Parses and checks a request.
     ///
     /// # Errors
-    /// When it is no request, or asks for more than a daemon does.
+    /// When it is malformed or exceeds a limit.
     pub fn parse(text: &str) -> Result<Self, RequestError> {
         let request: Self = serde_json::from_str(text).map_err(|e| RequestError::Json(e.to_string()))?;
         request.check()?;
@@ -140,13 +143,13 @@ pub struct ProbeReport {
     pub hostname: String,
     /// One entry for every other lease, by subnet.
     pub probes: Vec<Probe>,
-    /// The host itself, where the request asks for the containers' way.
+    /// The state of the host itself, if the request has `containers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostState>,
     /// `probes` by IPv6 in a dual-stack network, one for each host that has an IPv6 subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ipv6: Vec<Probe>,
-    /// And `host`.
+    /// `host` for IPv6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_host: Option<HostState>,
 }
@@ -161,9 +164,9 @@ pub struct Probe {
     pub received: u32,
     /// Round-trip times; `None` without an answer.
     pub rtt_us: Option<Rtt>,
-    /// Why there is none, as far as this side knows.
+    /// Why no answer came, as far as this side knows.
     pub error: Option<String>,
-    /// What else is known about the way to the peer, where the request asks for the containers' way.
+    /// More about the path to the peer, if the request has `containers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way: Option<PathDetails>,
 }
@@ -171,7 +174,7 @@ pub struct Probe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rtt {
     pub min: u64,
-    /// The one in the middle; of two, the longer.
+    /// With an even number of answers, the longer of the middle two.
     pub median: u64,
     pub max: u64,
 }
@@ -194,7 +197,7 @@ pub fn result_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{}", results_dir(prefix, id), subnet_key(subnet))
 }
 
-/// The key by which a daemon says that its report will come. Earlier releases of `cli` pass over it.
+/// The key with which a daemon announces its report. Earlier releases of `cli` ignore it.
 pub fn started_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{STARTED}{}", results_dir(prefix, id), subnet_key(subnet))
 }

@@ -1,26 +1,27 @@
-//! The echoes that test the shortcut between this host's stand-in and the others': what to send next, and what came of it. The caller
-//! sends, and pauses between two rounds.
+//! Tests the shortcut between this host's stand-in and the peers': decides which echoes to send next, and evaluates the
+//! answers. The caller sends them, and pauses between rounds.
 //!
-//! A train is a row of equal echoes. They are one flow, so the hosts' stacks carry the first one, and the shortcut the others. If these are
-//! not answered, the train goes on beside echoes that take the ordinary way ([`Hops`]). Only if all of those are answered is the shortcut
-//! at fault: a link that loses packets loses both kinds. The peer only answers, so it may be of any release.
+//! A packet train is a series of equal echoes. They form one flow, so the first takes the normal path and the rest take the
+//! shortcut. If those get no answer, control echoes that take the normal path ([`TtlChooser`]) are sent alongside. The
+//! shortcut is blamed only if all controls are answered, because a lossy link loses both kinds. The peer only has to answer,
+//! so it may be of any release.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::station::HOPS;
 
-/// The upper six bytes of the numbers of a train's echoes, and of those beside it. The lower two choose the port.
+/// The upper six bytes of the ids of a train's echoes, and of the controls. The lower two bytes select the port.
 const TRAIN: u64 = u64::from_be_bytes(*b"short\0\0\0");
 const BESIDE: u64 = u64::from_be_bytes(*b"usual\0\0\0");
 const PORT_BITS: u64 = 0xffff;
-/// Answers that show that the shortcut works. Two may have come the ordinary way: the first, and one after a second.
+/// This many answers show that the shortcut works. Two may have taken the normal path: the first, and one a second later.
 const ENOUGH: u32 = 3;
-/// Echoes beside a train. A link that loses packets at random seems to be a broken shortcut less than once in 10,000 times.
+/// How many controls are sent. A link with random loss then looks like a broken shortcut less than once in 10,000 times.
 const CONTROLS: u32 = 10;
 
-/// Chooses the TTL of a stand-in's echoes. The shortcut takes a packet with another TTL for the first of a new flow, so echoes whose TTL
-/// changes all take the ordinary way: they meet the packet filter, and are lost only if containers' first packets are.
+/// Chooses the TTL of a stand-in's echoes. To the shortcut, a changed TTL starts a new flow. So echoes with a changing TTL
+/// all take the normal path through the packet filter, like the first packets of containers.
 #[derive(Debug, Default)]
 pub struct Hops(u8);
 
@@ -42,7 +43,7 @@ struct Answers {
     beside: u32,
 }
 
-/// The bookkeeping of one request.
+/// The state of the test for one request.
 #[derive(Debug)]
 pub struct Trains {
     train: u64,
@@ -52,7 +53,7 @@ pub struct Trains {
 }
 
 impl Trains {
-    /// Starts with the request's number, and the stand-ins that answer by the ordinary way.
+    /// Starts with the request's id, and the stand-ins that answer on the normal path.
     pub fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, Answers::default())).collect();
         // Ports that differ from each other, and from that of the request's other echoes.
@@ -60,10 +61,10 @@ impl Trains {
         Self { train, beside, rounds: 0, peers }
     }
 
-    /// The next round: stations and the numbers of their echoes. Empty when all is sent.
+    /// The next round: the destination and id of each echo. Empty when all are sent.
     pub fn send(&mut self) -> Vec<(IpAddr, u64)> {
         self.rounds = self.rounds.saturating_add(1);
-        // The train's echo goes first, so that it has had its time when the other one is answered.
+        // The train's echo goes first, so that it is overdue by the time the control is answered.
         let ids = match self.rounds.saturating_sub(ENOUGH) {
             0 => &[self.train][..],
             1..=CONTROLS => &[self.train, self.beside],
@@ -90,7 +91,7 @@ impl Trains {
     pub fn finish(self) -> BTreeMap<IpAddr, bool> {
         let verdict = |answers: &Answers| match answers.train {
             ENOUGH.. => Some(true),
-            // Not even by the ordinary way: something is against this flow.
+            // Not even the first echo was answered, so something other than the shortcut blocks this flow.
             0 => None,
             _ => (answers.beside >= CONTROLS).then_some(false),
         };

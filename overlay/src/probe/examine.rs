@@ -1,4 +1,4 @@
-//! Probes a path with the kernel's tracing on, and finds out what on this host is in the way.
+//! Sends probes with nftables tracing on, to find out what on this host drops them. There are three kinds:
 //!
 //! ```text
 //! host        flannel.1 ==> peer                  as the echoes of `cli ping-mesh`
@@ -7,7 +7,7 @@
 //!                                                 as a container of the peer that begins one
 //! ```
 //!
-//! The peer's overlayd only answers, so it may be of any release.
+//! The peer's overlayd only has to answer, so it may be of any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
@@ -36,48 +36,48 @@ use crate::net::trace::{TraceScope, Tracing};
 use crate::telemetry::repeated_warning::standing;
 use crate::types::{Family, Routing, Subnet, VtepMac};
 
-/// How long answers may take.
+/// The timeout for answers.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// How long an answer may take from the tunnel to a container, once others have come.
+/// How long an answer may take from the tunnel to a container, once the other answers have arrived.
 const PASSAGE: Duration = Duration::from_millis(30);
-/// How long the peers' probes are waited for, which begin at the same time or a little later.
+/// How long to wait for the peers' probes, which start at the same time or a little later.
 const PEERS_TURN: Duration = Duration::from_millis(500);
-/// How often a datagram is sent to the tunnel's port meanwhile.
+/// How many datagrams are sent to the tunnel's port during that wait.
 const KNOCKS: u32 = 5;
-/// The most containers that are tried.
+/// How many of the host's containers are probed at most.
 const CONTAINERS: usize = 32;
-/// The most events that are kept.
+/// How many trace events are kept at most.
 const EVENTS: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// What is in the way, the first cause alone.
+    /// What blocks the packets. Only the first cause on their path is listed.
     pub(super) faults: Vec<Fault>,
-    /// Whether only what overlayd itself is asked does not get through.
+    /// Whether only the echoes addressed to overlayd itself are dropped.
     pub(super) drops_echoes: bool,
 }
 
-/// Which probes had no answer.
+/// Which probes got no answer.
 #[derive(Debug, Default)]
 struct Lost {
-    /// The host's own.
+    /// The host's own echoes.
     echoes: bool,
-    /// Those of the stand-in, or those to it.
+    /// Probes from or to the stand-in container.
     containers: bool,
-    /// Whether this host could send none.
+    /// Whether this host could not send at all.
     unsent: bool,
-    /// The containers that some were sent to.
+    /// The containers that were probed.
     tried: Vec<IpAddr>,
 }
 
 impl Prober {
-    /// Probes the way to these peers and back, and says what on this host is in it. If probes `were_lost` before, the peers do the same now,
-    /// and the kernel shows what becomes of theirs.
+    /// Probes the path to these peers and back, and reports what blocks it on this host. If earlier probes `were_lost`, the
+    /// peers are probing now too, and the trace shows what happens to their packets here.
     pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
         self.examine_from(&self.stand_ins, peers, were_lost).await
     }
 
-    /// The same from the bridge of these stand-ins.
+    /// As [`Self::examine`], from the bridge of these stand-ins.
     pub(super) async fn examine_from(
         &self,
         stand_ins: &StandIns,
@@ -118,7 +118,7 @@ impl Prober {
             return Findings { faults: found, drops_echoes };
         }
         if !is_lost {
-            // Only the host's containers have met the rules of iptables-legacy.
+            // Nothing was lost, but the probes to the host's containers may have hit rules of iptables-legacy.
             let dropped = self.dropped_by_legacy(Stage::Containers, &saved.unwrap_or_default()).await;
             let faults = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
             return Findings {
@@ -137,13 +137,14 @@ impl Prober {
         };
         let faults = match self.found_in_counters(stage, &counted, saved).await {
             Some((fault, drops_echoes)) => return Findings { faults: vec![fault], drops_echoes },
-            // Such as a device that the kernel does not let overlayd make. These say themselves what to do.
+            // For example a device that overlayd cannot create. Such complaints include their cure.
             None => route.map_or_else(|| complaints(true), |route| vec![route]),
         };
         Findings { faults, drops_echoes: false }
     }
 
-    /// Waits while the peers probe, and gives their kernels something to trace where the tunnel hides probes.
+    /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
+    /// peers have something to trace.
     async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
         for _ in 0..KNOCKS {
             let own = self.surroundings.address;
@@ -157,7 +158,7 @@ impl Prober {
         }
     }
 
-    /// Sends probes, and listens to what the kernel says of them.
+    /// Runs `probes` and collects their trace events.
     async fn traced(
         &self,
         probes: impl Future<Output = Lost>,
@@ -192,7 +193,7 @@ impl Prober {
     }
 
     async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>) -> Lost {
-        // Numbers below 65536 are those of no request. Each has a port of its own.
+        // No request has an id below 65536. Each id selects a port of its own.
         let [host, leaving, arriving, to_containers] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let request = ProbeRequest {
@@ -246,7 +247,7 @@ impl Prober {
         Lost { echoes, containers, unsent, tried: single }
     }
 
-    /// The stations that the host knows behind a device.
+    /// The neighbour entries of a device.
     async fn neighbours(&self, device: &str) -> Vec<(VtepMac, IpAddr)> {
         let Ok(netlink) = self.me.netlink() else { return Vec::new() };
         netlink.neighbours(device).await.unwrap_or_default()
@@ -263,7 +264,7 @@ impl Prober {
         bridge.map(|bridge| bridge.name.clone()).unwrap_or_default()
     }
 
-    /// Devices that are down, forwarding that is off, and routes of others on the way to these peers.
+    /// Checks for devices that are down, forwarding that is off, and foreign routes to these peers.
     async fn found_in_the_hosts_state(&self, lost: &Lost, peers: &[ProbeTarget]) -> Option<Vec<Fault>> {
         let complaints = complaints(false);
         if lost.unsent && !complaints.is_empty() {
@@ -287,7 +288,8 @@ impl Prober {
         None
     }
 
-    /// A way to one of these peers that does not lead through the interface which overlayd uses; a certain fault before a guess.
+    /// Checks for a route to one of these peers that leaves through another interface than overlayd's. Prefers a certain
+    /// fault to a guess.
     async fn found_in_the_underlay(&self, peers: &[ProbeTarget]) -> Option<Fault> {
         let netlink = self.me.netlink().ok()?;
         let mut found = Vec::new();
@@ -297,8 +299,8 @@ impl Prober {
         found.into_iter().min_by_key(|fault| fault.is_guess)
     }
 
-    /// The rules that have dropped what comes first on the way of a packet, given the containers that were `tried` without a stand-in. Also
-    /// whether only echoes to overlayd itself were dropped.
+    /// The rules that dropped packets at the earliest stage of their path, and whether only echoes to overlayd itself were
+    /// dropped. `tried` has the containers that were probed if there is no stand-in.
     async fn found_in_the_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
@@ -318,7 +320,8 @@ impl Prober {
         (found.into_iter().map(|(_, fault)| fault).collect(), first == Some(Stage::Echoes))
     }
 
-    /// A counter that has risen while probes were lost, those of rules included. Also whether only echoes to overlayd itself were dropped.
+    /// A counter of the kernel or of a rule that rose while probes were lost, and whether only echoes to overlayd itself
+    /// were dropped.
     async fn found_in_counters(
         &self,
         stage: Stage,
@@ -340,7 +343,7 @@ impl Prober {
             .map(|fault| (fault, false))
     }
 
-    /// The rule of `iptables-legacy` that has dropped something since its counters were `saved`, and its chain.
+    /// The `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
         let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
@@ -351,12 +354,12 @@ impl Prober {
     }
 }
 
-/// What overlayd complains of in its log.
+/// The oldest of overlayd's standing warnings, as a fault.
 fn complaints(is_guess: bool) -> Vec<Fault> {
     standing().into_iter().take(1).map(|what| Fault { what, is_guess, ..Fault::default() }).collect()
 }
 
-/// The host's table of connections, if it is full.
+/// A fault if the conntrack table is full.
 pub(crate) fn connections() -> Option<Fault> {
     let read = |name| {
         let text = read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;

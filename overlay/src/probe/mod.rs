@@ -65,7 +65,7 @@ const HANDSHAKE: Duration = Duration::from_millis(300);
 const SLOW: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// This host in one address family of the overlay, as its reports name it.
+/// This host in one address family, as its reports describe it.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// Our subnet; its base is the address to bind.
@@ -73,7 +73,7 @@ pub struct Identity {
     /// Our address on the underlay.
     pub public_ip: IpAddr,
     pub hostname: String,
-    /// The overlay network, whose addresses are answered.
+    /// The overlay network. Only echoes from it are answered.
     pub network: Subnet,
     pub vni: Vni,
     /// The device that the overlay's packets come from and go to.
@@ -83,12 +83,12 @@ pub struct Identity {
     pub is_encrypted: bool,
     /// The MTU that containers are to use.
     pub mtu: Mtu,
-    /// The bridge to which the container runtime will give our subnet, as far as is known. [`Bridge::of_containers`] finds the one that has it.
+    /// The bridge that is expected to get our subnet. [`Bridge::of_containers`] finds the one that really has it.
     pub bridge: String,
 }
 
 impl Identity {
-    /// A socket for what the kernel has of this family.
+    /// A netlink socket for this address family.
     fn netlink(&self) -> Result<Netlink, NetlinkError> {
         Ok(Netlink::open()?.of(self.subnet.family()))
     }
@@ -129,7 +129,8 @@ pub async fn respond(me: Identity, heard: SharedSenders) {
     }
 }
 
-/// A socket at this host's own address in the overlay. Without a tunnel no device has that, only a route, which is not enough for IPv6.
+/// A socket bound to this host's overlay address. Without a tunnel, that address has only a local route and is on no device,
+/// so IPv6 needs `IPV6_FREEBIND`.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
     if address.is_ipv6() {
@@ -178,8 +179,8 @@ pub struct ProbeContext {
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,
 }
 
-/// Performs the requests of `cli`, until the task is aborted. A network with both families has a second prober, for IPv6.
-/// `asked` is told the number of each request for a [`crate::mesh::node_report`].
+/// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
+/// each request for a [`crate::mesh::node_report`] is sent to `asked`.
 pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
@@ -266,7 +267,7 @@ async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text:
     exchange.result(id, me.subnet, value).await;
 }
 
-/// Probes all other hosts by one family.
+/// Probes all other hosts in one address family.
 async fn probe_all(prober: &Prober, id: u64, request: &ProbeRequest) -> (Vec<Probe>, Option<HostState>) {
     let (me, targets) = (&prober.me, prober.targets());
     if me.is_encrypted {
@@ -281,8 +282,8 @@ async fn probe_all(prober: &Prober, id: u64, request: &ProbeRequest) -> (Vec<Pro
     (probes, Some(state))
 }
 
-/// Has WireGuard agree on keys with these hosts. It does that when there is something to send, but if both hosts begin at the same moment,
-/// each discards the other's answer, and they begin anew only after 5 s. So one of each two begins.
+/// Triggers WireGuard's handshake with these hosts by sending something. If both hosts start at the same moment, each
+/// discards the other's response and they retry only after 5 s, so only the one with the lower subnet starts.
 async fn greet(me: &Identity, targets: &[ProbeTarget]) {
     let Ok(socket) = bind(SocketAddr::new(me.subnet.base(), 0)) else { return };
     for target in targets.iter().filter(|target| target.subnet > me.subnet) {
@@ -290,7 +291,7 @@ async fn greet(me: &Identity, targets: &[ProbeTarget]) {
     }
 }
 
-/// What becomes of echoes to these hosts.
+/// Sends echoes to these hosts, and returns the results.
 async fn echoes(me: &Identity, id: u64, request: &ProbeRequest, targets: &[ProbeTarget]) -> Vec<Probe> {
     let probes = probe(me, id, request, targets.to_vec()).await;
     probes.unwrap_or_else(|error| refused(targets, &unsent(&error)))
@@ -350,13 +351,13 @@ async fn probe(
 
 async fn send(socket: &UdpSocket, round: &mut ProbeRound, echo: &[u8], to: IpAddr) -> io::Result<usize> {
     match socket.send_to(echo, (to, PORT)).await {
-        // That was said of an earlier one.
+        // The error belonged to an earlier echo: send again.
         Err(_) if take_refusals(socket, round) => socket.send_to(echo, (to, PORT)).await,
         sent => sent,
     }
 }
 
-/// Takes note of the echoes that hosts without overlayd have refused. Returns whether there were any.
+/// Records the echoes that hosts without overlayd have refused. Returns whether there were any.
 fn take_refusals(socket: &UdpSocket, round: &mut ProbeRound) -> bool {
     let refusals = std::iter::from_fn(|| refusals::next(socket));
     refusals.map(|(to, echo)| round.refused(to, &echo, Instant::now())).count() > 0

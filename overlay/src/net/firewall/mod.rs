@@ -1,6 +1,6 @@
-//! Runs `iptables` or `nft` to keep the rules of [`crate::masq`] in place. Checks them periodically, and when the kernel
-//! tells of a change to nftables, which `iptables` also is on today's systems: so containers that start with dockerd do
-//! not wait for the next check.
+//! Runs `iptables` or `nft` to keep the rules of [`crate::masq`] in place. Checks them periodically, and whenever the kernel
+//! reports a change to nftables, on which today's `iptables` is built. So containers that start with dockerd need not wait
+//! for the next check.
 
 mod docker;
 mod kube_proxy;
@@ -29,16 +29,16 @@ use crate::telemetry::stats;
 use crate::types::{Family, Subnet, Vni};
 use crate::underlay::networks::is_overlay_device;
 
-/// How long after a change the rules are checked, so that changes that follow each other are looked at together.
+/// How long to wait after a change, so that a burst of changes is checked at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 
-/// The least time between two checks, where others change rules all the time.
+/// The minimum time between two checks, for hosts whose rules change constantly.
 const SPACING: Duration = Duration::from_secs(1);
 
-/// How often dockerd's table is looked at when no change is told of.
+/// How often dockerd's table is checked without a notification.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// Chains of its own in which a flannel of today keeps its rules, each with its table.
+/// The chains in which current flannel keeps its rules, each with its table.
 const FLANNELS_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "FLANNEL-FWD"]];
 
 /// Which program keeps the rules.
@@ -94,8 +94,8 @@ impl Firewall {
         Some(Self { tool, other, wanted, previous })
     }
 
-    /// Removes the rules that an earlier run made with the other program, then checks our rules at this interval and
-    /// after changes. `grounds` say which set of them is to be there.
+    /// Removes the rules that a previous run made with the other program, then checks our rules at this interval and after
+    /// changes. `rule_set` selects which set to keep.
     pub async fn keep(mut self, every: Duration, grounds: watch::Receiver<BasisChoice>) {
         self.spare_other_networks().await;
         self.clean_other().await;
@@ -109,10 +109,10 @@ impl Firewall {
         mut grounds: watch::Receiver<BasisChoice>,
         mut changes: mpsc::Receiver<()>,
     ) {
-        // When to look at dockerd's table.
+        // When to check dockerd's table next.
         let mut look_at = Instant::now();
         let mut failing = RepeatedWarning::default();
-        // Whether the rules were all in place at the last check, so that what is missing is repaired.
+        // Whether all rules were in place at the last check, so that a change now counts as a repair.
         let mut were_right = false;
         let mut has_replaced_flannel = false;
         let mut bridges = RepeatedWarning::default();
@@ -122,18 +122,19 @@ impl Firewall {
                 (were_right, look_at) = (false, begin);
             }
             let checked = self.check(were_right).await;
-            // Several changes, to keep the order, where one rule was removed.
+            // Count one repair: restoring one rule can take several changes, to keep the order.
             if were_right && matches!(checked, Ok(1..)) {
                 stats::count_repair("rule");
                 let line = "repairing the packet filter rules: some were missing, or not in their places";
                 log_info(line);
             }
             were_right = checked.is_ok();
-            // Not before our own are there, or packets would be dropped for a moment.
+            // Only after our own rules are in place, or packets would be dropped for a moment.
             if were_right && !std::mem::replace(&mut has_replaced_flannel, true) {
                 self.replace_flannel().await;
             }
-            // kube-proxy is looked for no more often than dockerd's table, but a cure is noticed at once.
+            // Check for kube-proxy as rarely as dockerd's table, but every time while the warning stands, to notice a cure
+            // at once.
             if begin >= look_at || bridges.is_standing() {
                 kube_proxy::check(&mut bridges, self.wanted.network.family(), self.iptables(), self.nft())
                     .await;
@@ -160,7 +161,7 @@ impl Firewall {
         }
     }
 
-    /// Takes the set of rules to keep from now on; returns whether it is another one.
+    /// Switches to this set of rules. Returns whether it differs from the current one.
     fn follow(&mut self, grounds: &BasisChoice) -> bool {
         let before = std::mem::replace(&mut self.wanted.basis, grounds.basis);
         if (before == Basis::Network) != (grounds.basis == Basis::Network) {
@@ -170,7 +171,7 @@ impl Firewall {
         before != grounds.basis || was_divided != grounds.is_divided
     }
 
-    /// Puts the rules right once; returns how many changes that took. Each is logged, unless they `were_right` before.
+    /// Reconciles the rules once. Returns the number of changes. Each is logged, unless the rules `were_right` before.
     ///
     /// # Errors
     /// When the program cannot be run or refuses.
@@ -200,8 +201,8 @@ impl Firewall {
         Ok(1)
     }
 
-    /// Empties the chains of a flannel that was here before for the same network: they masquerade by the subnet that this
-    /// host had then.
+    /// Flushes the chains that flannel left for the same network, because they masquerade by the subnet that this host had
+    /// then.
     async fn replace_flannel(&self) {
         let Some(program) = self.iptables() else { return };
         let network = format!(" {} ", self.wanted.network);
@@ -230,7 +231,7 @@ impl Firewall {
         [Some(&self.tool), self.other.as_ref()].into_iter().flatten().find_map(is_it).map(PathBuf::as_path)
     }
 
-    /// Leaves the rules of the earlier network alone if it is another network of this host by now.
+    /// Keeps the previous network's rules if another overlayd on this host now serves that network.
     async fn spare_other_networks(&mut self) {
         let Some(previous) = self.previous else { return };
         let interfaces = match Netlink::open() {
@@ -308,7 +309,7 @@ fn report(failing: &mut RepeatedWarning, outcome: Result<(), FirewallError>, eve
     }
 }
 
-/// Puts the rules right once; returns how many changes that took. A table that fails does not keep the rules of others out.
+/// Reconciles the rules once. Returns the number of changes. A failure in one table does not stop the others.
 async fn check_iptables(
     program: &Path,
     wanted: &FirewallConfig,
@@ -340,7 +341,7 @@ async fn check_iptables(
     failure.map_or(Ok(made), Err)
 }
 
-/// Puts the rules of a chain right; returns how many changes that took, and whether a rule was added.
+/// Reconciles one chain. Returns the number of changes, and whether a rule was added.
 async fn check_chain(
     program: &Path,
     chain: &ChainRules,

@@ -31,8 +31,8 @@ pub(super) fn save_network(config: &Config, text: &str) {
     warn_of(&path, file::write_secret(&path, text));
 }
 
-/// The WireGuard key is in flanneld's file, so that either daemon can follow the other. That is lost with a reboot, so there is a copy beside
-/// `-saved-subnet-file`.
+/// The WireGuard key is in flanneld's file, so that either daemon can replace the other. That file is lost in a reboot, so
+/// there is a copy beside `-saved-subnet-file`.
 pub(super) fn save_key(config: &Config) {
     if config.saved_subnet_file.is_some() {
         copy_secret(&config.key_file(), &config.kept("wgkey"));

@@ -47,7 +47,7 @@ use crate::underlay::iface::InterfaceChoice;
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
-/// How long the API server may take to say which address this host is to use, before the start goes on with that of the last time.
+/// How long the start waits for the API server to name this host's address, before it uses the saved one.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// `node-public-ip` and `node-public-ipv6`.
@@ -60,7 +60,7 @@ pub(super) struct Kubernetes {
     /// That config, as it is saved for the next start.
     network_text: String,
     name: OnceCell<String>,
-    /// What this start has put in place of the flags.
+    /// The addresses from the annotations, which override the flags in this run.
     public_ips: Mutex<PublicIps>,
 }
 
@@ -226,7 +226,7 @@ struct Cluster {
     /// This host's Node, as the watch reports it.
     node: watch::Sender<Option<Node>>,
     status: watch::Sender<Status>,
-    /// For the requests of `cli`, which may be on any Node.
+    /// Receives the requests of `cli`, which may be written on any Node.
     mailbox: Mailbox,
 }
 
@@ -234,17 +234,18 @@ struct Cluster {
 struct Nodes {
     cluster: Arc<Cluster>,
     network: NetworkConfig,
-    /// What this start has put in place of the flags.
+    /// The addresses from the annotations, which override the flags in this run.
     public_ips: PublicIps,
     former_macs: [Option<VtepMac>; 2],
-    /// The list of the start, from which the watch goes on. With thousands of Nodes reading it takes longer than all else.
+    /// The initial list, from which the watch continues. With thousands of Nodes, reading it is the slowest part of the
+    /// start.
     listed: Mutex<Option<Listed>>,
     announced: Mutex<Option<Announced>>,
 }
 
 impl Nodes {
-    /// Waits until this host's Node has subnets. Containers no longer start in the `previous` one unless the Node has it: it may be
-    /// another Node's by now.
+    /// Waits until this host's Node has subnets. Unless the Node has the `previous` subnet, stops containers from starting
+    /// in it, because it may belong to another Node by now.
     async fn assigned(
         &self,
         config: &Config,
@@ -274,7 +275,7 @@ impl Nodes {
         }
     }
 
-    /// Writes the annotations, all at once, and only on a Node that has its subnets: flanneld would miss what comes later.
+    /// Writes all annotations at once, and only after the Node has its subnets, because flanneld would miss later changes.
     async fn announce(&self, announced: &Announced) -> Result<Node, DaemonError> {
         let mut retry = Retry::default();
         loop {

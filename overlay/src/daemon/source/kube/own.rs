@@ -1,6 +1,7 @@
-//! Keeps this host's Node: writes its annotations again when they are lost, sets its condition, and tells the main loop how things stand.
+//! Maintains this host's Node: restores lost annotations, sets its condition, and reports its status to the main loop.
 //!
-//! While the Node is deleted forwarding goes on, and the daemon is not ready. If it comes back with another subnet the daemon starts anew.
+//! While the Node is deleted, forwarding goes on but the daemon is not ready. If the Node returns with another subnet, the
+//! daemon restarts.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -25,16 +26,16 @@ use crate::lease::{Held, Loss};
 use crate::telemetry::repeated_warning::{RepeatedWarning, Troubles, log_warn};
 use crate::types::Subnet;
 
-/// The least time between two repairs: another daemon may take this Node for its own, and repair it too.
+/// The minimum time between two repairs, because another daemon may mistake this Node for its own and repair it too.
 const SPACING: Duration = Duration::from_secs(1);
 
-/// How things stand.
+/// The Node's status, for the main loop.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Status {
     pub(super) is_watching: bool,
     /// The Node is gone, or is back without a podCIDR yet.
     lacks_subnet: bool,
-    /// Why the daemon must start anew.
+    /// Why the daemon must restart.
     restart: Option<String>,
 }
 
@@ -47,7 +48,7 @@ struct Mistakes {
 }
 
 impl Cluster {
-    /// Reads the Node, and writes what it lacks. Returns what it needed, and how it is now.
+    /// Reads the Node, and writes what it lacks. Returns what it needed, and the updated Node.
     pub(super) async fn repair(&self, announced: &Announced) -> Result<(Need, Option<Node>), ApiError> {
         let node = self.client.node(&self.own.name).await?;
         let need = self.own.need(node.as_ref(), announced);
@@ -56,12 +57,12 @@ impl Cluster {
         Ok((need, Some(node)))
     }
 
-    /// Looks at the Node whenever the watch reports it, until the daemon must start anew.
+    /// Checks the Node whenever the watch reports it, until the daemon must restart.
     pub(super) async fn keep(&self, announced: &Announced) {
         let mut reported = self.node.subscribe();
         let (mut retry, mut missing, mut mistakes) =
             (Retry::default(), RepeatedWarning::default(), Mistakes::default());
-        // The uid of the Node that has got the condition.
+        // The uid of the Node on which the condition was set.
         let mut marked = None;
         loop {
             let node = reported.borrow_and_update().clone();
@@ -100,7 +101,7 @@ impl Cluster {
         }
     }
 
-    /// Does what the Node needs, which the watch has reported as `node`.
+    /// Repairs the Node, which the watch has reported as `node`.
     async fn tend(
         &self,
         node: Option<Node>,
@@ -139,7 +140,7 @@ impl Cluster {
     }
 }
 
-/// What the main loop knows of it.
+/// The main loop's handle to that task.
 pub(super) struct NodeUpkeep {
     held: Held,
     status: watch::Receiver<Status>,

@@ -26,9 +26,10 @@ use crate::telemetry::repeated_warning::log_info;
 use crate::telemetry::stats;
 use crate::types::Subnet;
 
-/// How long a watch may bring nothing. Bookmarks come about once a minute.
+/// How long a watch may be silent. Bookmarks come about once a minute.
 const SILENCE: Duration = Duration::from_secs(150);
-/// After how many seconds all Nodes are listed again in any case: a store that was restored may have passed our version unnoticed.
+/// All Nodes are listed again after a random number of seconds in this range, because a restored store may have passed our
+/// resource version unnoticed.
 const RELIST_S: std::ops::Range<u64> = 1800..3600;
 /// The least time from one watch to the next, whatever the server does.
 const SPACING: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// Sends the leases of `listed`, and all that becomes of them. Ends when the receiver is dropped.
+    /// Sends the leases of `listed`, then their changes. Ends when the receiver is dropped.
     pub(super) async fn follow(&self, mut listed: Listed, updates: mpsc::Sender<Update>) {
         let mut retry = Retry::default();
         while updates.send(Update::All(listed.table.listing())).await.is_ok() {

@@ -1,4 +1,4 @@
-//! Pauses between tries at the API server, and says why.
+//! Backs off between requests to the API server, and logs why.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::telemetry::repeated_warning::RepeatedWarning;
 
 const FIRST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(15);
-/// The same while the server answers, and something else is waited for.
+/// The longest pause while the server answers, but what we wait for is not there yet.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
 /// How long all must go well before the pauses are short again.
 const RECOVERY: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ impl Retry {
         self.warning.resolve()
     }
 
-    /// For up to twice the pause, so that the hosts do not all come back at once.
+    /// Waits for a random time of up to twice the pause, so that the hosts do not all retry at once.
     async fn wait(&mut self, longest: Duration) {
         if self.good_since.take().is_some_and(|since| since.elapsed() > RECOVERY) {
             self.pause = Duration::ZERO;
