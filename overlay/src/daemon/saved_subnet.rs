@@ -164,15 +164,15 @@ pub(super) async fn keep_rules(
         let Ok(host) = netlink.host_state(None, Some(network)).await else { continue };
         let is_foreign = |r: &Reached| routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
         let networks = HostNetworks::new(network, host.networks.into_iter().filter(is_foreign));
-        let grounds = BasisChoice::of(&networks, subnet);
+        let rule_set = BasisChoice::of(&networks, subnet);
         let wanted = FirewallConfig {
             network,
             subnet,
             vni: last.backend.vni(),
             device: DeviceName::new(&host_watch.endpoint().external.name),
             uplink: None,
-            basis: grounds.basis,
-            is_divided: grounds.is_divided,
+            basis: rule_set.basis,
+            is_divided: rule_set.is_divided,
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
             // Without the tunnel, these rules would accept from the uplink what may only come through the tunnel.
@@ -180,7 +180,7 @@ pub(super) async fn keep_rules(
             dns: config.names.is_some() && network == last.network,
         };
         if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
-            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(grounds).1));
+            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(rule_set).1));
         }
     }
 }

@@ -64,10 +64,10 @@ impl StackSetup<'_> {
             is_divided: false,
         };
         let (targets, known_targets) = watch::channel(None);
-        let (grounds, known_grounds) = watch::channel(BasisChoice::of(host_watch.networks(), own));
+        let (rule_set, known_rule_set) = watch::channel(BasisChoice::of(host_watch.networks(), own));
         let earlier = Previous::of(family, left).network;
         if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
-            tasks.spawn(firewall.keep(config.iptables_resync, known_grounds));
+            tasks.spawn(firewall.keep(config.iptables_resync, known_rule_set));
         }
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
@@ -87,7 +87,7 @@ impl StackSetup<'_> {
             routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
             targets: known_targets,
         };
-        Ok((Stack::new(datapath, host_watch, us, targets, grounds), context))
+        Ok((Stack::new(datapath, host_watch, us, targets, rule_set), context))
     }
 
     /// If the subnet has changed from `before` to `own`, logs how to move the containers.

@@ -41,7 +41,7 @@ pub(super) struct Stack {
     us: ThisHost,
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
     /// Which set of packet filter rules fits the host.
-    grounds: watch::Sender<BasisChoice>,
+    rule_set: watch::Sender<BasisChoice>,
     table: LeaseTable,
     /// Leases that are ignored because they overlap this host's own networks. Only this host knows, so it tells `cli
     /// health`.
@@ -55,13 +55,13 @@ pub(super) struct Stack {
 }
 
 impl Stack {
-    /// Changes are published through `targets` and `grounds`.
+    /// Changes are published through `targets` and `rule_set`.
     pub(super) fn new(
         datapath: Box<dyn DataPath>,
         host_watch: HostWatch,
         us: ThisHost,
         targets: watch::Sender<Option<Vec<ProbeTarget>>>,
-        grounds: watch::Sender<BasisChoice>,
+        rule_set: watch::Sender<BasisChoice>,
     ) -> Self {
         Self {
             datapath,
@@ -69,7 +69,7 @@ impl Stack {
             table: LeaseTable::new(us.clone()),
             us,
             targets,
-            grounds,
+            rule_set,
             apart: BTreeMap::new(),
             detours: Troubles::default(),
             failing: RepeatedWarning::default(),
@@ -206,9 +206,9 @@ impl Stack {
         if !self.is_second() {
             upkeep.handle_address(self.host_watch.has_address());
         }
-        let grounds = BasisChoice::of(self.host_watch.networks(), self.own());
-        if *self.grounds.borrow() != grounds {
-            self.grounds.send_replace(grounds);
+        let rule_set = BasisChoice::of(self.host_watch.networks(), self.own());
+        if *self.rule_set.borrow() != rule_set {
+            self.rule_set.send_replace(rule_set);
         }
         if !is_listed {
             return Ok(tokio::time::Instant::now() + RECONCILE_RETRY);

@@ -27,7 +27,7 @@ pub(crate) enum Stage {
 
 /// This host, as far as its probes show it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Here {
+pub(crate) struct ProbingHost {
     /// The overlay. The host may be in another one too, whose probes are traced at the same time.
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
@@ -38,7 +38,7 @@ pub(crate) struct Here {
     pub(crate) station: Option<IpAddr>,
 }
 
-impl Here {
+impl ProbingHost {
     /// What a packet belongs to; `None` if to another overlay, or to the other family of this one.
     fn stage(&self, packet: &TracedPacket) -> Option<Stage> {
         let Some([from, to]) = packet.ip else {
@@ -68,7 +68,7 @@ impl Here {
 }
 
 /// The rules at which probes have ended, each with what it has stopped.
-pub(crate) fn drops(here: &Here, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<Stage>> {
+pub(crate) fn drops(here: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<Stage>> {
     let mut packets = BTreeMap::new();
     let mut drops: BTreeMap<RuleId, BTreeSet<Stage>> = BTreeMap::new();
     for event in events {
@@ -111,7 +111,7 @@ mod tests {
 
     fn found(events: &[TraceEvent]) -> Vec<(String, Vec<Stage>)> {
         let [network, subnet] = ["172.17.0.0/16", "172.17.5.0/24"].map(|text| text.parse().unwrap());
-        let here = Here {
+        let here = ProbingHost {
             network,
             subnet,
             wrapping: Wrapping::Udp(8472),

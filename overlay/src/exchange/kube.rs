@@ -136,7 +136,7 @@ impl Mailbox {
     }
 
     /// Looks for a request among the annotations of a Node.
-    pub fn look_at(&self, annotations: &BTreeMap<String, String>) {
+    pub fn handle_annotations(&self, annotations: &BTreeMap<String, String>) {
         if annotations.get(ANNOTATION).is_some_and(|text| self.requests().add(text, Instant::now())) {
             self.arrived.notify_one();
         }

@@ -248,15 +248,15 @@ fn containers_in_the_former_subnet_go_on() {
         interface: interface.to_owned(),
         by: ReachedBy::Address { is_gateway: true },
     };
-    let grounds = |bridge: &str, own: &str| {
+    let rule_set = |bridge: &str, own: &str| {
         let reached = [reached(bridge, "docker0"), reached("172.17.200.0/24", "eth1")];
         BasisChoice::of(&HostNetworks::new(want.network, reached), own.parse().unwrap())
     };
-    assert_eq!(grounds("172.17.70.0/24", "172.17.71.0/24").basis, want.basis);
-    assert_eq!(grounds("172.17.71.0/24", "172.17.71.0/24").basis, BY_SUBNET);
-    assert_eq!(grounds("172.17.0.0/16", "172.17.71.0/24").basis, BY_SUBNET, "dockerd's own network");
+    assert_eq!(rule_set("172.17.70.0/24", "172.17.71.0/24").basis, want.basis);
+    assert_eq!(rule_set("172.17.71.0/24", "172.17.71.0/24").basis, BY_SUBNET);
+    assert_eq!(rule_set("172.17.0.0/16", "172.17.71.0/24").basis, BY_SUBNET, "dockerd's own network");
     assert_eq!(
-        grounds("172.17.71.0/24", "172.17.71.0/24").explain(&want),
+        rule_set("172.17.71.0/24", "172.17.71.0/24").explain(&want),
         "172.17.200.0/24, the network of interface eth1, overlaps the overlay network 172.17.0.0/16: the packet filter rules \
          are for the subnet 172.17.71.0/24 and the device flannel.1 only"
     );

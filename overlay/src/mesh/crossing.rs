@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use super::station::least;
+use super::frames::least;
 use super::{Crossing, Echo};
 use crate::types::Family;
 

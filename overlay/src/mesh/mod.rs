@@ -19,12 +19,12 @@
 
 pub mod crossing;
 mod echo;
+pub mod frames;
 pub mod heard;
 mod host;
 pub mod node_report;
 pub mod port_test;
 mod round;
-pub mod station;
 pub mod train;
 
 use std::net::IpAddr;

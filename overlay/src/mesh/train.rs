@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::station::HOPS;
+use super::frames::HOPS;
 
 /// The upper six bytes of the ids of a train's echoes, and of the controls. The lower two bytes select the port.
 const TRAIN: u64 = u64::from_be_bytes(*b"short\0\0\0");
@@ -23,9 +23,9 @@ const CONTROLS: u32 = 10;
 /// Chooses the TTL of a stand-in's echoes. To the shortcut, a changed TTL starts a new flow. So echoes with a changing TTL
 /// all take the normal path through the packet filter, like the first packets of containers.
 #[derive(Debug, Default)]
-pub struct Hops(u8);
+pub struct TtlChooser(u8);
 
-impl Hops {
+impl TtlChooser {
     /// The TTL of the next echo with this number, or of the answer to it.
     pub fn of(&mut self, id: u64) -> u8 {
         if id & !PORT_BITS == TRAIN {
@@ -45,14 +45,14 @@ struct Answers {
 
 /// The state of the test for one request.
 #[derive(Debug)]
-pub struct Trains {
+pub struct PacketTrains {
     train: u64,
     beside: u64,
     rounds: u32,
     peers: BTreeMap<IpAddr, Answers>,
 }
 
-impl Trains {
+impl PacketTrains {
     /// Starts with the request's id, and the stand-ins that answer on the normal path.
     pub fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, Answers::default())).collect();
@@ -109,7 +109,7 @@ mod tests {
 
     /// Answers the echoes that `pass`, given how many were sent before and whether one had this TTL. Returns the verdict, and how many were sent.
     fn run(pass: impl Fn(u32, bool) -> bool) -> (Option<bool>, u32) {
-        let (mut trains, mut hops) = (Trains::new(7, [PEER]), Hops::default());
+        let (mut trains, mut hops) = (PacketTrains::new(7, [PEER]), TtlChooser::default());
         let (mut flows, mut sent) = (BTreeSet::new(), 0);
         for _ in 0..100 {
             for (station, id) in trains.send() {
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn other_echoes_never_have_the_ttl_of_the_one_before_or_of_a_train() {
-        let mut hops = Hops::default();
+        let mut hops = TtlChooser::default();
         let all: Vec<u8> = (0..1000).map(|_| hops.of(7)).collect();
         assert!(all.windows(2).all(|two| two[0] != two[1] && two[0] > HOPS), "{all:?}");
     }

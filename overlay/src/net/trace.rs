@@ -22,7 +22,7 @@ use super::probe_table::{
 use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
 use crate::diagnosis::trace::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 use crate::mesh::PORT;
-use crate::mesh::station::ip_header_bytes;
+use crate::mesh::frames::ip_header_bytes;
 use crate::types::{Family, Vni, Wrapping};
 
 /// `NFNLGRP_NFTRACE`.

@@ -24,10 +24,10 @@ use super::prober::Prober;
 use super::stand_in::{self, StandIn, StandIns};
 use super::{probe, underlay};
 use crate::diagnosis::counters::{Counts, explain, full_table};
-use crate::diagnosis::drops::{Here, Stage, drops};
+use crate::diagnosis::drops::{ProbingHost, Stage, drops};
 use crate::diagnosis::trace::{RuleId, TraceEvent};
 use crate::diagnosis::{legacy, rule};
-use crate::mesh::station::least;
+use crate::mesh::frames::least;
 use crate::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
 use crate::net::bridge::Bridge;
 use crate::net::firewall::named;
@@ -95,7 +95,7 @@ impl Prober {
         };
         let probes = async { tokio::join!(self.send_probes(peers, stand_in.as_deref()), patience).0 };
         let (lost, events) = self.traced(probes, stand_in.as_deref().map(StandIn::address)).await;
-        let here = Here {
+        let here = ProbingHost {
             network: self.me.network,
             subnet: self.me.subnet,
             wrapping: self.me.wrapping,
@@ -147,8 +147,8 @@ impl Prober {
     /// peers have something to trace.
     async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
         for _ in 0..KNOCKS {
-            let own = self.surroundings.address;
-            if self.surroundings.is_one_flow
+            let own = self.context.address;
+            if self.context.is_one_flow
                 && let Err(error) =
                     underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping)
             {
@@ -165,8 +165,8 @@ impl Prober {
         station: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let mut probes = pin!(probes);
-        let (tunnel, port) = (self.surroundings.wanted.device, stand_in::device(&self.me));
-        let devices = [self.surroundings.uplink.as_str(), tunnel.as_str(), &port];
+        let (tunnel, port) = (self.context.wanted.device, stand_in::device(&self.me));
+        let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if station.is_some() { 3 } else { 2 }];
         let wanted = TraceScope {
             vni: self.me.vni,
@@ -206,7 +206,7 @@ impl Prober {
         };
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
-        let (tunnel, least) = (self.surroundings.wanted.device, least(self.me.subnet.family()));
+        let (tunnel, least) = (self.context.wanted.device, least(self.me.subnet.family()));
         let outside = Outside::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
         let outside = outside.inspect_err(|error| debug!("sending in the name of containers: {error}")).ok();
         let containers = async {
@@ -280,8 +280,8 @@ impl Prober {
             return Some(shut);
         }
         // The operator's routes may lead anywhere.
-        for peer in peers.iter().filter(|_| self.surroundings.routing != Routing::Operator) {
-            if let Some(fault) = detour(&netlink, &self.surroundings.wanted, peer.subnet).await {
+        for peer in peers.iter().filter(|_| self.context.routing != Routing::Operator) {
+            if let Some(fault) = detour(&netlink, &self.context.wanted, peer.subnet).await {
                 return Some(vec![fault]);
             }
         }
@@ -294,7 +294,7 @@ impl Prober {
         let netlink = self.me.netlink().ok()?;
         let mut found = Vec::new();
         for peer in peers {
-            found.extend(other_interface(&netlink, peer.public_ip, &self.surroundings).await);
+            found.extend(other_interface(&netlink, peer.public_ip, &self.context).await);
         }
         found.into_iter().min_by_key(|fault| fault.is_guess)
     }
@@ -311,8 +311,7 @@ impl Prober {
             let rule = named::rule(id).await;
             let stages = rule::counting(&rule, stages, tried);
             if let Some(first) = stages.first() {
-                found
-                    .push((*first, rule::fault(&rule, &stages, &self.surroundings.wanted, self.me.wrapping)));
+                found.push((*first, rule::fault(&rule, &stages, &self.context.wanted, self.me.wrapping)));
             }
         }
         let first = found.iter().map(|(first, _)| *first).min();
@@ -328,7 +327,7 @@ impl Prober {
         before: &Counts,
         saved: Result<String, Fault>,
     ) -> Option<(Fault, bool)> {
-        let wanted = &self.surroundings.wanted;
+        let wanted = &self.context.wanted;
         if let Some(full) = connections() {
             return Some((full, false));
         }
@@ -339,7 +338,7 @@ impl Prober {
         if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
             return Some((fault, stage == Stage::Echoes && chain != "FORWARD"));
         }
-        explain(before, &counts(self.me.subnet.family()), wanted.device.as_str(), &self.surroundings.uplink)
+        explain(before, &counts(self.me.subnet.family()), wanted.device.as_str(), &self.context.uplink)
             .map(|fault| (fault, false))
     }
 
@@ -347,7 +346,7 @@ impl Prober {
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
         let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
-        let (chain, wanted) = (dropped.chain.clone(), &self.surroundings.wanted);
+        let (chain, wanted) = (dropped.chain.clone(), &self.context.wanted);
         let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
         let rule = named::legacy_rule(family, dropped).await?;
         Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.wrapping)))

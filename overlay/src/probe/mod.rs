@@ -184,7 +184,7 @@ pub struct ProbeContext {
 pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
-        if prober.surroundings.targets.clone().wait_for(Option::is_some).await.is_err() {
+        if prober.context.targets.clone().wait_for(Option::is_some).await.is_err() {
             return;
         }
     }

@@ -11,7 +11,7 @@ use nix::sys::socket::bind;
 use socket2::{Domain, Socket, Type};
 
 use crate::mesh::Echo;
-use crate::mesh::station::{Station, least};
+use crate::mesh::frames::{StandInAddress, least};
 use crate::types::{Family, VtepMac};
 
 /// The tunnel's device, as others send into it.
@@ -47,7 +47,7 @@ impl Outside {
         let Some(peer) = self.peers.get(&to) else { return };
         let length = least(Family::of(to));
         let echo = Echo { reply: false, id, sequence: u32::from(length) };
-        let frame = Station { ip: from, mac: self.mac }.echo(*peer, to, &echo, length);
+        let frame = StandInAddress { ip: from, mac: self.mac }.echo(*peer, to, &echo, length);
         // One that is not sent is lost, as on any link.
         let _ = self.socket.send(&frame);
     }

@@ -17,7 +17,7 @@ const PEERS: usize = 3;
 /// What probes by one address family, and what it needs for that.
 pub struct Prober {
     pub(super) me: Identity,
-    pub(super) surroundings: ProbeContext,
+    pub(super) context: ProbeContext,
     /// Tells of the shortcut.
     pub(super) status: Arc<dyn Source>,
     pub(super) stand_ins: StandIns,
@@ -29,15 +29,15 @@ pub struct Prober {
 }
 
 impl Prober {
-    pub fn new(me: Identity, surroundings: ProbeContext, status: Arc<dyn Source>) -> Self {
+    pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>) -> Self {
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
         let first_stand_ins = StandIns::at(Place::First);
-        Self { me, surroundings, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
+        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
     }
 
     /// The other hosts, as far as they are known.
     pub(super) fn targets(&self) -> Vec<ProbeTarget> {
-        self.surroundings.targets.borrow().clone().unwrap_or_default()
+        self.context.targets.borrow().clone().unwrap_or_default()
     }
 }
 

@@ -1,5 +1,5 @@
 //! The stand-in for a container: a TAP device at a port of the bridge, behind which this process is a station of its own
-//! ([`crate::mesh::station`]). It needs no namespace, and goes with the process, however that ends.
+//! ([`crate::mesh::frames`]). It needs no namespace, and goes with the process, however that ends.
 //!
 //! All requests that are carried out at the same time share one. It stays until the last of them can be over on the other
 //! hosts too, because it answers their echoes.
@@ -21,9 +21,9 @@ use crate::backend::claim::is_of_another_network;
 use crate::datapath::kernel::tap::{self, TapError};
 use crate::datapath::rate_limit::RateLimit;
 use crate::mesh::crossing::Crossings;
+use crate::mesh::frames::{FrameMeaning, StandInAddress};
 use crate::mesh::heard::Senders;
-use crate::mesh::station::{FrameMeaning, Station};
-use crate::mesh::train::{Hops, Trains};
+use crate::mesh::train::{PacketTrains, TtlChooser};
 use crate::mesh::{Crossing, Echo, Unprobed};
 use crate::net::bridge::Bridge;
 use crate::net::netlink::Netlink;
@@ -67,7 +67,7 @@ pub(super) struct StandIns {
 
 pub(super) struct StandIn {
     tap: AsyncFd<File>,
-    station: Station,
+    station: StandInAddress,
     bridge: Bridge,
     network: Subnet,
     state: Mutex<StandInState>,
@@ -75,10 +75,10 @@ pub(super) struct StandIn {
 
 struct StandInState {
     rounds: BTreeMap<u64, Crossings>,
-    trains: BTreeMap<u64, Trains>,
-    hops: Hops,
+    trains: BTreeMap<u64, PacketTrains>,
+    hops: TtlChooser,
     heard: Senders,
-    has_twin: bool,
+    has_duplicate: bool,
     /// Whether the address is certainly free, so that it may be used.
     is_settled: bool,
     /// When it ends; `None` when it has.
@@ -109,7 +109,7 @@ impl StandIns {
             while readers.try_join_next().is_some() {}
             readers.spawn(async move { reader.serve().await });
         }
-        stand_in.look_for_twin().await?;
+        stand_in.check_for_duplicate().await?;
         *current = Arc::downgrade(&stand_in);
         Ok(stand_in)
     }
@@ -156,7 +156,7 @@ impl StandIn {
         (place, bridge, subnet): (Place, Bridge, Subnet),
         time: Duration,
     ) -> Result<Self, Unprobed> {
-        let station = Station::of(subnet).ok_or_else(|| {
+        let station = StandInAddress::of(subnet).ok_or_else(|| {
             failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
         })?;
         let name = place.device(me);
@@ -174,20 +174,21 @@ impl StandIn {
         let tap = AsyncFd::new(tap).map_err(failed)?;
         let until = Some(now() + time);
         let (rounds, heard) = (BTreeMap::new(), Senders::default());
-        let (trains, hops) = (BTreeMap::new(), Hops::default());
-        let state = StandInState { rounds, trains, hops, heard, has_twin: false, is_settled: false, until };
+        let (trains, hops) = (BTreeMap::new(), TtlChooser::default());
+        let state =
+            StandInState { rounds, trains, hops, heard, has_duplicate: false, is_settled: false, until };
         Ok(Self { tap, station, bridge, network: me.network, state: Mutex::new(state) })
     }
 
     /// Makes sure that no container has the address.
-    async fn look_for_twin(&self) -> Result<(), Unprobed> {
+    async fn check_for_duplicate(&self) -> Result<(), Unprobed> {
         self.send(&self.station.question());
         sleep(TWIN).await;
-        let has_twin = self.with(|state| {
-            state.is_settled = !state.has_twin;
-            state.has_twin
+        let has_duplicate = self.with(|state| {
+            state.is_settled = !state.has_duplicate;
+            state.has_duplicate
         });
-        if has_twin {
+        if has_duplicate {
             return Err(Unprobed::Taken { address: self.station.ip });
         }
         self.send(&self.station.announcement());
@@ -239,7 +240,9 @@ impl StandIn {
     fn handle(&self, frame: &[u8], limit: &mut RateLimit) {
         match self.station.hear(frame) {
             // The address is the container's, also if it was started later.
-            Some(FrameMeaning::Twin) => self.with(|state| (state.has_twin, state.until) = (true, None)),
+            Some(FrameMeaning::Duplicate) => {
+                self.with(|state| (state.has_duplicate, state.until) = (true, None))
+            }
             Some(FrameMeaning::Question { answer }) if self.with(|state| state.is_settled) => {
                 self.send(&answer);
             }
@@ -314,11 +317,11 @@ impl StandIn {
         length: u16,
         stations: Vec<IpAddr>,
     ) -> BTreeMap<IpAddr, bool> {
-        self.with(|state| state.trains.insert(id, Trains::new(id, stations)));
-        let is_complete = || self.with(|state| state.trains.get(&id).is_none_or(Trains::is_complete));
+        self.with(|state| state.trains.insert(id, PacketTrains::new(id, stations)));
+        let is_complete = || self.with(|state| state.trains.get(&id).is_none_or(PacketTrains::is_complete));
         let mut end = now() + LAST_ANSWER;
         while !is_complete() && now() < end {
-            let due = self.with(|state| state.trains.get_mut(&id).map(Trains::send));
+            let due = self.with(|state| state.trains.get_mut(&id).map(PacketTrains::send));
             for (n, (to, id)) in due.unwrap_or_default().into_iter().enumerate() {
                 if n % BURST == BURST - 1 {
                     sleep(Duration::from_millis(1)).await;
@@ -328,7 +331,7 @@ impl StandIn {
             }
             sleep(CHECK).await;
         }
-        self.with(|state| state.trains.remove(&id)).map(Trains::finish).unwrap_or_default()
+        self.with(|state| state.trains.remove(&id)).map(PacketTrains::finish).unwrap_or_default()
     }
 
     /// Has `send` send echoes to these `stations`, given the address, the echo's number and its length, until all that can be known is

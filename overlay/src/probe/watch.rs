@@ -26,7 +26,7 @@ const QUICK: u32 = 5;
 /// Looks until the task is aborted.
 pub async fn watch(prober: Arc<Prober>) {
     let (changed, mut changes) = mpsc::channel(1);
-    let look = async {
+    let watching = async {
         let mut known: BTreeMap<String, Trouble> = BTreeMap::new();
         let [first, longest] = AGAIN;
         let mut pause = first;
@@ -34,18 +34,18 @@ pub async fn watch(prober: Arc<Prober>) {
         let mut in_a_row = 0_u32;
         sleep(DELAY).await;
         loop {
-            let peers = choose(prober.surroundings.targets.borrow().as_deref().unwrap_or_default());
+            let peers = choose(prober.context.targets.borrow().as_deref().unwrap_or_default());
             // Without others, or containers, nothing can be in the way.
             if peers.is_empty() || prober.bridge(None).await.is_empty() {
                 sleep(DELAY).await;
                 continue;
             }
             while changes.try_recv().is_ok() {}
-            let mut found = look(&prober, &peers).await;
+            let mut found = find_faults(&prober, &peers).await;
             if found.iter().any(|line| !known.contains_key(line)) {
                 // While programs start, their rules may come before ours for a moment.
                 sleep(DELAY).await;
-                let again = look(&prober, &peers).await;
+                let again = find_faults(&prober, &peers).await;
                 found.retain(|line| again.contains(line));
             }
             let was_bad = !known.is_empty();
@@ -72,10 +72,10 @@ pub async fn watch(prober: Arc<Prober>) {
             sleep(if in_a_row > QUICK { SPACING } else { DELAY }).await;
         }
     };
-    tokio::join!(hooks::watch(changed), look);
+    tokio::join!(hooks::watch(changed), watching);
 }
 
-async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Vec<String> {
+async fn find_faults(prober: &Prober, peers: &[ProbeTarget]) -> Vec<String> {
     let faults = prober.examine(peers, false).await.faults;
     // What the log complains of is in the report already.
     let complaints = standing();

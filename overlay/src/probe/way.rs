@@ -14,7 +14,7 @@ use super::port_test::{self, Tester};
 use super::prober::{Prober, choose};
 use super::stand_in::StandIn;
 use super::underlay;
-use crate::mesh::station::Station;
+use crate::mesh::frames::StandInAddress;
 use crate::mesh::{Crossing, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::types::{Family, Routing, Subnet, Wrapping};
 
@@ -65,7 +65,7 @@ impl Prober {
         HostState {
             port: self.me.wrapping.port(),
             is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,
-            routing: self.surroundings.routing,
+            routing: self.context.routing,
             answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),
             mtu: self.me.mtu.get(),
@@ -91,9 +91,9 @@ impl Prober {
         let (time, before) = (request.duration().max(CROSSING), Sessions::read(&self.me));
         let end = Instant::now() + time;
         let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
-        let station = |peer: &&ProbeTarget| Some((peer.subnet, Station::of(peer.subnet)?.ip));
+        let station = |peer: &&ProbeTarget| Some((peer.subnet, StandInAddress::of(peer.subnet)?.ip));
         let stations: BTreeMap<Subnet, IpAddr> = peers.iter().filter_map(station).collect();
-        let heard = |peer: IpAddr| self.surroundings.heard.with(|senders| senders.of(id, peer));
+        let heard = |peer: IpAddr| self.context.heard.with(|senders| senders.of(id, peer));
         let stand_in: OnceLock<Arc<StandIn>> = OnceLock::new();
         // A peer listens for the port test before it sends anything.
         let is_listening = |peer: IpAddr| {
@@ -204,10 +204,10 @@ impl Prober {
         end: Instant,
         is_listening: impl Fn(IpAddr) -> bool,
     ) -> Ports {
-        if !self.surroundings.is_one_flow {
+        if !self.context.is_one_flow {
             return Ports::default();
         }
-        let tunnel = SocketAddr::new(self.surroundings.address, self.me.wrapping.port());
+        let tunnel = SocketAddr::new(self.context.address, self.me.wrapping.port());
         let (me, family) = (Tester { id, base: self.me.subnet.base(), tunnel }, Family::of(tunnel.ip()));
         // The prober of the other family tests those that the tunnel reaches by that.
         let tested = peers.iter().filter(|peer| {
@@ -220,7 +220,7 @@ impl Prober {
         let listening = self.listeners.listen(me, self.me.public_ip, all);
         let listening = listening.inspect_err(|error| debug!("answering the port test: {error}")).ok();
         // Packets to hosts in the LAN need no tunnel then.
-        if self.surroundings.routing == Routing::DirectInLan
+        if self.context.routing == Routing::DirectInLan
             && let Ok(netlink) = self.me.netlink()
         {
             for peer in peers {
@@ -250,7 +250,7 @@ impl Prober {
         }
         let answering = underlay::ping(&silent, rand::random()).await;
         let answering = answering.inspect_err(|error| debug!("ping: {error}")).ok();
-        let netlink = self.me.netlink().ok().filter(|_| self.surroundings.routing != Routing::Tunnel);
+        let netlink = self.me.netlink().ok().filter(|_| self.context.routing != Routing::Tunnel);
         for probe in probes.iter_mut().filter(|probe| is_silent(probe)) {
             let way = probe.way.get_or_insert_default();
             way.answers_ping = answering.as_ref().map(|answering| answering.contains(&probe.public_ip));

@@ -199,7 +199,7 @@ mod tests {
         let slice = Slices::of(subnet, BOTH).unwrap().docker.unwrap();
         assert_eq!(slice.automatic_range().map(|ip| ip.to_string()), ["10.1.9.130", "10.1.9.191"]);
         assert_eq!(slice.fixed_range().map(|ip| ip.to_string()), ["10.1.9.192", "10.1.9.253"]);
-        assert!(crate::mesh::station::Station::of(subnet).unwrap().ip > slice.fixed_range()[1]);
+        assert!(crate::mesh::frames::StandInAddress::of(subnet).unwrap().ip > slice.fixed_range()[1]);
         assert_eq!(last_gateway(subnet), Some(slice.gateway()));
     }
 

@@ -36,7 +36,7 @@ const CHANGE_DELAY: Duration = Duration::from_millis(200);
 const SPACING: Duration = Duration::from_secs(1);
 
 /// How often dockerd's table is checked without a notification.
-const LOOK: Duration = Duration::from_secs(60);
+const DOCKER_CHECK: Duration = Duration::from_secs(60);
 
 /// The chains in which current flannel keeps its rules, each with its table.
 const FLANNELS_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "FLANNEL-FWD"]];
@@ -96,21 +96,21 @@ impl Firewall {
 
     /// Removes the rules that a previous run made with the other program, then checks our rules at this interval and after
     /// changes. `rule_set` selects which set to keep.
-    pub async fn keep(mut self, every: Duration, grounds: watch::Receiver<BasisChoice>) {
+    pub async fn keep(mut self, every: Duration, rule_set: watch::Receiver<BasisChoice>) {
         self.spare_other_networks().await;
         self.clean_other().await;
         let (changed, changes) = mpsc::channel(1);
-        tokio::join!(hooks::watch(changed), self.check_forever(every, grounds, changes));
+        tokio::join!(hooks::watch(changed), self.check_forever(every, rule_set, changes));
     }
 
     async fn check_forever(
         mut self,
         every: Duration,
-        mut grounds: watch::Receiver<BasisChoice>,
+        mut rule_set: watch::Receiver<BasisChoice>,
         mut changes: mpsc::Receiver<()>,
     ) {
         // When to check dockerd's table next.
-        let mut look_at = Instant::now();
+        let mut check_at = Instant::now();
         let mut failing = RepeatedWarning::default();
         // Whether all rules were in place at the last check, so that a change now counts as a repair.
         let mut were_right = false;
@@ -118,8 +118,8 @@ impl Firewall {
         let mut bridges = RepeatedWarning::default();
         loop {
             let begin = Instant::now();
-            if self.follow(&grounds.borrow_and_update()) {
-                (were_right, look_at) = (false, begin);
+            if self.follow(&rule_set.borrow_and_update()) {
+                (were_right, check_at) = (false, begin);
             }
             let checked = self.check(were_right).await;
             // Count one repair: restoring one rule can take several changes, to keep the order.
@@ -135,13 +135,13 @@ impl Firewall {
             }
             // Check for kube-proxy as rarely as dockerd's table, but every time while the warning stands, to notice a cure
             // at once.
-            if begin >= look_at || bridges.is_standing() {
+            if begin >= check_at || bridges.is_standing() {
                 kube_proxy::check(&mut bridges, self.wanted.network.family(), self.iptables(), self.nft())
                     .await;
             }
             let outcome = match checked {
-                checked if begin >= look_at => {
-                    look_at = begin + LOOK;
+                checked if begin >= check_at => {
+                    check_at = begin + DOCKER_CHECK;
                     checked.and(self.pass_docker_table().await)
                 }
                 checked => checked.map(drop),
@@ -152,9 +152,9 @@ impl Firewall {
             report(&mut failing, outcome, every);
             tokio::select! {
                 () = sleep_until(begin + every) => {}
-                Ok(()) = grounds.changed() => {}
+                Ok(()) = rule_set.changed() => {}
                 Some(()) = changes.recv() => {
-                    look_at = begin;
+                    check_at = begin;
                     sleep_until((begin + SPACING).max(Instant::now() + CHANGE_DELAY)).await;
                 }
             }
@@ -162,13 +162,13 @@ impl Firewall {
     }
 
     /// Switches to this set of rules. Returns whether it differs from the current one.
-    fn follow(&mut self, grounds: &BasisChoice) -> bool {
-        let before = std::mem::replace(&mut self.wanted.basis, grounds.basis);
-        if (before == Basis::Network) != (grounds.basis == Basis::Network) {
-            log_info(&grounds.explain(&self.wanted));
+    fn follow(&mut self, rule_set: &BasisChoice) -> bool {
+        let before = std::mem::replace(&mut self.wanted.basis, rule_set.basis);
+        if (before == Basis::Network) != (rule_set.basis == Basis::Network) {
+            log_info(&rule_set.explain(&self.wanted));
         }
-        let was_divided = std::mem::replace(&mut self.wanted.is_divided, grounds.is_divided);
-        before != grounds.basis || was_divided != grounds.is_divided
+        let was_divided = std::mem::replace(&mut self.wanted.is_divided, rule_set.is_divided);
+        before != rule_set.basis || was_divided != rule_set.is_divided
     }
 
     /// Reconciles the rules once. Returns the number of changes. Each is logged, unless the rules `were_right` before.

@@ -42,7 +42,7 @@ pub fn least(family: Family) -> u16 {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Station {
+pub struct StandInAddress {
     /// On the overlay.
     pub ip: IpAddr,
     /// On the bridge.
@@ -55,7 +55,7 @@ pub enum FrameMeaning {
     /// Somebody asks for its hardware address.
     Question { answer: Vec<u8> },
     /// Another station has its IP address.
-    Twin,
+    Duplicate,
     /// An echo request or reply.
     Echo {
         from: IpAddr,
@@ -67,7 +67,7 @@ pub enum FrameMeaning {
     TooLong { to: IpAddr, length: u16 },
 }
 
-impl Station {
+impl StandInAddress {
     /// The stand-in of a subnet: the last host address, which container runtimes give away last. `None` if there are too
     /// few addresses. The hardware address is the one that dockerd would make of it, so that neighbour entries that are
     /// left behind are right for a container that gets the address later.
@@ -216,7 +216,7 @@ impl Station {
             return None;
         }
         match icmp.icmp_type() {
-            Icmpv6Type::NeighborAdvertisement(_) => (mac != self.mac).then_some(FrameMeaning::Twin),
+            Icmpv6Type::NeighborAdvertisement(_) => (mac != self.mac).then_some(FrameMeaning::Duplicate),
             Icmpv6Type::NeighborSolicitation => {
                 // Whoever wants the address has none to be answered at.
                 let solicited = !from.is_unspecified();
@@ -233,7 +233,7 @@ impl Station {
     fn asked(&self, packet: &ArpEthIpv4Packet) -> Option<FrameMeaning> {
         let IpAddr::V4(own) = self.ip else { return None };
         if packet.sender_ipv4 == own.octets() {
-            return (packet.sender_mac != self.mac).then_some(FrameMeaning::Twin);
+            return (packet.sender_mac != self.mac).then_some(FrameMeaning::Duplicate);
         }
         // Probes are answered too: whoever wants the address has to know that it is taken.
         let is_question = packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
@@ -290,22 +290,25 @@ mod tests {
 
     const LEAST: u16 = 52;
 
-    fn station(third: u8) -> Station {
+    fn station(third: u8) -> StandInAddress {
         of(Family::V4, third)
     }
 
-    fn of(family: Family, number: u8) -> Station {
+    fn of(family: Family, number: u8) -> StandInAddress {
         let subnet = match family {
             Family::V4 => format!("172.17.{number}.0/24"),
             Family::V6 => format!("fd00:17:0:{number}::/64"),
         };
-        Station::of(subnet.parse().unwrap()).unwrap()
+        StandInAddress::of(subnet.parse().unwrap()).unwrap()
     }
 
     #[test]
     fn the_last_host_address_stands_in() {
-        assert_eq!(station(5), Station { ip: [172, 17, 5, 254].into(), mac: [2, 0x42, 172, 17, 5, 254] });
-        assert_eq!(Station::of("10.0.0.0/30".parse().unwrap()), None);
+        assert_eq!(
+            station(5),
+            StandInAddress { ip: [172, 17, 5, 254].into(), mac: [2, 0x42, 172, 17, 5, 254] }
+        );
+        assert_eq!(StandInAddress::of("10.0.0.0/30".parse().unwrap()), None);
         assert_eq!(of(Family::V6, 5).ip.to_string(), "fd00:17:0:5:ffff:ffff:ffff:fffe");
     }
 
@@ -329,7 +332,7 @@ mod tests {
     #[test]
     fn no_echo_is_an_answer_to_another_for_a_packet_filter() {
         let (here, there) = (station(5), station(6));
-        let ports = |from: Station, to: Station, echo: Echo| {
+        let ports = |from: StandInAddress, to: StandInAddress, echo: Echo| {
             let frame = from.echo(BRIDGE, to.ip, &echo, LEAST);
             assert_eq!(to.hear(&frame), Some(FrameMeaning::Echo { from: from.ip, echo, length: LEAST }));
             (u16::from_be_bytes([frame[34], frame[35]]), u16::from_be_bytes([frame[36], frame[37]]))
@@ -346,17 +349,17 @@ mod tests {
     fn questions_are_answered_and_twins_noticed() {
         for (family, to) in [(Family::V4, BRIDGE), (Family::V6, [0x33, 0x33, 0, 0, 0, 1])] {
             let here = of(family, 5);
-            let asker = Station { ip: here.ip, mac: BRIDGE };
+            let asker = StandInAddress { ip: here.ip, mac: BRIDGE };
             let Some(FrameMeaning::Question { answer }) = here.hear(&asker.question()) else {
                 panic!("no answer")
             };
             assert_eq!((&answer[..6], &answer[6..12]), (&to[..], &here.mac[..]));
-            assert_eq!(asker.hear(&answer), Some(FrameMeaning::Twin));
+            assert_eq!(asker.hear(&answer), Some(FrameMeaning::Duplicate));
             assert_eq!(here.hear(&answer), None, "our own answer");
             assert_eq!(here.hear(&of(family, 6).question()), None, "a question for another");
         }
-        let asker = Station { mac: BRIDGE, ..station(5) };
-        assert_eq!(asker.hear(&station(5).announcement()), Some(FrameMeaning::Twin));
+        let asker = StandInAddress { mac: BRIDGE, ..station(5) };
+        assert_eq!(asker.hear(&station(5).announcement()), Some(FrameMeaning::Duplicate));
     }
 
     #[test]
@@ -375,7 +378,7 @@ mod tests {
 
         let (here, there) = (of(Family::V6, 5), of(Family::V6, 6));
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..1246];
-        let router = Station { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
+        let router = StandInAddress { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
         let mut frame = Vec::new();
         let error = router.packet(here.mac, here.ip, HOPS).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1400 });
         error.write(&mut frame, packet).unwrap();
