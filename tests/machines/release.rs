@@ -40,7 +40,7 @@ const CLIENT: &str = r#"
     chmod +x client"#;
 
 /// Writes keys by both APIs until the shell ends, and lists those that the store has confirmed.
-const WRITER: &str = r#"
+const WRITER: &str = "
     rm -f stop; touch v2 v3 failed
     while [ ! -e stop ]; do
         key=/shop/$(date +%s%N)
@@ -48,7 +48,7 @@ const WRITER: &str = r#"
         if ./client set $key $key >/dev/null 2>>errors; then echo $key >>v2; else echo $key >>failed; fi
         sleep 0.1
     done </dev/null &
-    trap 'touch stop; wait' EXIT"#;
+    trap 'touch stop; wait' EXIT";
 
 #[test]
 #[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
