@@ -81,6 +81,7 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
         let done = types(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");
         says(&done, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        ensure!(!done.stdout.contains("run `cli cluster upgrade`"), "{done}");
         nothing_is_lost(machines, command)?;
         no_key_is_lost(types)?;
     }

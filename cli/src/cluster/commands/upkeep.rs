@@ -13,6 +13,7 @@ use crate::{
             checks,
             finding::Finding,
             layout::{DesiredChange, Layout, Status},
+            names::NEEDS_UPGRADE,
             obstacles,
             plan::{self, VERSION},
             target::Target,
@@ -55,6 +56,9 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
         // An interrupted `up` has not created this host's member yet.
         target.work.new_member = target.host.is_store && !target.machine.has_data();
     }
+    // That note advises this very command. Its second half is told at the end.
+    let lacks_names = layout.findings.iter().any(|finding| finding.text == NEEDS_UPGRADE);
+    layout.findings.retain(|finding| finding.text != NEEDS_UPGRADE);
     // After an interrupted upgrade, a host may have the new programs and still run the old ones.
     let is_old = |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
     let mut old: Vec<&Target> = layout.targets.iter().filter(is_old).collect();
@@ -92,6 +96,9 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     session.screen.step(&format!("the store's keys are saved in {}", cluster.ask(save).await?));
     replace_programs(&mut cluster, &old).await?;
     cluster.test_paths().await?;
+    if lacks_names {
+        session.screen.print("Now run `cli cluster up`, which adds names and the network weft.");
+    }
     Ok(cluster.end())
 }
 

@@ -182,13 +182,17 @@ fn own_dns(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     ))
 }
 
+/// The note about a host with the programs of 0.1.0.
+pub(crate) const NEEDS_UPGRADE: &str =
+    "its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
+
 /// Why a host cannot have names or the network.
 pub(crate) fn notes(inspected: &InspectedHost) -> Vec<String> {
     if !has_runtime(inspected) || is_declined(inspected) {
         return Vec::new();
     }
     if !is_supported(inspected) {
-        return vec!["its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`".to_owned()];
+        return vec![NEEDS_UPGRADE.to_owned()];
     }
     let mut found = Vec::from_iter(runtimes(inspected).err().flatten());
     if chosen(inspected) == Some(false) {
