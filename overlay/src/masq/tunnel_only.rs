@@ -164,9 +164,13 @@ impl TunnelOnly {
         };
         let safe = SAFE.into_iter().chain(RUNTIME_BRIDGES);
         let mut rules: Vec<Rule> = safe.map(|name| Rule::Pass(None, name.to_owned())).collect();
-        let (here, around): (Vec<_>, Vec<_>) = self.connected.iter().partition(|(to, _)| self.is_own(*to));
+        let (here, around): (Vec<&(Subnet, String)>, Vec<&(Subnet, String)>) =
+            self.connected.iter().partition(|(to, _)| self.is_own(*to));
         rules.extend(self.members.iter().chain(here).filter_map(pass));
-        let closed: BTreeSet<Subnet> = self.closed_to_containers().map(|(to, _)| *to).collect();
+        let in_a_lan =
+            self.leased.iter().flatten().filter(|it| around.iter().any(|(to, _)| to.overlaps(**it)));
+        let closed: BTreeSet<Subnet> =
+            self.closed_to_containers().map(|(to, _)| *to).chain(in_a_lan.copied()).collect();
         for containers in self.own.into_iter().chain(self.former) {
             rules.extend(closed.iter().map(|to| Rule::Apart(*to, containers)));
         }
@@ -185,16 +189,15 @@ impl TunnelOnly {
         self.own.is_some_and(|own| own.contains_subnet(addresses))
     }
 
-    /// The networks that pass for the host alone, because another host's containers are there or may come.
+    /// The networks that pass for the host alone, because another host may lease a subnet there.
     fn closed_to_containers(&self) -> impl Iterator<Item = &(Subnet, String)> {
         self.connected.iter().chain(&self.routed).filter(|(to, interface)| {
             let is_leasable =
                 self.leasable.is_none_or(|(first, last)| to.base() <= last && to.last() >= first);
-            let is_leased = || self.leased.iter().flatten().any(|subnet| subnet.overlaps(*to));
-            !self.is_own(*to)
+            is_leasable
+                && !self.is_own(*to)
                 && !SAFE.contains(&interface.as_str())
                 && is_plain_name(interface)
-                && (is_leasable || is_leased())
         })
     }
 
