@@ -55,8 +55,8 @@ pub(super) struct HostWatch {
     cut_off: RepeatedWarning,
     /// Set while our own subnet hides one of the host's networks.
     hidden: RepeatedWarning,
-    /// The logged warnings about overlaps with the overlay network that still hold.
-    overlaps: Vec<String>,
+    /// The logged warnings about overlaps with the overlay network that still hold. `None` until the peers are known.
+    overlaps: Option<Vec<String>>,
 }
 
 impl HostWatch {
@@ -117,7 +117,7 @@ impl HostWatch {
             last_good: None,
             cut_off: RepeatedWarning::default(),
             hidden: RepeatedWarning::default(),
-            overlaps: Vec::new(),
+            overlaps: None,
         };
         Ok((host_watch, endpoint))
     }
@@ -230,11 +230,16 @@ impl HostWatch {
     }
 
     /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
-    pub(super) fn warn_of_overlaps(&mut self, own: Subnet) {
-        let now = self.networks.overlaps(self.network, own, self.are_assigned);
-        self.overlaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
-        now.iter().filter(|line| !self.overlaps.contains(line)).for_each(|line| log_lasting(line));
-        self.overlaps = now;
+    /// Once there are none, it looks no more.
+    pub(super) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
+        if self.overlaps.as_ref().is_some_and(Vec::is_empty) {
+            return;
+        }
+        let before = self.overlaps.take().unwrap_or_default();
+        let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
+        before.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
+        now.iter().filter(|line| !before.contains(line)).for_each(|line| log_lasting(line));
+        self.overlaps = Some(now);
     }
 
     /// How the host reaches a member of the store.
@@ -285,9 +290,6 @@ impl HostWatch {
         let verdict = self.watch.judge(&self.wishes, &host, Instant::now());
         if let Err(error) = self.find_networks(host).await {
             warn!("{error}");
-        }
-        if !self.overlaps.is_empty() {
-            self.warn_of_overlaps(own);
         }
         match self.networks.hidden_by_own(own) {
             // Lease another subnet, unless that network covers the whole overlay.

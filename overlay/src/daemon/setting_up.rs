@@ -41,12 +41,11 @@ impl StackSetup<'_> {
         &self,
         us: ThisHost,
         mut datapath: Box<dyn DataPath>,
-        mut host_watch: HostWatch,
+        host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, left } = *self;
         let (own, family) = (us.name.subnet, us.network.family());
-        host_watch.warn_of_overlaps(own);
         datapath.configure(own).await?;
         datapath.reserve(us.network);
         info!(device = datapath.device(), subnet = %own, mtu = %datapath.mtu(), "lease acquired, device ready");

@@ -225,6 +225,7 @@ impl Stack {
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {
+        self.host_watch.warn_of_overlaps(self.us.name.subnet, &self.table.verdict().peers);
         self.warn_of_detours();
         let new = match &change {
             PeerChange::Added(peers) => Some(peers),

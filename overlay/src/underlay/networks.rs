@@ -210,8 +210,14 @@ impl HostNetworks {
     }
 
     /// Says what the overlay `network` overlaps outside `own`, this host's subnet. Where subnets `are_assigned`, as in Kubernetes, the
-    /// network config alone cannot move the pods.
-    pub fn overlaps(&self, network: Subnet, own: Subnet, are_assigned: bool) -> Vec<String> {
+    /// network config alone cannot move the pods. A route to one of the `peers` via that peer is no overlap: flanneld has left it.
+    pub fn overlaps(
+        &self,
+        network: Subnet,
+        own: Subnet,
+        peers: &BTreeMap<Subnet, Peer>,
+        are_assigned: bool,
+    ) -> Vec<String> {
         const NAMED: usize = 3;
         let (effect, cure) = if are_assigned {
             (
@@ -228,7 +234,12 @@ impl HostNetworks {
                  reached. {covered}"
             )
         });
-        let others = self.taken().filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r));
+        let leads_to_peer = |r: &Reached| {
+            peers.get(&r.network).is_some_and(|peer| r.by == ReachedBy::Route(Some(peer.public_ip)))
+        };
+        let others = self
+            .taken()
+            .filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r) && !leads_to_peer(r));
         let others: Vec<String> = others.take(NAMED + 1).map(ToString::to_string).collect();
         let overlapping = (!others.is_empty()).then(|| {
             let more = if others.len() > NAMED { ", and others" } else { "" };

@@ -281,10 +281,21 @@ proptest! {
 }
 
 #[test]
+fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
+    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
+    let warnings =
+        |to, at| host.overlaps(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
+    assert_eq!(warnings("10.244.2.0/24", [10, 99, 0, 4]), 0);
+    assert_eq!(warnings("10.244.2.0/24", OTHER), 1);
+    assert_eq!(warnings("10.244.3.0/24", [10, 99, 0, 4]), 1);
+}
+
+#[test]
 fn in_kubernetes_a_route_into_the_network_may_be_flannelds() {
     let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
-    let said = |is_kubernetes| host.overlaps(network, own, is_kubernetes).concat();
+    let said = |is_kubernetes| host.overlaps(network, own, &BTreeMap::new(), is_kubernetes).concat();
     assert!(
         said(true).contains("`ip route del`") && !said(true).contains("network config"),
         "{}",
