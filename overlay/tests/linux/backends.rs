@@ -141,6 +141,9 @@ fn can_be_read(hosts: &Hosts, to: &str) -> bool {
         Some(std::fs::read(&file).unwrap()).filter(|captured| captured.len() > 500)
     });
     capture.terminate(SOON).unwrap();
+    // The next call must not take these for its own.
+    std::fs::remove_file(&file).unwrap();
+    std::fs::remove_file(hosts.dir.path().join("tcpdump.log")).unwrap();
     captured.windows(16).any(|bytes| bytes == [0x77; 16])
 }
 

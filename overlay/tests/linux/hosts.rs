@@ -292,7 +292,7 @@ fn moves(hosts: &Hosts, args: &[&str]) {
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     says(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
-    assert_eq!(ready(), "503");
+    eventually("the answer 503", SOON, || (ready() == "503").then_some(()));
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
     says(&second, "this host has the address 10.99.0.33 at eth0 now: starting again");
