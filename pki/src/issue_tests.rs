@@ -44,10 +44,10 @@ fn issue(authority: &Authority, profile: &Profile, hosts: &[&str]) -> Result<Iss
     authority.issue(&request(hosts), profile, &key(), Serial::from_bytes([9; 20]), NOW)
 }
 
-fn read<T>(pem: &str, look: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
+fn read<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let cert = x509::certificate(&der).unwrap();
-    look(&cert)
+    inspect(&cert)
 }
 
 #[test]

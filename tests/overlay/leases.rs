@@ -318,14 +318,14 @@ fn of_two_hosts_with_one_address_that_start_together_the_slower_one_leaves_no_le
     let store = MemberEndpoint { ns: None, address: address(2379) };
     let is_asked = AtomicBool::new(false);
     // The other host gets its lease while this one asks for its own.
-    let look = move |request: &[u8]| {
+    let inspect = move |request: &[u8]| {
         let creates = request.starts_with(format!("PUT /v2/keys{SUBNETS}/").as_bytes());
         if creates && !is_asked.swap(true, Ordering::Relaxed) {
             let value = lease("192.168.31.63", "02:00:00:00:00:01");
             store.set(&format!("{SUBNETS}/172.17.9.0-24"), &value).expect("the other host's lease");
         }
     };
-    let _relay = fabric.outside.enter(|| Relay::looking(address(4001), address(2379), look))??;
+    let _relay = fabric.outside.enter(|| Relay::inspecting(address(4001), address(2379), inspect))??;
     let endpoint = format!("-etcd-endpoints=http://{}", address(4001));
     let mut slower = overlayd(&overlay, &fabric.hosts[A].ns, "slower", &[&endpoint])?;
     let status = slower.wait_exit(SOON)?;

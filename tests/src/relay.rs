@@ -38,30 +38,30 @@ impl Relay {
         Self::with(at, to, bytes, |_| {})
     }
 
-    /// Passes everything on, after `look` has returned that is called with each piece.
+    /// Passes everything on, after `inspect` has returned that is called with each piece.
     ///
     /// # Errors
     /// When the address is taken.
-    pub fn looking(
+    pub fn inspecting(
         at: SocketAddr,
         to: SocketAddr,
-        look: impl Fn(&[u8]) + Send + Sync + 'static,
+        inspect: impl Fn(&[u8]) + Send + Sync + 'static,
     ) -> Result<Self> {
-        Self::with(at, to, usize::MAX, look)
+        Self::with(at, to, usize::MAX, inspect)
     }
 
     fn with(
         at: SocketAddr,
         to: SocketAddr,
         bytes: usize,
-        look: impl Fn(&[u8]) + Send + Sync + 'static,
+        inspect: impl Fn(&[u8]) + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener = TcpListener::bind(at).with_context(|| format!("a relay at {at}"))?;
         let state =
             Arc::new((Mutex::new(RelayState { left: bytes, ..RelayState::default() }), Condvar::new()));
         let shared = Arc::clone(&state);
         let own = listener.try_clone()?;
-        let accepting = std::thread::spawn(move || accept(&listener, to, &shared, &look));
+        let accepting = std::thread::spawn(move || accept(&listener, to, &shared, &inspect));
         Ok(Self { state, listener: own, accepting: Some(accepting) })
     }
 
@@ -98,7 +98,7 @@ fn accept(
     listener: &TcpListener,
     to: SocketAddr,
     shared: &(Mutex<RelayState>, Condvar),
-    look: &(impl Fn(&[u8]) + Sync),
+    inspect: &(impl Fn(&[u8]) + Sync),
 ) {
     std::thread::scope(|threads| {
         while let Ok((from, _)) = listener.accept() {
@@ -115,7 +115,7 @@ fn accept(
             drop(state);
             threads.spawn(move || {
                 pass(from, into, |piece| {
-                    look(piece);
+                    inspect(piece);
                     take(shared, piece.len())
                 });
             });

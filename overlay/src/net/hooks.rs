@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn rules_are_a_change_and_the_probes_of_any_overlayd_are_none() {
         let nft = |command| assert!(Command::new("nft").arg(command).status().expect("nft").success());
-        let look = async move {
+        let inspect = async move {
             let (changed, mut changes) = mpsc::channel(1);
             tokio::spawn(watch(changed));
             tokio::task::yield_now().await;
@@ -82,7 +82,7 @@ mod tests {
         };
         let in_a_namespace = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
-            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(look);
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(inspect);
         };
         std::thread::spawn(in_a_namespace).join().unwrap();
     }

@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn tables_are_there_while_tracing_is_on() {
-        let look = || {
+        let inspect = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
             let _runtime = runtime.enter();
@@ -176,6 +176,6 @@ mod tests {
             drop(tracing);
             assert_eq!(tables(), "");
         };
-        std::thread::spawn(look).join().unwrap();
+        std::thread::spawn(inspect).join().unwrap();
     }
 }

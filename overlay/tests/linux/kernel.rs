@@ -83,12 +83,12 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
         let want = peers(3);
         assert_eq!(vxlan.sync(&want).await.unwrap(), 10);
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
-        let look = || {
+        let inspect = || {
             sh(
                 "ip -4 -o addr show flannel.1 | cut -d: -f2-; ip route show dev flannel.1; ip -4 neigh show dev flannel.1; bridge fdb show dev flannel.1",
             )
         };
-        let good = look();
+        let good = inspect();
         // dockerd leaves what it sees as a network of the host's own alone. No packet takes that route.
         assert!(good.contains(&"10.32.0.0/16 tos 0xfc scope link".to_owned()), "{good:#?}");
         sh("ip route add default via 10.99.0.9");
@@ -114,14 +114,14 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
         ] {
             sh(damage);
             assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: nothing was found");
-            assert_eq!(look(), good, "{damage}");
+            assert_eq!(inspect(), good, "{damage}");
         }
         // Not flannel's form, so not ours.
         sh(
             "ip route add 192.0.2.0/24 dev flannel.1; bridge fdb add 02:00:00:00:00:77 dev flannel.1 dst 10.99.0.77 self dynamic",
         );
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
-        assert_eq!(look().len(), good.len() + 2);
+        assert_eq!(inspect().len(), good.len() + 2);
     });
 }
 
@@ -132,12 +132,12 @@ fn the_external_interface_may_be_renamed_and_made_anew() {
         vxlan.configure("10.32.77.0/24".parse().unwrap()).await.unwrap();
         let want = peers(2);
         vxlan.sync(&want).await.unwrap();
-        let look = || {
+        let inspect = || {
             sh(
                 "ip -d -o link show flannel.1 | grep -o 'dev up[0-9]'; ip route show dev flannel.1; ip -4 neigh show dev flannel.1; bridge fdb show dev flannel.1",
             )
         };
-        let good = look();
+        let good = inspect();
         // Renamed, and another takes its name.
         sh(
             "ip link set up0 down; ip link set up0 name up7; ip link set up7 up; ip link add up0 type veth peer name up9",
@@ -153,7 +153,7 @@ fn the_external_interface_may_be_renamed_and_made_anew() {
             "ip link add up0 mtu 1600 type veth peer name up1 && ip link set up0 up && ip link set up1 up && ip addr add 10.99.0.2/24 dev up0",
         );
         assert!(vxlan.sync(&want).await.unwrap() > 0);
-        assert_eq!(look(), good);
+        assert_eq!(inspect(), good);
     });
 }
 

@@ -542,14 +542,14 @@ fn workers_stay_on_the_cpus_given() {
 /// The threads of this process: id to name and CPUs it may run on.
 fn threads() -> BTreeMap<String, (String, String)> {
     let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
-    let look = |thread: std::fs::DirEntry| {
+    let inspect = |thread: std::fs::DirEntry| {
         let name = std::fs::read_to_string(thread.path().join("comm")).ok()?;
         let status = std::fs::read_to_string(thread.path().join("status")).ok()?;
         let cpus = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
         let id = thread.file_name().into_string().unwrap();
         Some((id, (name.trim().to_owned(), cpus.trim().to_owned())))
     };
-    threads.filter_map(look).collect()
+    threads.filter_map(inspect).collect()
 }
 
 #[test]

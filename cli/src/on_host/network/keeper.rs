@@ -64,13 +64,13 @@ impl Kept {
 pub(super) async fn keep(netlink: &Netlink) {
     let [mut settings, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
     let mut dockerd: Option<PathBuf> = None;
-    for look in (0..RETRY).cycle() {
-        let retries = look == 0;
+    for round in (0..RETRY).cycle() {
+        let retries = round == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
             let markers = ChangeMarkers::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
             if layout.settings.network.docker && markers.bridges[0].is_some() {
                 // Going through all processes is not cheap.
-                let search = || (look % 4 == 0).then(docker::process).flatten();
+                let search = || (round % 4 == 0).then(docker::process).flatten();
                 dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
                 if dockerd.is_some()
                     && of_docker.is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, retries)

@@ -26,18 +26,18 @@ fn joins(first: &Packet, second: &Packet) -> bool {
 fn a_checksum_is_right_unfilled_absent_or_wrong() {
     for packet in [tcp(), udp(), Packet { v6: true, ..tcp() }, Packet { v6: true, ..udp() }] {
         let (unfilled, start, offset) = packet.unfilled();
-        let look = |frame: &[u8]| checksum(frame, &Frame::parse(frame).unwrap());
-        assert_eq!(look(&packet.frame()), Checksum::Valid);
-        assert_eq!(look(&unfilled), Checksum::Partial);
+        let checksum_of = |frame: &[u8]| checksum(frame, &Frame::parse(frame).unwrap());
+        assert_eq!(checksum_of(&packet.frame()), Checksum::Valid);
+        assert_eq!(checksum_of(&unfilled), Checksum::Partial);
         let mut frame = packet.frame();
         frame[start + offset] ^= 1;
-        assert_eq!(look(&frame), Checksum::Bad);
+        assert_eq!(checksum_of(&frame), Checksum::Bad);
         frame[start + offset..][..2].fill(0);
-        assert_eq!(look(&frame), if packet.tcp { Checksum::Bad } else { Checksum::Absent });
+        assert_eq!(checksum_of(&frame), if packet.tcp { Checksum::Bad } else { Checksum::Absent });
         // The complement of the pseudo-header's sum, as some libraries leave it, is not what the kernel leaves.
         let sum = !packets::pseudo_sum(&unfilled, packet.network_at(), start);
         frame[start + offset..][..2].copy_from_slice(&sum.to_be_bytes());
-        assert_eq!(look(&frame), Checksum::Bad);
+        assert_eq!(checksum_of(&frame), Checksum::Bad);
     }
 }
 
