@@ -145,10 +145,7 @@ impl WireGuard {
             name,
             &DeviceChange { private_key: Some(key.private), ..DeviceChange::default() },
         );
-        info!(
-            device = name,
-            "packets to other hosts are encrypted; this host's WireGuard key is {}", key.public
-        );
+        info!(device = name, "this host's WireGuard key is {}", key.public);
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
         let config = Self { port, ..self.clone() };
         // The prefix may have changed while overlayd was down.
