@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use store_client::pem;
+use store_client::{ClientError, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
@@ -72,7 +72,8 @@ impl Reporter {
                     REFRESH
                 }
                 Err(error) => {
-                    if error.is_unavailable() || std::mem::replace(&mut was_refused, true) {
+                    let is_away = error.is_unavailable() || matches!(error, ClientError::Unanswered { .. });
+                    if is_away || std::mem::replace(&mut was_refused, true) {
                         debug!("the report cannot be written: {error}");
                     } else {
                         warn!(
