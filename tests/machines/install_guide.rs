@@ -146,6 +146,8 @@ fn life_of_a_cluster(
     says(&checked, "web3 192.168.31.66 store ssh=root@192.168.31.66")?;
     says(&checked, "\"to_do\":[]")?;
     says(&checked, "\"healthy\":true")?;
+    // systemd keeps a copy of overlayd's socket.
+    ensure!(!checked.stdout.contains("has port 53"), "{checked}");
     names_services_that_fail(&machines[2], &asks)?;
     let run =
         "docker run --detach --rm --name hello busybox sleep 600 >/dev/null && docker exec hello hostname -i";

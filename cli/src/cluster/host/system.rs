@@ -6,6 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use overlay::datapath::kernel::socket_holder::{SocketHolder, of_inode};
+
 use crate::{
     cluster::protocol::wire::Port,
     common::run::{LIMIT, output, try_stdout},
@@ -37,14 +39,10 @@ pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     if inode == "0" {
         return Some("a VXLAN device".to_owned());
     }
-    let link = format!("socket:[{inode}]");
-    let has_it = |process: &fs::DirEntry| {
-        let open = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        open.into_iter()
-            .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == link.as_str()))
-    };
-    let process = fs::read_dir("/proc").ok()?.flatten().find(has_it)?;
-    fs::read_to_string(process.path().join("comm")).ok().map(|name| name.trim().to_owned())
+    match of_inode(inode.parse().ok()?) {
+        SocketHolder::Process { name, .. } => Some(name),
+        SocketHolder::Kernel | SocketHolder::Unknown => None,
+    }
 }
 
 /// The inode of the socket that listens at a port, from a table such as /proc/net/tcp.
