@@ -51,13 +51,14 @@ pub(crate) fn fault(
 ) -> Fault {
     let Rule { program, family, table, chain, text, .. } = rule;
     let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
+    let concerns_tunnel = stages.iter().all(|stage| matches!(stage, Stage::Arriving | Stage::Leaving));
     let whose = stages.first().map_or_else(String::new, |stage| whose(*stage, stages.len() - 1));
     let what = match (*program, table.as_str()) {
         ("nft", _) => format!("nftables drops {whose}: `{text}` in table {family} {table}, chain {chain}"),
         (_, "filter") => format!("{program} drops {whose}: `{chain} {text}`"),
         _ => format!("{program} drops {whose}: `{chain} {text}` in table {table}"),
     };
-    Fault { what, cure: cure(rule, stages, wanted, tunnel), concerns_some, is_guess: false }
+    Fault { what, cure: cure(rule, stages, wanted, tunnel), concerns_some, is_guess: false, concerns_tunnel }
 }
 
 /// What counts of all that a rule has stopped. A rule against single containers counts if it names them, as dockerd's do: otherwise somebody
@@ -222,6 +223,15 @@ mod tests {
     fn filter(chain: &str, number: usize, text: &str) -> Rule {
         let [table, chain, text] = ["filter", chain, text].map(str::to_owned);
         Rule { program: "iptables", family: "ip", table, chain, number, text, ..Rule::default() }
+    }
+
+    #[test]
+    fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
+        let cuts_off = |rule: Rule, stage| {
+            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472)).cuts_containers_off()
+        };
+        assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
+        assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));
     }
 
     #[test]

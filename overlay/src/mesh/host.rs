@@ -97,6 +97,16 @@ pub struct Fault {
     /// Whether it only may do so, and was named for want of another explanation on this host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_guess: bool,
+    /// Whether it drops only the tunnel's own packets. Echoes that pass to a peer show that it spares that peer.
+    #[serde(skip)]
+    pub concerns_tunnel: bool,
+}
+
+impl Fault {
+    /// Whether it keeps all containers' packets from passing, also where the tunnel works.
+    pub(crate) fn cuts_containers_off(&self) -> bool {
+        !(self.concerns_some || self.is_guess || self.concerns_tunnel)
+    }
 }
 
 /// What a cure begins with whose command counts only until the next boot.

@@ -73,7 +73,7 @@ impl Prober {
             encryption: encryption::state(&self.me).await,
             cuts_off: unprobed.is_some()
                 && !drops_echoes
-                && faults.iter().any(|fault| !fault.concerns_some && !fault.is_guess),
+                && faults.iter().any(crate::mesh::Fault::cuts_containers_off),
             unprobed,
             drops_echoes,
             faults,

@@ -256,8 +256,8 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
         let fault = |(what, is_guess): &(&str, bool)| overlay::mesh::Fault {
             what: (*what).to_owned(),
             cure: "do it".to_owned(),
-            concerns_some: false,
             is_guess: *is_guess,
+            ..Default::default()
         };
         let host = HostState {
             port: 8472,
