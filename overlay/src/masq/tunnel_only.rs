@@ -164,8 +164,8 @@ impl TunnelOnly {
         };
         let safe = SAFE.into_iter().chain(RUNTIME_BRIDGES);
         let mut rules: Vec<Rule> = safe.map(|name| Rule::Pass(None, name.to_owned())).collect();
-        let (here, around): (Vec<&(Subnet, String)>, Vec<&(Subnet, String)>) =
-            self.connected.iter().partition(|(to, _)| self.is_own(*to));
+        let (here, around): (Vec<_>, Vec<_>) =
+            self.connected.iter().partition(|it: &&(Subnet, String)| self.is_own(it.0));
         rules.extend(self.members.iter().chain(here).filter_map(pass));
         let in_a_lan =
             self.leased.iter().flatten().filter(|it| around.iter().any(|(to, _)| to.overlaps(**it)));

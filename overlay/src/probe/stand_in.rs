@@ -241,7 +241,7 @@ impl StandIn {
         match self.station.hear(frame) {
             // The address is the container's, also if it was started later.
             Some(FrameMeaning::Duplicate) => {
-                self.with(|state| (state.has_duplicate, state.until) = (true, None))
+                self.with(|state| (state.has_duplicate, state.until) = (true, None));
             }
             Some(FrameMeaning::Question { answer }) if self.with(|state| state.is_settled) => {
                 self.send(&answer);
