@@ -228,7 +228,8 @@ mod tests {
     #[test]
     fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
         let cuts_off = |rule: Rule, stage| {
-            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472)).cuts_containers_off()
+            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472))
+                .cuts_containers_off()
         };
         assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
         assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));

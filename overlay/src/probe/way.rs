@@ -15,7 +15,7 @@ use super::prober::{Prober, choose};
 use super::stand_in::StandIn;
 use super::underlay;
 use crate::mesh::frames::StandInAddress;
-use crate::mesh::{Crossing, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
+use crate::mesh::{Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::types::{Family, Routing, Subnet, Wrapping};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
@@ -71,9 +71,7 @@ impl Prober {
             mtu: self.me.mtu.get(),
             bridge_mtu,
             encryption: encryption::state(&self.me).await,
-            cuts_off: unprobed.is_some()
-                && !drops_echoes
-                && faults.iter().any(crate::mesh::Fault::cuts_containers_off),
+            cuts_off: unprobed.is_some() && !drops_echoes && faults.iter().any(Fault::cuts_containers_off),
             unprobed,
             drops_echoes,
             faults,
