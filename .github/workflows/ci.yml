@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 70
     # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
     container:
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       options: --privileged --init --cgroupns=host --volume /tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v4
@@ -39,7 +39,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The images take packages of both processors from this system's apt sources, and Ubuntu's have only one.
-    container: rust:1-bookworm
+    container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
