@@ -451,9 +451,10 @@ fn the_older_unit_sets_the_filter_at_boot(
     root: &Root,
     network: &Namespace,
 ) -> Result<Machine> {
-    // overlayd would set it too, so it is held back.
+    // overlayd would set it too, so it is held back. By its first command: if a stop ends one whose failure is ignored, systemd still
+    // runs the next, and waits for it.
     let units = "cp /usr/share/weft/older-systemd/overlayd*.service /etc/systemd/system/
-        sed -i '/^Type=notify/i ExecStartPre=/bin/sleep infinity' /etc/systemd/system/overlayd.service
+        sed -i '/^.Service.$/a ExecStartPre=/bin/sleep infinity' /etc/systemd/system/overlayd.service
         chown -R root: /var/lib/weft/overlay";
     // The machine's network outlives the boot.
     machine.run(&format!("{units}; {REMOVE_FILTER}"))?.ok()?;
