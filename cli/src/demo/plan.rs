@@ -37,7 +37,7 @@ pub(super) enum Datapath {
     Auto,
     /// The kernel's VXLAN device
     Kernel,
-    /// overlayd's own data path, with the shortcut through the host
+    /// overlayd's BPF programs, with the shortcut through the host
     Rust,
 }
 
