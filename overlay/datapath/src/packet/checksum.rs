@@ -7,7 +7,7 @@
 /// A running one's complement sum of 16-bit words.
 ///
 /// ```
-/// use overlay::datapath::packet::checksum::Sum;
+/// use overlay_datapath::packet::checksum::Sum;
 /// // The example of RFC 1071 section 3.
 /// let sum = Sum::default().add(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]);
 /// assert_eq!((sum.fold(), sum.checksum()), (0xddf2, !0xddf2));
