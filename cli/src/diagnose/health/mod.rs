@@ -47,7 +47,7 @@ use crate::{
     diagnose::{containers, kube::KubeArgs},
 };
 
-/// Shows whether the store works, and the problems that members and hosts report
+/// Shows whether the store works, and what the hosts report
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
