@@ -66,8 +66,8 @@ impl InitOptions {
             if is_kubernetes { ("apiserver.pem", "API servers") } else { ("server.pem", "store's members") };
         let path = self.out.join(name);
         let file = path.display().to_string();
-        let advice = format!("name the {whose}, because there is no {name} with their names");
-        let pem = disk::read(&path).with_context(|| advice.clone())?;
+        let pem = disk::read(&path)
+            .with_context(|| format!("name the {whose}, because there is no {name} with their names"))?;
         let items = inspect::parse(&file, &pem, OffsetDateTime::now_utc())?;
         let names = items.iter().flat_map(|item| match item {
             Item::Certificate(certificate) => certificate.names.as_slice(),
@@ -79,7 +79,10 @@ impl InitOptions {
             !["127.0.0.1", "::1"].contains(host) && !pki::kubernetes::API_NAMES.contains(host)
         });
         let hosts = hosts.map(Host::parse).collect::<Result<Vec<_>, _>>().context(file)?;
-        ensure!(!hosts.is_empty(), "{advice}");
+        ensure!(
+            !hosts.is_empty(),
+            "name the {whose}, because {name} has only the names that every cluster has"
+        );
         Ok(hosts)
     }
 

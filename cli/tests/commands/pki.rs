@@ -333,6 +333,7 @@ fn init_makes_a_whole_cluster_and_guards_it() {
     ok(dir, "pki init --hosts 10.0.0.1 --out a/ssl --force --key-algo ed25519 --expiry 24h");
     assert!(!before.contains(&fs::read(ssl.join("ca.pem")).unwrap()), "--force alone makes a new CA");
     assert_eq!(names(&ssl), want, "nothing is left beside the files");
+    ok(dir, "pki init --hosts 127.0.0.1 --out local --key-algo ed25519");
 
     for (line, want) in [
         ("--hosts 10.0.0.1,10.0.0 --out b", "--hosts: \"10.0.0\" is not a host"),
@@ -345,6 +346,7 @@ fn init_makes_a_whole_cluster_and_guards_it() {
         ("--hosts 10.0.0.1 --out b --expiry 1m", "--expiry: \"1m\" is not longer than the 5 minutes"),
         ("--hosts 10.0.0.1 --out b --reuse-ca", "--reuse-ca: b/ca.pem: cannot open it"),
         ("--out b --reuse-ca", "--hosts: name the store's members"),
+        ("--out local --reuse-ca --force", "server.pem has only the names that every cluster has"),
     ] {
         // An error and its causes may be on separate lines.
         let err = fails(dir, &format!("pki init {line}"), 1);

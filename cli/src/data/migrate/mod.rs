@@ -81,7 +81,7 @@ pub(crate) struct MigrateArgs {
     /// Copy only this directory or key of the v2 API. Can be given several times
     #[arg(long, value_name = "KEY", default_value = "/")]
     prefix: Vec<String>,
-    /// End when everything is copied
+    /// End when everything is copied, and wait neither for the new store nor for clients to stop
     #[arg(long)]
     once: bool,
     /// Replace the v2 keys that the new store has already, and delete those that the old one has not

@@ -131,8 +131,7 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
     }
 }
 
-const NO_DOWNGRADE: &str =
-    "this store has no downgrade to prepare; install the older program on one member after another";
+const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, restore a backup of the earlier release with that release";
 
 /// The error for an unknown call.
 pub(super) fn unknown(path: &str) -> GrpcStatus {
