@@ -6,3 +6,4 @@ pub(crate) mod health;
 pub(crate) mod host_names;
 pub(crate) mod kube;
 pub(crate) mod ping_mesh;
+mod section;

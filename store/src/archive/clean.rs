@@ -7,7 +7,7 @@ use super::frame::{FrameKind, FrameReader, HEAD_BYTES};
 use super::segment::{Segment, holder, wasteful};
 use super::{
     AHEAD_BYTES, DiskArchive, Durability, Error, NEW, SegmentWriter, Segments, WriterState, damaged, fail,
-    files,
+    names,
 };
 use crate::log::disk::Disk;
 use crate::mvcc::records::Revision;
@@ -65,7 +65,7 @@ impl<D: Disk> DiskArchive<D> {
         let (first, last) = (&segments[run.start], &segments[run.end - 1]);
         let numbers = (first.numbers.0, last.numbers.1);
         let summary = last.summary;
-        let (new, path) = (self.dir.join(NEW), self.dir.join(files::name(numbers)));
+        let (new, path) = (self.dir.join(NEW), self.dir.join(names::name(numbers)));
         let file = self.disk.create(&new).map_err(fail(&new))?;
         let mut segment = Segment::new(numbers, &path, file, summary);
         let copied = self.copy(writer, &segments, run.clone(), &segment).and_then(|copied| {

@@ -1,4 +1,4 @@
-//! The directories and names of the keyspace on disk.
+//! The directories of the keyspace on disk.
 //!
 //! ```text
 //! member/keyspace/INDEX-NUMBER/FIRST-LAST.keys
@@ -18,20 +18,6 @@ use std::path::{Path, PathBuf};
 use super::open::OpenedArchive;
 use super::{DiskArchive, Error, damaged, fail};
 use crate::log::disk::OsDisk;
-
-/// The ending of a segment.
-const ENDING: &str = ".keys";
-
-/// The name of a segment that holds what these numbers and all between them held.
-pub(super) fn name((first, last): (u64, u64)) -> String {
-    format!("{first}-{last}{ENDING}")
-}
-
-/// The numbers in the name of a segment.
-pub(super) fn numbers(path: &Path) -> Option<(u64, u64)> {
-    let (first, last) = path.file_name()?.to_str()?.strip_suffix(ENDING)?.split_once('-')?;
-    Some((first.parse().ok()?, last.parse().ok()?))
-}
 
 /// Removes a directory with all that is in it. Logs a failure.
 pub(super) fn remove(dir: &Path) {

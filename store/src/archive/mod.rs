@@ -22,6 +22,7 @@ pub mod files;
 pub mod fill;
 mod frame;
 mod locations;
+mod names;
 mod open;
 mod segment;
 
@@ -315,7 +316,7 @@ impl<D: Disk> DiskArchive<D> {
     /// Begins the next segment. It becomes valid with its first committed batch.
     fn begin(&self, segments: &Segments<D>, summary: &KeyspaceSummary) -> Result<Segment<D::File>, Error> {
         let number = segments.last().map_or(0, |last| last.numbers.1) + 1;
-        let path = self.dir.join(files::name((number, number)));
+        let path = self.dir.join(names::name((number, number)));
         let file = self.disk.create(&path).map_err(fail(&path))?;
         // An attempt that failed may have left something.
         self.disk.set_len(&file, 0).map_err(fail(&path))?;

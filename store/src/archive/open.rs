@@ -14,7 +14,7 @@ use super::frame::{FrameKind, FrameReader, MAGIC};
 use super::locations::RecordLocation;
 use super::segment::{Segment, SegmentContent};
 use super::{
-    AHEAD_BYTES, DiskArchive, Durability, Error, NEW, WriterState, change, damaged, fail, files, read,
+    AHEAD_BYTES, DiskArchive, Durability, Error, NEW, WriterState, change, damaged, fail, names, read,
 };
 use crate::log::disk::Disk;
 use crate::mvcc::Keyspace;
@@ -176,7 +176,7 @@ fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
     let (mut files, mut leftovers) = (Vec::new(), Vec::new());
     for entry in std::fs::read_dir(dir).map_err(fail(dir))? {
         let path = entry.map_err(fail(dir))?.path();
-        match files::numbers(&path) {
+        match names::numbers(&path) {
             Some(numbers) => files.push((numbers, path)),
             None if path.ends_with(NEW) => leftovers.push(path),
             None => {}
@@ -193,7 +193,7 @@ fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
         } else if numbers.0 == next {
             kept.push((numbers, path));
         } else {
-            let missing = dir.join(files::name((next, numbers.0 - 1)));
+            let missing = dir.join(names::name((next, numbers.0 - 1)));
             return Err(damaged(&missing, "missing"));
         }
     }

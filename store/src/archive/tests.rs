@@ -120,7 +120,7 @@ fn name(key: u64) -> Bytes {
 fn files(dir: &Path) -> Vec<String> {
     let name = |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
     let mut names: Vec<String> = std::fs::read_dir(dir).unwrap().map(name).collect();
-    names.sort_by_key(|name| files::numbers(Path::new(name)));
+    names.sort_by_key(|name| names::numbers(Path::new(name)));
     names
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::index::KeyBytes;
+use super::KeyBytes;
 
 /// Keys of a block; with twice as many it is divided.
 const BLOCK_KEYS: usize = if cfg!(test) { 2 } else { 512 };

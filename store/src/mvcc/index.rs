@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::KeyBytes;
 use super::counts::KeyCounts;
 use super::records::{KeyRecord, Revision};
 use crate::tree::hash::Hasher;
-
-/// A key; leases share it.
-pub type KeyBytes = Arc<[u8]>;
 
 /// A change of a key. There is one for each revision, so its fields are flat: a [`Revision`] would bring padding of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,14 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::V3Refusal;
-use super::index::KeyBytes;
-use super::stored::LeaseTimes;
+use serde::{Deserialize, Serialize};
+
+use super::{KeyBytes, V3Refusal};
 use crate::tree::hash::Hasher;
 
 /// The longest time to live, in seconds, as in etcd.
 pub const MAX_TTL_S: i64 = 9_000_000_000;
 const SECOND_NS: i64 = 1_000_000_000;
+
+/// The times of a lease, as they are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTimes {
+    /// The time to live that it was granted, in seconds.
+    pub ttl_s: i64,
+    /// When it ends by the leader's clock, in nanoseconds.
+    pub ends_ns: i64,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct V3Lease {

@@ -40,6 +40,8 @@ pub mod write;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
 use etcd_proto::mvccpb::KeyValue;
 
 use self::index::KeyIndex;
@@ -52,6 +54,9 @@ use crate::users::{self, Users};
 
 /// The revision of an empty keyspace; the first write has the next one.
 pub const FIRST_REVISION: i64 = 1;
+
+/// A key; the index and the leases share it.
+pub type KeyBytes = Arc<[u8]>;
 
 /// Why a request is refused. The words are etcd's, because clients compare them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

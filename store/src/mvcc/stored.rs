@@ -12,6 +12,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::Keyspace;
+pub use super::lease::LeaseTimes;
 use super::lease::V3Leases;
 use super::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision, UnwrittenRecords};
 use crate::tree::Digest;
@@ -28,14 +29,6 @@ pub struct KeyspaceSummary {
     pub compacted: i64,
     /// [`Keyspace::digest`].
     pub digest: Digest,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseTimes {
-    /// The time to live that it was granted, in seconds.
-    pub ttl_s: i64,
-    /// When it ends by the leader's clock, in nanoseconds.
-    pub ends_ns: i64,
 }
 
 /// Leases by their ids.

@@ -15,11 +15,11 @@ use etcd_proto::etcdserverpb::{
 };
 use etcd_proto::mvccpb::KeyValue;
 
-use super::index::{KeyBytes, KeyRange, Latest};
+use super::index::{KeyRange, Latest};
 use super::records::{ArchiveError, KeyRecord, Revision};
 use super::request::{V3Answer, V3Change, V3Op, V3Request};
 use super::stored::{USERS_KEY, users_record};
-use super::{Keyspace, V3Error, V3Refusal};
+use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
 impl Keyspace {
     /// Carries out a request; adds what it changes to `changes`.

@@ -17,18 +17,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{fail, missing};
-use super::record::{ChangeRecord, RecordRef};
+use super::record::{ChangeRecord, HEAD_BYTES, RecordRef, first};
 use super::room::KEEP_FREE;
-use super::seal::{CHECKSUM_BYTES, unseal};
 use super::tail::ChangesTail;
 use super::{Delta, StateError};
 use crate::machine::Position;
 use crate::tree::hash::Hasher;
 
-/// Size of a record's length field.
-const LENGTH_BYTES: usize = 4;
-/// Size of a record's head: length and checksum.
-pub(super) const HEAD_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -209,13 +204,4 @@ fn read(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
         rest = after;
     }
     (records, bytes.len() - rest.len())
-}
-
-/// Decodes the record at the beginning of `bytes`. Returns it with the bytes after it; `None` if it is
-/// incomplete or damaged.
-pub(super) fn first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
-    let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
-    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-    let (sealed, rest) = rest.split_at_checked(length.checked_add(CHECKSUM_BYTES)?)?;
-    Some((postcard::from_bytes(unseal(sealed)?).ok()?, rest))
 }

@@ -3,10 +3,25 @@
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::Delta;
+use super::seal::{CHECKSUM_BYTES, unseal};
 use crate::machine::{Alarms, Position};
 use crate::membership::Membership;
 use crate::tree::image::StoredNode;
 use crate::tree::{Digest, Event};
+
+/// Size of a record's length field.
+const LENGTH_BYTES: usize = 4;
+/// Size of a record's head: length and checksum.
+pub(super) const HEAD_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
+
+/// Decodes the record at the beginning of `bytes`. Returns it with the bytes after it; `None` if it is
+/// incomplete or damaged.
+pub(super) fn first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
+    let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
+    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
+    let (sealed, rest) = rest.split_at_checked(length.checked_add(CHECKSUM_BYTES)?)?;
+    Some((postcard::from_bytes(unseal(sealed)?).ok()?, rest))
+}
 
 /// A change as it is read from disk. All fields but `nodes` and `events` describe the state after the change.
 #[derive(Debug, Deserialize)]

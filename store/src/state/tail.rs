@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::changes::{HEAD_BYTES, first};
+use super::record::{HEAD_BYTES, first};
 use crate::machine::Position;
 
 /// The search for records after a damaged one reads at most this many bytes for each byte of the file.

@@ -17,8 +17,6 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::node::Node;
-
 /// The most children in one chunk. Few enough that a chunk is copied in some 20 microseconds; enough that the
 /// list of chunks of a directory with a million children is copied as quickly, and fits into the processor's
 /// cache.
@@ -32,20 +30,26 @@ const MAX_MERGED: usize = CHUNK_ENTRIES / 4 * 3;
 /// A sorted map from names to nodes, cheap to clone.
 ///
 /// Invariants: no chunk is empty or holds more than [`CHUNK_ENTRIES`]; names ascend within and across chunks.
-#[derive(Debug, Clone, Default)]
-pub struct Children {
-    chunks: Arc<Vec<ChildrenChunk>>,
+#[derive(Debug, Clone)]
+pub struct Children<N> {
+    chunks: Arc<Vec<ChildrenChunk<N>>>,
 }
 
 #[derive(Debug, Clone)]
-struct ChildrenChunk {
+struct ChildrenChunk<N> {
     /// Greater than all names in the previous chunk, and not greater than any in this one; not used in the
     /// first chunk. Kept here so that a search does not have to read the maps.
     from: Arc<str>,
-    nodes: Arc<BTreeMap<SmolStr, Node>>,
+    nodes: Arc<BTreeMap<SmolStr, N>>,
 }
 
-impl Children {
+impl<N> Default for Children<N> {
+    fn default() -> Self {
+        Self { chunks: Arc::default() }
+    }
+}
+
+impl<N: Clone> Children<N> {
     /// Whether the directory is empty.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
@@ -57,19 +61,19 @@ impl Children {
     }
 
     /// The child with this name.
-    pub fn get(&self, name: &str) -> Option<&Node> {
+    pub fn get(&self, name: &str) -> Option<&N> {
         self.chunks.get(self.chunk_of(name))?.nodes.get(name)
     }
 
     /// The child with this name, mutable. Copies its chunk if a clone shares it.
-    pub fn get_mut(&mut self, name: &str) -> Option<&mut Node> {
+    pub fn get_mut(&mut self, name: &str) -> Option<&mut N> {
         let chunk = self.chunk_of(name);
         let chunk = Arc::make_mut(&mut self.chunks).get_mut(chunk)?;
         Arc::make_mut(&mut chunk.nodes).get_mut(name)
     }
 
     /// Inserts a child; returns the one that it replaces.
-    pub fn insert(&mut self, name: &str, node: Node) -> Option<Node> {
+    pub fn insert(&mut self, name: &str, node: N) -> Option<N> {
         let chunk = self.chunk_of(name);
         let chunks = Arc::make_mut(&mut self.chunks);
         let chunk = make_room(chunks, chunk, name);
@@ -77,7 +81,7 @@ impl Children {
     }
 
     /// The child with this name; created by `make` if it does not exist.
-    pub fn get_or_insert_with(&mut self, name: &str, make: impl FnOnce() -> Node) -> &mut Node {
+    pub fn get_or_insert_with(&mut self, name: &str, make: impl FnOnce() -> N) -> &mut N {
         let chunk = self.chunk_of(name);
         let chunks = Arc::make_mut(&mut self.chunks);
         let chunk = make_room(chunks, chunk, name);
@@ -85,7 +89,7 @@ impl Children {
     }
 
     /// Removes a child and returns it.
-    pub fn remove(&mut self, name: &str) -> Option<Node> {
+    pub fn remove(&mut self, name: &str) -> Option<N> {
         let chunk = self.chunk_of(name);
         let chunks = Arc::make_mut(&mut self.chunks);
         let node = Arc::make_mut(&mut chunks.get_mut(chunk)?.nodes).remove(name)?;
@@ -94,7 +98,7 @@ impl Children {
     }
 
     /// Names and nodes in order of the names.
-    pub fn iter(&self) -> Iter<'_> {
+    pub fn iter(&self) -> Iter<'_, N> {
         Iter { chunks: self.chunks.iter(), nodes: btree_map::Iter::default() }
     }
 
@@ -111,7 +115,7 @@ impl Children {
 /// Splits the chunk for `name` if it is full. Returns the index of the chunk to insert into. If `name` is
 /// greater than all names of a full chunk, a new chunk is started instead, so that names inserted in order
 /// leave full chunks behind.
-fn make_room(chunks: &mut Vec<ChildrenChunk>, chunk: usize, name: &str) -> usize {
+fn make_room<N: Clone>(chunks: &mut Vec<ChildrenChunk<N>>, chunk: usize, name: &str) -> usize {
     let begin = |from: &str, nodes| ChildrenChunk { from: from.into(), nodes: Arc::new(nodes) };
     let Some(full) = chunks.get_mut(chunk) else {
         chunks.push(begin(name, BTreeMap::new()));
@@ -131,7 +135,7 @@ fn make_room(chunks: &mut Vec<ChildrenChunk>, chunk: usize, name: &str) -> usize
 }
 
 /// Removes a chunk that has become empty, and merges one that has become small with a neighbour.
-fn merge_small(chunks: &mut Vec<ChildrenChunk>, chunk: usize) {
+fn merge_small<N: Clone>(chunks: &mut Vec<ChildrenChunk<N>>, chunk: usize) {
     let len = |chunk: usize| chunks.get(chunk).map_or(CHUNK_ENTRIES, |chunk| chunk.nodes.len());
     if len(chunk) == 0 {
         chunks.remove(chunk);
@@ -145,25 +149,25 @@ fn merge_small(chunks: &mut Vec<ChildrenChunk>, chunk: usize) {
     }
 }
 
-impl PartialEq for Children {
-    fn eq(&self, other: &Children) -> bool {
+impl<N: Clone + PartialEq> PartialEq for Children<N> {
+    fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other)
     }
 }
 
-impl Eq for Children {}
+impl<N: Clone + Eq> Eq for Children<N> {}
 
 /// Names and nodes of a directory, in order.
 #[derive(Debug, Clone)]
-pub struct Iter<'a> {
-    chunks: std::slice::Iter<'a, ChildrenChunk>,
-    nodes: btree_map::Iter<'a, SmolStr, Node>,
+pub struct Iter<'a, N> {
+    chunks: std::slice::Iter<'a, ChildrenChunk<N>>,
+    nodes: btree_map::Iter<'a, SmolStr, N>,
 }
 
-impl<'a> Iterator for Iter<'a> {
-    type Item = (&'a str, &'a Node);
+impl<'a, N> Iterator for Iter<'a, N> {
+    type Item = (&'a str, &'a N);
 
-    fn next(&mut self) -> Option<(&'a str, &'a Node)> {
+    fn next(&mut self) -> Option<(&'a str, &'a N)> {
         loop {
             if let Some((name, node)) = self.nodes.next() {
                 return Some((name, node));
@@ -173,11 +177,11 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-impl<'a> IntoIterator for &'a Children {
-    type Item = (&'a str, &'a Node);
-    type IntoIter = Iter<'a>;
+impl<'a, N: Clone> IntoIterator for &'a Children<N> {
+    type Item = (&'a str, &'a N);
+    type IntoIter = Iter<'a, N>;
 
-    fn into_iter(self) -> Iter<'a> {
+    fn into_iter(self) -> Iter<'a, N> {
         self.iter()
     }
 }

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::tree::node::Node;
 
 fn node(n: u64) -> Node {
     Node::file(n, &n.to_string(), None)
 }
 
 /// Checks the invariants.
-fn assert_sound(children: &Children) {
+fn assert_sound(children: &Children<Node>) {
     assert!(children.chunks.iter().all(|chunk| (1..=CHUNK_ENTRIES).contains(&chunk.nodes.len())));
     for two in children.chunks.windows(2) {
         assert!(two[0].nodes.keys().all(|name| **name < *two[1].from), "{:?}", two[1].from);
@@ -20,7 +21,7 @@ fn assert_sound(children: &Children) {
     assert!(children.iter().is_sorted_by(|(a, _), (b, _)| a < b));
 }
 
-fn assert_same(children: &Children, model: &BTreeMap<String, Node>) {
+fn assert_same(children: &Children<Node>, model: &BTreeMap<String, Node>) {
     assert_sound(children);
     assert!(children.iter().eq(model.iter().map(|(name, node)| (name.as_str(), node))));
     assert_eq!(children.is_empty(), model.is_empty());

@@ -154,7 +154,7 @@ impl<'a> ShownNode<'a> {
         self.below().map_or(0, |(_, children)| children.len())
     }
 
-    fn below(self) -> Option<(Depth, &'a Children)> {
+    fn below(self) -> Option<(Depth, &'a Children<Node>)> {
         let depth = match self.depth {
             Depth::Node => return None,
             Depth::Children => Depth::Node,

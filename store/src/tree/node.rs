@@ -23,7 +23,7 @@ pub enum NodeContent {
     /// A value.
     File(Arc<str>),
     /// Children by name.
-    Dir(Children),
+    Dir(Children<Node>),
 }
 
 /// A node with its path, as events and responses show it.
@@ -62,7 +62,7 @@ impl Node {
     }
 
     /// The children of a directory.
-    pub fn children(&self) -> Option<&Children> {
+    pub fn children(&self) -> Option<&Children<Node>> {
         match &self.kind {
             NodeContent::Dir(children) => Some(children),
             NodeContent::File(_) => None,
@@ -70,7 +70,7 @@ impl Node {
     }
 
     /// The children of a directory, mutable.
-    pub fn children_mut(&mut self) -> Option<&mut Children> {
+    pub fn children_mut(&mut self) -> Option<&mut Children<Node>> {
         match &mut self.kind {
             NodeContent::Dir(children) => Some(children),
             NodeContent::File(_) => None,

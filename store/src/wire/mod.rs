@@ -8,5 +8,6 @@ pub mod raft_message;
 pub mod transfer;
 pub mod v2;
 pub mod v2_body;
+mod v2_path;
 pub mod v2_request;
 pub mod v3_request;

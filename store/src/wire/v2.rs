@@ -7,23 +7,8 @@ use super::json;
 pub use super::v2_body::{
     action_body, event_body, event_size, get_body, get_size, get_size_within, rfc3339, short_event_body,
 };
-use crate::tree::{TreeError, TreeErrorCode, path};
-
-/// The directory of the tree that holds the users' keys. Users do not see this prefix.
-pub const KEYS_ROOT: &str = "/1";
-
-/// The path in the tree of a user's key.
-pub fn full_path(key: &str) -> String {
-    match &*path::clean(key) {
-        "/" => KEYS_ROOT.to_owned(),
-        key => format!("{KEYS_ROOT}{key}"),
-    }
-}
-
-/// A path of the tree as users see it, without [`KEYS_ROOT`]; empty for the root.
-pub fn user_path(path: &str) -> &str {
-    path.strip_prefix(KEYS_ROOT).unwrap_or(path)
-}
+pub use super::v2_path::{KEYS_ROOT, full_path, user_path};
+use crate::tree::{TreeError, TreeErrorCode};
 
 /// An error of the v2 keys API.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use time::OffsetDateTime;
 
 use super::json;
-use super::v2::user_path;
+use super::v2_path::user_path;
 use crate::tree::{Event, FrozenNode, NodeView, ShownNode};
 
 /// The body of a response with an event. `now_ns` is the leader's clock, from which the remaining time to live is

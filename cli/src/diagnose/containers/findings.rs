@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::inventory::{Entry, Host, Inventory, is_in};
 use super::shadowed::shadowed;
-use crate::diagnose::health::section::{count, print_section, several};
+use crate::diagnose::section::{count, print_section, several};
 
 /// How many problems are printed at most, and how many notes. The JSON has all.
 const MOST_LINES: usize = 20;

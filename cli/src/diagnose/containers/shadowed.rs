@@ -10,7 +10,7 @@ use overlay::containers::{Container, Name};
 use overlay::names::ZONE;
 
 use super::inventory::{Entry, Host, is_in};
-use crate::diagnose::health::section::several;
+use crate::diagnose::section::several;
 
 /// The containers that one runtime's DNS knows in the overlay, and so its clients.
 type Neighbours<'a> = Vec<(&'a Entry<'a>, &'a Container)>;

@@ -9,11 +9,9 @@ use pki::inspect::{self, Certificate, Item, Status};
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use super::{
-    renewal::Renewal,
-    section::{print_section, several},
-};
+use super::renewal::Renewal;
 use crate::common::output::distinguished_name;
+use crate::diagnose::section::{print_section, several};
 
 /// A certificate is a problem when it has fewer days left.
 const WARN_DAYS: i64 = 30;

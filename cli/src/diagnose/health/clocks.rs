@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::section::print_section;
+use crate::diagnose::section::print_section;
 
 /// Smaller differences are ignored: the header `Date` can be two seconds old.
 const TOLERATED_S: i64 = 10;

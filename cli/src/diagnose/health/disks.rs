@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::section::print_section;
+use crate::diagnose::section::print_section;
 
 /// From this time on a disk is slow. SSDs take less than a millisecond to save a write, hard disks about 10.
 const SLOW_MS: u64 = 30;

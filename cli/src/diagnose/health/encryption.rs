@@ -8,8 +8,8 @@ use std::io::{self, Write};
 use overlay::mesh::Encryption;
 use serde::Serialize;
 
-use super::section::several;
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;
+use crate::diagnose::section::several;
 
 /// The part of the report about encryption.
 #[derive(Debug, PartialEq, Eq, Serialize)]

@@ -13,7 +13,6 @@ use super::{
     ask::{self, Answers},
     clocks::{self, Clocks},
     nodes::{self, Hosts, Nodes},
-    section::{count, print_section, several},
 };
 use crate::{
     common::{
@@ -24,6 +23,7 @@ use crate::{
     diagnose::{
         kube::{self, Cluster, KubeError, pods},
         ping_mesh::cure::Needs,
+        section::{count, print_section, several},
     },
 };
 

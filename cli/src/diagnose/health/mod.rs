@@ -16,7 +16,6 @@ mod nodes;
 mod overlay;
 mod renewal;
 mod report;
-pub(crate) mod section;
 
 use std::{
     io::{self, Write},

@@ -23,7 +23,6 @@ use super::{
     certificates::{CertificateUse, HOST},
     clocks::ClockOffset,
     encryption::EncryptedPaths,
-    section::{count, print_section, several},
 };
 use crate::{
     common::output::{self, quoted},
@@ -33,6 +32,7 @@ use crate::{
             cure::{self, Needs},
             end_in_words,
         },
+        section::{count, print_section, several},
     },
     hosts::Host,
 };

@@ -27,10 +27,12 @@ use overlay::{
 use serde::Serialize;
 use store_client::{ClientError, Node, Response};
 
-use super::section::{count, print_section, several};
 use crate::{
     common::output::{self, quoted, read_json, short},
-    diagnose::ping_mesh::cure::Needs,
+    diagnose::{
+        ping_mesh::cure::Needs,
+        section::{count, print_section, several},
+    },
 };
 
 /// The part of the report about the overlay network.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use etcd_proto::etcdserverpb::auth_client::AuthClient;
 use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
 use hyper::{
     Request, Response, Uri,
@@ -183,8 +184,9 @@ impl Channel {
 
     /// Sends a request to the first endpoint that takes it.
     async fn send(self, mut request: Request<Body>) -> Result<Response<AnswerBody>, Status> {
+        let authenticate = |login| async { AuthClient::new(self.anonymous()).authenticate(login).await };
         if let Some(login) = &self.login
-            && let Some(token) = login.token(&self).await?
+            && let Some(token) = login.token(authenticate).await?
         {
             request.headers_mut().insert("token", token);
         }

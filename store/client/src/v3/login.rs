@@ -1,11 +1,9 @@
 //! The token that a store with users wants to see in every call (`Authenticate`).
 
-use etcd_proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use hyper::header::HeaderValue;
 use tokio::sync::Mutex;
-use tonic::{Code, Status, metadata::AsciiMetadataValue};
-
-use super::channel::Channel;
+use tonic::{Code, Response, Status, metadata::AsciiMetadataValue};
 
 /// A user, and the token that the store gave for the password.
 pub(super) struct TokenLogin {
@@ -27,11 +25,18 @@ impl TokenLogin {
         Self { name, password, token: Mutex::new(LoginToken::Unknown) }
     }
 
-    /// The token, if the store wants one. Asks for it through `channel` if it is not known.
-    pub(super) async fn token(&self, channel: &Channel) -> Result<Option<HeaderValue>, Status> {
+    /// The token, if the store wants one. Asks for it with `authenticate` if it is not known.
+    pub(super) async fn token<F>(
+        &self,
+        authenticate: impl FnOnce(AuthenticateRequest) -> F,
+    ) -> Result<Option<HeaderValue>, Status>
+    where
+        F: Future<Output = Result<Response<AuthenticateResponse>, Status>>,
+    {
         let mut token = self.token.lock().await;
         if matches!(*token, LoginToken::Unknown) {
-            *token = self.ask(channel.anonymous()).await?;
+            let request = AuthenticateRequest { name: self.name.clone(), password: self.password.clone() };
+            *token = Self::read(authenticate(request).await)?;
         }
         Ok(match &*token {
             LoginToken::Known(value) => Some(value.clone()),
@@ -39,9 +44,8 @@ impl TokenLogin {
         })
     }
 
-    async fn ask(&self, channel: Channel) -> Result<LoginToken, Status> {
-        let request = AuthenticateRequest { name: self.name.clone(), password: self.password.clone() };
-        match AuthClient::new(channel).authenticate(request).await {
+    fn read(answer: Result<Response<AuthenticateResponse>, Status>) -> Result<LoginToken, Status> {
+        match answer {
             Ok(answer) => {
                 let token = HeaderValue::try_from(answer.into_inner().token);
                 let mut token = token.map_err(|error| Status::internal(format!("the token: {error}")))?;

@@ -8,18 +8,13 @@ use anyhow::{Context, bail};
 
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
 use super::registry;
-use crate::client::{self, Client, ClientError, GetOptions, Node, PutOptions};
+use super::waiting::{PAUSE, log_waiting, wait};
+use crate::client::{self, Client, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url};
 use crate::flags::url::{self, HostPort};
-use crate::log_throttle::Admitted;
 use crate::server::dns;
-use crate::server::log_site::should_log;
 use crate::server::names::addresses;
 
-/// The interval at which the directory is polled.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// Before it is asked again after a failure.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// The timeout for one request, which may go through a proxy.
 const LIMIT: Duration = Duration::from_secs(30);
 /// Beside the members, the directory says how many they are to be.
@@ -141,25 +136,12 @@ async fn by_directory(
     }
 }
 
-/// Names those that are there: two members with the same name and URLs look like one that has started again.
-pub(super) fn log_waiting(at: &str, members: &[Registration], size: usize) {
-    let registered = members.iter().map(|member| &*member.value).collect::<Vec<_>>().join(",");
-    tracing::info!(at, found = members.len(), size, registered, "waiting for the other members");
-}
-
 /// The members that came first, in this order.
 fn first(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
     nodes.retain(|node| !node.key.ends_with("/_config"));
     nodes.sort_by_key(|node| node.created_index);
     nodes.truncate(size);
     nodes
-}
-
-pub(super) async fn wait(url: &str, error: &ClientError) {
-    if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
-        tracing::warn!(url, %error, held_back, "the directory of members does not answer; trying again");
-    }
-    tokio::time::sleep(PATIENCE).await;
 }
 
 /// The client for a URL such as `https://discovery.example.com/TOKEN` or `http://etcd:2379/v2/keys/discovery/TOKEN`, and the

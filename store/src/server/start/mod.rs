@@ -3,7 +3,7 @@
 //! [`discovery`] and [`registry`] find the members of a new cluster, if no flag names them.
 
 mod discovery;
-
 mod registered;
 mod registry;
 pub mod run;
+mod waiting;

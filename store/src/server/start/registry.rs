@@ -9,8 +9,8 @@ use anyhow::{Context, bail};
 use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use etcd_proto::mvccpb::KeyValue;
 
-use super::discovery::{PAUSE, log_waiting, wait};
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
+use super::waiting::{PAUSE, log_waiting, wait};
 use crate::client::ClientError;
 use crate::client::v3::{Client, Code, end_of_prefix};
 use crate::config::{Config, Registry};
