@@ -7,6 +7,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::{command, prepared, programs};
 
+/// `cargo install` moves its programs out of target/debug, where the README and the scripts expect those of `cargo build`.
+fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<T> {
+    let debug = programs::target_dir()?.join("debug");
+    let kept = tempfile::tempdir_in(&debug)?;
+    let built: Vec<_> =
+        ["cli", "overlayd", "store"].into_iter().filter(|name| debug.join(name).exists()).collect();
+    for name in &built {
+        std::fs::hard_link(debug.join(name), kept.path().join(name))?;
+    }
+    let outcome = install();
+    for name in &built {
+        std::fs::rename(kept.path().join(name), debug.join(name))?;
+    }
+    outcome
+}
+
 /// `cargo install` takes the manifests and the programs' `main.rs` from the last commit, and the libraries that are built already.
 #[test]
 fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
@@ -16,7 +32,7 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let mut install = prepared::online(programs::tool("cargo")?)?;
     install.args(["install", "--locked", "--debug", "--git"]).arg(format!("file://{}", root.display()));
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
-    command::run_with(&mut install, b"", Duration::from_secs(1800))?.ok()?;
+    keeping_the_built_programs(|| command::run_with(&mut install, b"", Duration::from_secs(1800)))?.ok()?;
 
     let bin = prefix.path().join("bin");
     let mut installed: Vec<String> = std::fs::read_dir(&bin)?
