@@ -222,13 +222,21 @@ fn restores_a_backup(web1: &Machine, asks: &impl Fn(&str) -> Result<Output>) -> 
 /// From docker0 and from the network `weft`, through the host's firewall. A prune has removed that network first.
 fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
     says(&client.run("docker network prune --force")?, "weft")?;
-    for network in ["bridge", "weft"] {
+    let finds_it_in = |network: &str| {
         wait_for("an echo from hello", Duration::from_secs(120), || {
             let ping = format!("docker run --rm --network {network} busybox ping -c 1 hello");
             says(&client.run(&ping)?, &format!("bytes from {address}"))
-        })?;
-    }
-    Ok(())
+        })
+    };
+    finds_it_in("bridge")?;
+    finds_it_in("weft")?;
+
+    // Containers have no other name server, so a second unit answers while overlayd is stopped.
+    client.run("systemctl stop overlayd")?.ok()?;
+    finds_it_in("bridge")?;
+    client.run("systemctl is-active overlayd-names && systemctl start overlayd")?.ok()?;
+    ensure!(client.run("systemctl is-active overlayd-names")?.code == Some(3), "both units want the port");
+    finds_it_in("bridge")
 }
 
 /// A container sends a megabyte to `hello`, which is at this address on the server.
