@@ -215,5 +215,14 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
     );
     pair.says_in_health("encryption: seen on 2 of 2 paths; not covered: published ports")?;
     ensure!(is_encrypted(&pair)?);
-    Ok(())
+
+    // The session outlives a new PSK on one side, so only the keys show that the tunnel is about to end.
+    let psk = r#""wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=""#;
+    pair.cli(&["set", CONFIG_KEY, &CONFIG.replace(r#""vxlan""#, psk)])?.ok()?;
+    pair.nodes[1].stop().and_then(|()| pair.nodes[1].start())?;
+    pair.says_in_health("the PSK differs")?;
+    ensure!(!is_encrypted(&pair)?);
+    pair.nodes[0].stop().and_then(|()| pair.nodes[0].start())?;
+    complete(&pair)?;
+    pair.says_in_health("encryption: seen on 2 of 2 paths")
 }

@@ -66,6 +66,9 @@ pub struct Encryption {
     /// Whether the packet filter is in place that lets the overlay's addresses pass through the tunnel only. Earlier releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_tunnel_only: Option<bool>,
+    /// Tells apart the preshared keys of two hosts' devices, without showing them. `None` without peers, and from earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub psk_fingerprint: Option<u32>,
 }
 
 /// Why there is no stand-in for a container on a host.

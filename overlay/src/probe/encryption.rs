@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use tracing::debug;
 
 use super::Identity;
@@ -46,6 +47,12 @@ impl Sessions {
     pub(super) fn keepalive_s(&self) -> u16 {
         self.0.values().map(|peer| peer.keepalive_s).min().unwrap_or_default()
     }
+
+    /// The first bytes of the preshared key's hash. All peers have the same key, and WireGuard takes zeros for none.
+    fn psk_fingerprint(&self) -> Option<u32> {
+        let key = self.0.values().next()?.shared_key.unwrap_or_default();
+        digest(&SHA256, &key).as_ref().first_chunk().copied().map(u32::from_be_bytes)
+    }
 }
 
 /// The host's keys and its filter as they are now; `None` where the backend does not encrypt.
@@ -60,5 +67,6 @@ pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
         oldest_handshake_s: ages.into_iter().max().unwrap_or_default(),
         keepalive_s: sessions.keepalive_s(),
         is_tunnel_only: Some(matches!(tunnel_only::state(me.network).await, FilterState::InPlace { .. })),
+        psk_fingerprint: sessions.psk_fingerprint(),
     })
 }

@@ -1,8 +1,10 @@
 //! Says on how many paths the hosts have encrypted packets. Pure.
 //!
 //! A path counts if the sending host's WireGuard has agreed on keys with the other host, and its packet filter leaves containers' packets no
-//! other way. What the network config asks for does not count.
+//! other way. What the network config asks for does not count. Nor does a path between hosts with different preshared keys: its last
+//! session outlives the change by minutes, and the device remembers that handshake for ever.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use overlay::mesh::Encryption;
@@ -27,14 +29,21 @@ impl EncryptedPaths {
         }
         let others = leases.saturating_sub(1);
         let is_filtered = |family: &Encryption| family.is_tunnel_only == Some(true);
-        let seen = |family: &Encryption| if is_filtered(family) { family.peers.min(others) } else { 0 };
+        let by_psk = hosts_by_psk(hosts);
+        let with_psk: usize = by_psk.values().map(Vec::len).sum();
+        let seen = |family: &Encryption| {
+            let same = family.psk_fingerprint.and_then(|psk| by_psk.get(&psk));
+            let with_another_psk = same.map_or(0, |same| with_psk - same.len());
+            if is_filtered(family) { family.peers.min(others.saturating_sub(with_another_psk)) } else { 0 }
+        };
         let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
         let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
         let open = several(open.map(|(name, _)| *name));
         let problem = (!open.is_empty()).then(|| {
             format!("{open}: no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why")
         });
-        Some(Self { paths_seen, paths_total: leases * others, problems: problem.into_iter().collect() })
+        let problems = problem.into_iter().chain(different_psks(by_psk)).collect();
+        Some(Self { paths_seen, paths_total: leases * others, problems })
     }
 
     pub(super) fn are_all(&self) -> bool {
@@ -51,6 +60,29 @@ impl EncryptedPaths {
         )?;
         problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
     }
+}
+
+/// The names of the hosts that tell which preshared key they have, by its fingerprint.
+fn hosts_by_psk<'a>(hosts: &[(&'a str, &[Encryption])]) -> BTreeMap<u32, Vec<&'a str>> {
+    let mut by_psk = BTreeMap::<_, Vec<_>>::new();
+    for (name, families) in hosts {
+        if let Some(psk) = families.iter().find_map(|family| family.psk_fingerprint) {
+            by_psk.entry(psk).or_default().push(*name);
+        }
+    }
+    by_psk
+}
+
+fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Option<String> {
+    let mut groups: Vec<_> = by_psk.into_values().collect();
+    groups.sort_by_key(|names| (names.len(), names.first().copied()));
+    let most = groups.pop().filter(|_| !groups.is_empty())?;
+    Some(format!(
+        "{}: the PSK differs from that of {}, and tunnels between them end within 3 minutes: restart overlayd on each host that has \
+         not been restarted since the network config changed",
+        several(groups.into_iter().flatten()),
+        several(most),
+    ))
 }
 
 #[cfg(test)]
@@ -72,5 +104,28 @@ mod tests {
         assert_eq!(seen(&[]), Some((1, false, 0)), "another backend, or an earlier release");
         assert_eq!(EncryptedPaths::of(&[("a", &[][..])], 2, false), None);
         assert!(EncryptedPaths::of(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
+    }
+
+    #[test]
+    fn a_handshake_with_a_host_of_another_psk_does_not_count() {
+        let judge = |psks: [Option<u32>; 3]| {
+            let states = psks.map(|psk_fingerprint| {
+                [Encryption {
+                    peers: 2,
+                    is_tunnel_only: Some(true),
+                    psk_fingerprint,
+                    ..Encryption::default()
+                }]
+            });
+            let hosts: Vec<_> =
+                ["a", "b", "c"].into_iter().zip(states.iter().map(|state| &state[..])).collect();
+            let paths = EncryptedPaths::of(&hosts, 3, true)?;
+            Some((paths.paths_seen, paths.problems.concat().split(',').next()?.to_owned()))
+        };
+        assert_eq!(
+            judge([Some(1), Some(2), Some(1)]),
+            Some((2, "b: the PSK differs from that of a and c".to_owned()))
+        );
+        assert_eq!(judge([Some(1), None, Some(1)]), Some((6, String::new())), "an earlier release");
     }
 }

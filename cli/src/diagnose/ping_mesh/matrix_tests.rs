@@ -24,7 +24,13 @@ fn encrypted_pair(second: HostState, is_port_open: Option<bool>, is_encrypted: b
 }
 
 fn wireguard(keepalive_s: u16, is_tunnel_only: Option<bool>) -> HostState {
-    let encryption = Some(Encryption { peers: 1, oldest_handshake_s: 7, keepalive_s, is_tunnel_only });
+    let encryption = Some(Encryption {
+        peers: 1,
+        oldest_handshake_s: 7,
+        keepalive_s,
+        is_tunnel_only,
+        psk_fingerprint: None,
+    });
     let answers_port_test = is_tunnel_only.map(|_| true);
     HostState { port: 51820, vni: Some(1), encryption, answers_port_test, ..HostState::default() }
 }
