@@ -63,8 +63,13 @@ containers; flows WireGuard ${ipv6}2; remove_containers
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
-# An ordinary firewall, which the probes of b open for those of a.
-ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP'
+# A firewall that lets in only replies, and forgets a flow after 30 s. The keepalives of b hold it open.
+ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP
+    echo 30 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
+until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'no keepalives' /mesh; do sleep 1; done
+sleep 35
+ip netns exec a busybox ping -c 1 -W 5 $(sed -n 's|^FLANNEL_SUBNET=\(.*\)1/24|\10|p' /run/b/subnet.env)
+ip netns exec b iptables -D INPUT 1
 for _ in 1 2 3 4 5; do
     ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true
     cure=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
@@ -100,7 +105,7 @@ fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
     ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
     ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
     ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
-    ensure!(ipip.contains("IP protocol 4 of 10.99.0.3 lets in only answers"), "{shown}");
+    ensure!(ipip.contains("run on 10.99.0.3: iptables -I INPUT 1 -p 4 -j ACCEPT"), "{shown}");
     for way in ["WireGuard", "ipip", "to the workers", "VXLAN"] {
         ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
     }

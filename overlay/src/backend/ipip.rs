@@ -41,10 +41,6 @@ impl Backend for IpIp {
         Wrapping::IpInIp
     }
 
-    fn is_one_flow(&self) -> bool {
-        true
-    }
-
     fn lacks(&self, family: Family) -> Option<&'static str> {
         no_ipv6(family)
     }

@@ -63,7 +63,7 @@ pub trait Backend: fmt::Debug + Send + Sync {
         Wrapping::Bare
     }
 
-    /// Whether its packets have no ports, or leave from the one that they go to, so that firewalls take both directions for one flow.
+    /// Whether its packets leave from the UDP port that they go to, so that firewalls take both directions for one flow.
     fn is_one_flow(&self) -> bool {
         false
     }

@@ -148,6 +148,7 @@ impl Start<'_> {
             tasks.spawn(probe::respond(me.clone(), context.heard.clone()));
             let prober = Arc::new(Prober::new(me.clone(), context, Arc::clone(&source)));
             tasks.spawn(probe::watch(Arc::clone(&prober)));
+            tasks.spawn(probe::send_keepalives(Arc::clone(&prober)));
             probers.push(prober);
         }
 

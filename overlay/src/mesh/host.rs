@@ -13,6 +13,9 @@ pub struct HostState {
     pub port: u16,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ip_in_ip: bool,
+    /// Seconds between the keepalives of IP in IP; 0 unless the last ones have left for all peers. WireGuard's are in [`Self::encryption`].
+    #[serde(default)]
+    pub keepalive_s: u16,
     #[serde(default)]
     pub routing: Routing,
     /// Whether it answers the [port test](super::port_test); `None` if its backend needs none, and from an earlier release.

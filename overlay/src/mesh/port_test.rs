@@ -4,9 +4,6 @@
 //! for the other by sending: probes through the tunnel pass, and containers' packets are lost after an idle time. A datagram from a new source
 //! port belongs to no flow that anybody has opened.
 //!
-//! IP in IP has no ports, so nothing on the wire can begin a second flow. There the datagram is the whole payload of protocol 4, and the
-//! receiver has its own connection tracking keep it apart. That tests the host's firewall, and none between the hosts.
-//!
 //! A datagram is an [`Echo`], and behind it the base of the sender's subnet in 16 bytes. NAT leaves that alone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,14 +11,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use etherparse::UdpHeader;
 
-use super::{ECHO_BYTES, Echo, MAGIC};
+use super::{ECHO_BYTES, Echo};
 use crate::types::{Family, ipv4, ipv6, number};
 
 /// How many datagrams to a host that listens must stay unanswered before its port counts as closed.
 const TRIES: u32 = 3;
-
-/// What every question begins with, and no answer.
-pub const QUESTION: [u8; 6] = [MAGIC[0], MAGIC[1], MAGIC[2], MAGIC[3], 1, 0];
 
 /// A question to the tunnel's port, or its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,11 +51,6 @@ impl PortProbe {
         let ip_header = if family == Family::V4 { usize::from(packet.first()? & 0x0f) * 4 } else { 0 };
         let (header, payload) = UdpHeader::from_slice(packet.get(ip_header..)?).ok()?;
         Some((Self::decode(payload)?, header.source_port))
-    }
-
-    /// Reads a packet of IP in IP, with its IP header.
-    pub fn from_ip_in_ip(packet: &[u8]) -> Option<Self> {
-        Self::decode(packet.get(usize::from(packet.first()? & 0x0f) * 4..)?)
     }
 
     /// With its UDP header, for a raw socket.
@@ -141,8 +130,6 @@ mod tests {
         fn what_is_sent_is_read_back(reply: bool, id: u64, from: Ipv6Addr, v4: bool, port: u16) {
             let from = if v4 { IpAddr::from([10, 0, from.octets()[0], 0]) } else { from.into() };
             let probe = PortProbe { reply, id, from };
-            prop_assert_eq!(probe.encode().starts_with(&QUESTION), !reply);
-            prop_assert_eq!(PortProbe::from_ip_in_ip(&[&[0x45; 20][..], &probe.encode()].concat()), Some(probe));
             let raw = probe.to_raw((from, port).into(), (from, 51820).into()).unwrap();
             let header: &[u8] = if v4 { &[0x45; 20] } else { &[] };
             prop_assert_eq!(PortProbe::from_raw(Family::of(from), &[header, &raw].concat()), Some((probe, port)));

@@ -10,7 +10,6 @@ use nix::libc;
 
 use super::answers::{ERROR, messages};
 use super::nftables::{ARP, BRIDGE, DEVICE, INET, PROBES, PROTOCOL};
-use crate::mesh::PORT;
 
 /// `NFNL_MSG_BATCH_BEGIN` and its end, and the messages of nftables between them.
 const BEGIN: u16 = 0x10;
@@ -29,7 +28,7 @@ pub(super) const ARP_OUT: u32 = 1;
 pub(super) const OUT: u32 = 3;
 
 /// The tables of one name, in all families.
-pub(crate) struct ProbeTable {
+pub(super) struct ProbeTable {
     pub(super) socket: TokioSocket,
     table: String,
 }
@@ -40,26 +39,6 @@ impl ProbeTable {
         socket.socket_mut().bind_auto()?;
         let table = Self { socket, table: format!("{PROBES}{name}") };
         table.remove();
-        Ok(table)
-    }
-
-    /// Has connection tracking take arriving packets of this `protocol` that begin with `start` for a flow of their own: it keeps them in
-    /// another zone than all others between the same hosts.
-    ///
-    /// # Errors
-    /// When the kernel has no nftables or no zones, or this process may not change them.
-    pub(crate) fn with_own_flow(name: &str, protocol: u8, start: [u8; 6]) -> io::Result<Self> {
-        /// `NFT_CT_ZONE`.
-        const ZONE: u32 = 17;
-        let zone = expression("immediate", &[number(1, 1), nested(2, &[attribute(1, &PORT.to_ne_bytes())])]);
-        let set = expression("ct", &[number(2, ZONE), number(4, 1)]);
-        let table = Self::open(name)?;
-        table.install(
-            INET,
-            IN,
-            None,
-            &[nested(4, &[is(protocol), load(2, 0, 6), equal(&start), zone, set])],
-        )?;
         Ok(table)
     }
 

@@ -150,7 +150,7 @@ impl Prober {
             let own = self.context.address;
             if self.context.is_one_flow
                 && let Err(error) =
-                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping)
+                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
             {
                 debug!("sending to the tunnel's port: {error}");
             }

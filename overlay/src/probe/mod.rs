@@ -10,6 +10,7 @@
 pub(crate) mod encryption;
 pub(crate) mod examine;
 pub(crate) mod forwarding;
+mod keepalive;
 mod outside;
 mod port_test;
 mod prober;
@@ -36,6 +37,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+pub use self::keepalive::send_keepalives;
 pub use self::prober::Prober;
 pub use self::watch::watch;
 use crate::datapath::rate_limit::RateLimit;

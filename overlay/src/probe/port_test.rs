@@ -19,10 +19,8 @@ use tracing::debug;
 
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
 use crate::datapath::rate_limit::RateLimit;
-use crate::diagnosis::trace::IP_IN_IP;
-use crate::mesh::port_test::{PortProbe, PortTest, QUESTION};
+use crate::mesh::port_test::{PortProbe, PortTest};
 use crate::mesh::{MAGIC, MAX_DURATION};
-use crate::net::probe_table::ProbeTable;
 use crate::system::mutex::lock;
 use crate::types::Family;
 
@@ -39,12 +37,8 @@ pub(super) struct Tester {
     pub(super) id: u64,
     /// The base of its subnet.
     pub(super) base: IpAddr,
-    /// Its address on the underlay, with the tunnel's port, which is 0 for IP in IP.
+    /// Its address on the underlay, with the tunnel's port.
     pub(super) tunnel: SocketAddr,
-}
-
-fn is_ip_in_ip(tunnel: SocketAddr) -> bool {
-    tunnel.port() == 0
 }
 
 /// What answers for the latest requests. A host that is slow asks when this one has long reported.
@@ -56,16 +50,13 @@ impl Listeners {
     /// not asked yet.
     ///
     /// # Errors
-    /// Without `CAP_NET_RAW`, or when the host's address is gone. For IP in IP, also without nftables in the kernel.
+    /// Without `CAP_NET_RAW`, or when the host's address is gone.
     pub(super) fn listen(
         &self,
         me: Tester,
         public_ip: IpAddr,
         hosts: BTreeSet<IpAddr>,
     ) -> io::Result<Receiver<BTreeSet<IpAddr>>> {
-        // Before the first answer, or that would be to a question that has come in with the tunnel's flow.
-        let own_flow = || ProbeTable::with_own_flow(&format!("{:x}", me.id), IP_IN_IP, QUESTION);
-        let own_flow = is_ip_in_ip(me.tunnel).then(own_flow).transpose()?;
         let mut sockets = vec![(raw_socket(me.tunnel)?, me)];
         if public_ip != me.tunnel.ip() {
             let tunnel = SocketAddr::new(public_ip, me.tunnel.port());
@@ -83,7 +74,6 @@ impl Listeners {
                 _ = join_all(answering) => {}
                 () = needed => {}
             }
-            drop(own_flow);
         });
         let mut tasks = lock(&self.0);
         if tasks.len() == CONCURRENT {
@@ -96,24 +86,20 @@ impl Listeners {
 
 /// A socket for the test's datagrams to `tunnel`. The kernel keeps the tunnel's own from it.
 fn raw_socket(tunnel: SocketAddr) -> io::Result<UdpSocket> {
-    // x = where the payload of IP begins: `ldxb 4*([0]&0xf)`, or `ldx #0`.
-    let mut filter = vec![SockFilter::new(if tunnel.is_ipv4() { 0xb1 } else { 0x01 }, 0, 0, 0)];
-    let (protocol, header_bytes) = if is_ip_in_ip(tunnel) {
-        (Protocol::from(i32::from(IP_IN_IP)), 0)
-    } else {
+    let filter = [
+        // x = where the payload of IP begins: `ldxb 4*([0]&0xf)`, or `ldx #0`.
+        SockFilter::new(if tunnel.is_ipv4() { 0xb1 } else { 0x01 }, 0, 0, 0),
         // `ldh [x+2]`, `jeq`: the destination port.
-        filter.extend([SockFilter::new(0x48, 0, 0, 2), SockFilter::new(0x15, 0, 3, tunnel.port().into())]);
-        (Protocol::UDP, 8)
-    };
-    filter.extend([
-        // `ld [x+header_bytes]`, `jeq`: the beginning of the datagram.
-        SockFilter::new(0x40, 0, 0, header_bytes),
+        SockFilter::new(0x48, 0, 0, 2),
+        SockFilter::new(0x15, 0, 3, tunnel.port().into()),
+        // `ld [x+8]`, `jeq`: the beginning of the datagram.
+        SockFilter::new(0x40, 0, 0, 8),
         SockFilter::new(0x15, 0, 1, u32::from_be_bytes(MAGIC)),
         // `ret`: all of it, or nothing.
         SockFilter::new(0x06, 0, 0, u32::MAX),
         SockFilter::new(0x06, 0, 0, 0),
-    ]);
-    let socket = Socket::new(Domain::for_address(tunnel), Type::RAW.nonblocking(), Some(protocol))?;
+    ];
+    let socket = Socket::new(Domain::for_address(tunnel), Type::RAW.nonblocking(), Some(Protocol::UDP))?;
     socket.attach_filter(&filter)?;
     socket.bind(&SocketAddr::new(tunnel.ip(), 0).into())?;
     UdpSocket::from_std(socket.into())
@@ -132,21 +118,12 @@ async fn answer(
             sleep(INTERVAL).await;
             continue;
         };
-        let asked = if is_ip_in_ip(me.tunnel) {
-            PortProbe::from_ip_in_ip(&packet[..length]).map(|probe| (probe, 0))
-        } else {
-            PortProbe::from_raw(Family::of(from.ip()), &packet[..length])
-        };
-        let asked =
-            asked.filter(|(probe, _)| !probe.reply && probe.id == me.id && hosts.contains(&probe.from));
+        let asked = PortProbe::from_raw(Family::of(from.ip()), &packet[..length])
+            .filter(|(probe, _)| !probe.reply && probe.id == me.id && hosts.contains(&probe.from));
         let Some((probe, port)) = asked.filter(|_| limit.take(Instant::now().into_std())) else { continue };
         unheard.send_if_modified(|unheard| unheard.remove(&probe.from));
         let reply = PortProbe { reply: true, id: me.id, from: me.base };
-        let reply = if is_ip_in_ip(me.tunnel) {
-            reply.encode()
-        } else {
-            reply.to_raw(me.tunnel, SocketAddr::new(from.ip(), port)).unwrap_or_default()
-        };
+        let reply = reply.to_raw(me.tunnel, SocketAddr::new(from.ip(), port)).unwrap_or_default();
         if let Err(error) = socket.send_to(&reply, (from.ip(), 0)).await {
             debug!(%from, %error, "port test not answered");
         }
@@ -164,11 +141,7 @@ pub(super) async fn ask(
     end: Instant,
     is_listening: impl Fn(IpAddr) -> bool,
 ) -> io::Result<BTreeMap<IpAddr, bool>> {
-    let socket = if is_ip_in_ip(me.tunnel) {
-        raw_socket(me.tunnel)?
-    } else {
-        UdpSocket::bind((me.tunnel.ip(), 0)).await?
-    };
+    let socket = UdpSocket::bind((me.tunnel.ip(), 0)).await?;
     let question = PortProbe { reply: false, id: me.id, from: me.base }.encode();
     let mut test = PortTest::new(hosts.keys().copied());
     while !test.is_complete() && Instant::now() < end {
@@ -189,8 +162,7 @@ async fn gather(socket: &UdpSocket, me: Tester, test: &mut PortTest, time: Durat
     let (mut datagram, end) = ([0; PACKET_BYTES], Instant::now() + time);
     while !test.is_complete() {
         let Ok(Ok(length)) = timeout_at(end, socket.recv(&mut datagram)).await else { return };
-        let read = if is_ip_in_ip(me.tunnel) { PortProbe::from_ip_in_ip } else { PortProbe::decode };
-        if let Some(reply) = read(&datagram[..length]).filter(|it| it.reply && it.id == me.id) {
+        if let Some(reply) = PortProbe::decode(&datagram[..length]).filter(|it| it.reply && it.id == me.id) {
             test.answered(reply.from);
         }
     }

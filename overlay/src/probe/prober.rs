@@ -1,6 +1,7 @@
 //! The state that all probes of one address family share. The other files of this folder add its methods.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
 
 use rand::seq::IteratorRandom as _;
 use tokio::sync::Mutex;
@@ -26,13 +27,16 @@ pub struct Prober {
     pub(super) listeners: Listeners,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
+    /// See [`crate::mesh::HostState::keepalive_s`].
+    pub(super) keepalive_s: AtomicU16,
 }
 
 impl Prober {
     pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>) -> Self {
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
         let first_stand_ins = StandIns::at(Place::First);
-        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining: Mutex::default() }
+        let (examining, keepalive_s) = Default::default();
+        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalive_s }
     }
 
     /// The other hosts, as far as they are known.

@@ -13,38 +13,27 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use crate::diagnosis::trace::IP_IN_IP;
 use crate::mesh::PORT;
-use crate::mesh::port_test::QUESTION;
-use crate::types::{Family, Wrapping};
+use crate::types::Family;
 
 /// How often each host is asked, and how long each time.
 const TRIES: u16 = 3;
 const WAIT: Duration = Duration::from_millis(100);
 
-/// Sends a datagram from the address `own` to the tunnel at these hosts. It has the port of the probes, so the kernels of both hosts trace
+/// Sends a datagram from the address `own` to the tunnel's `port` at these hosts. It comes from the port of the probes, so both kernels trace
 /// it, as they cannot do with probes that are encrypted. Like the port test it belongs to no flow that is open.
 ///
 /// # Errors
 /// When there is no such socket.
-pub(super) fn knock(own: IpAddr, hosts: impl Iterator<Item = IpAddr>, wrapping: Wrapping) -> io::Result<()> {
+pub(super) fn knock(own: IpAddr, hosts: impl Iterator<Item = IpAddr>, port: u16) -> io::Result<()> {
     let own = SocketAddr::new(own, PORT);
-    let (kind, protocol, datagram) = match wrapping {
-        // The port is where it would be behind an inner IP header.
-        Wrapping::IpInIp => (
-            Type::RAW,
-            i32::from(IP_IN_IP).into(),
-            [&QUESTION[..], &[0; 14], &PORT.to_be_bytes(), &[0; 6]].concat(),
-        ),
-        Wrapping::Udp(_) | Wrapping::Bare => (Type::DGRAM, Protocol::UDP, Vec::new()),
-    };
-    let socket = Socket::new(Domain::for_address(own), kind.nonblocking(), Some(protocol))?;
+    let socket = Socket::new(Domain::for_address(own), Type::DGRAM.nonblocking(), None)?;
     // The other family of the overlay may do the same.
     socket.set_reuse_address(true)?;
     socket.bind(&own.into())?;
     for host in hosts {
         // A rule that drops it is what is looked for.
-        let _ = socket.send_to(&datagram, &SocketAddr::new(host, wrapping.port()).into());
+        let _ = socket.send_to(&[], &SocketAddr::new(host, port).into());
     }
     Ok(())
 }

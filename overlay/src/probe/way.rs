@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ impl Prober {
         HostState {
             port: self.me.wrapping.port(),
             is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,
+            keepalive_s: self.keepalive_s.load(Ordering::Relaxed),
             routing: self.context.routing,
             answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),

@@ -11,12 +11,14 @@ use proptest::prelude::*;
 use super::*;
 use crate::diagnose::ping_mesh::fixtures::{host, ip, lease, probe, report, subnet};
 
+/// The report of a host whose probes have all been answered.
+fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, String>) {
+    let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
+    (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+}
+
 /// Two hosts with WireGuard that reach each other. The first is as it should be.
 fn encrypted_pair(second: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
-    let reported = |from, to, host, way| {
-        let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
-        (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
-    };
     let first = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
     let back = PathDetails { is_port_open: Some(true), is_encrypted, ..first };
     let reports = [reported(1, 2, wireguard(0, Some(true)), first), reported(2, 1, second, back)];
@@ -67,6 +69,18 @@ fn a_path_that_only_the_other_side_can_begin_is_broken() {
     assert!(!is_complete(wireguard(600, Some(true)), Some(false)), "too few of them");
     assert!(is_complete(wireguard(0, None), Some(false)), "an earlier release does not answer");
     assert!(is_complete(wireguard(0, Some(true)), None), "it has got the request late");
+}
+
+#[test]
+fn hosts_that_hold_no_firewall_open_for_ip_in_ip_are_named() {
+    let notes = |seconds: [u16; 2]| {
+        let host = |keepalive_s| HostState { is_ip_in_ip: true, keepalive_s, ..HostState::default() };
+        let way = PathDetails { heard: 3, ..PathDetails::default() };
+        let reports = [reported(1, 2, host(seconds[0]), way), reported(2, 1, host(seconds[1]), way)];
+        Mesh::new(&[lease(1), lease(2)], &reports.into()).notes().join("\n")
+    };
+    assert_eq!(notes([20, 20]), "");
+    assert!(notes([20, 0]).starts_with("no keepalives are known to come from 192.168.31.2, so"));
 }
 
 #[test]

@@ -12,7 +12,14 @@ use super::{
 impl Mesh {
     /// A line for each.
     pub(super) fn notes(&self) -> Vec<String> {
-        [self.encryption(), self.untested_ports(), self.unprobed(), self.small_bridges()].concat()
+        [
+            self.encryption(),
+            self.untested_ports(),
+            self.without_keepalives(),
+            self.unprobed(),
+            self.small_bridges(),
+        ]
+        .concat()
     }
 
     fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
@@ -57,18 +64,13 @@ impl Mesh {
     /// Where the probes may have opened a stateful firewall for each other.
     fn untested_ports(&self) -> Vec<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
-        let is_ip_in_ip = hosts.clone().any(|host| host.is_ip_in_ip);
-        if !is_ip_in_ip && !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
+        if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
             return Vec::new();
         }
         let is_untested = |node: &MeshNode| {
             let needs_test = |host: &HostState| match host.answers_port_test {
                 Some(answers) => !answers,
-                None => {
-                    host.is_ip_in_ip
-                        || host.encryption.is_some()
-                        || !self.needs.is_encrypted && self.needs.is_one_flow
-                }
+                None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
             };
             node.host.as_ref().is_none_or(needs_test)
         };
@@ -78,9 +80,22 @@ impl Mesh {
                  CAP_NET_RAW"
             )
         };
-        let between = "not tested whether each host can begin through a stateful firewall between the hosts, such as a cloud's: \
-                       make sure that it has a rule for IP protocol 4";
-        self.names(is_untested).map(line).into_iter().chain(is_ip_in_ip.then(|| between.to_owned())).collect()
+        self.names(is_untested).map(line).into_iter().collect()
+    }
+
+    /// Where nothing holds a stateful firewall open for IP in IP, which no probe can test.
+    fn without_keepalives(&self) -> Vec<String> {
+        if !self.nodes.iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip) {
+            return Vec::new();
+        }
+        let line = |names| {
+            format!(
+                "no keepalives are known to come from {names}, so a firewall there that lets in only replies would cut idle containers off: \
+                 make sure that it has a rule for IP protocol 4"
+            )
+        };
+        let names = self.names(|node| node.host.as_ref().is_none_or(|host| host.keepalive_s == 0));
+        names.map(line).into_iter().collect()
     }
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.

@@ -22,7 +22,7 @@ pub(super) enum PathFault {
     Vnis { here: u32, there: u32 },
     /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
     Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
-    /// Probes pass only because the other host sends too: its port does not let in what this one begins. That of IP in IP is 0.
+    /// Probes pass only because the other host sends too: its port does not let in what this one begins.
     OnlyAnswers { port: u16 },
     /// A router is between the hosts, and the backend has no tunnel.
     OtherLan,

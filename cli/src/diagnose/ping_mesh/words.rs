@@ -121,12 +121,9 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
         PathFault::OnlyAnswers { port } => {
             let host = &to.name;
-            let (what, cure) = match port {
-                0 => ("IP protocol 4".to_owned(), format!("; let it in by a rule in the firewall of {host}")),
-                port => (format!("UDP port {port}"), format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it")),
-            };
+            let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
             format!(
-                "{what} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{}",
+                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{}",
                 if to.has_found_a_fault() { "" } else { &cure }
             )
         }
