@@ -13,11 +13,16 @@ use serde::Serialize;
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;
 use crate::diagnose::section::several;
 
+/// WireGuard uses no key for longer than this, in seconds.
+const KEY_LIFETIME_S: u64 = 180;
+
 /// The part of the report about encryption.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct EncryptedPaths {
     paths_seen: usize,
     paths_total: usize,
+    /// How long ago the path with the oldest keys agreed on them.
+    oldest_handshake_s: u64,
     problems: Vec<String>,
 }
 
@@ -43,7 +48,9 @@ impl EncryptedPaths {
             format!("{open}: no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why")
         });
         let problems = problem.into_iter().chain(different_psks(by_psk)).collect();
-        Some(Self { paths_seen, paths_total: leases * others, problems })
+        let ages = hosts.iter().flat_map(|(_, families)| *families).map(|family| family.oldest_handshake_s);
+        let oldest_handshake_s = ages.max().unwrap_or_default();
+        Some(Self { paths_seen, paths_total: leases * others, oldest_handshake_s, problems })
     }
 
     pub(super) fn are_all(&self) -> bool {
@@ -51,12 +58,20 @@ impl EncryptedPaths {
     }
 
     pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let Self { paths_seen, paths_total, problems } = self;
+        let Self { paths_seen, paths_total, oldest_handshake_s, problems } = self;
+        let stale = if *paths_seen > 0 && *oldest_handshake_s > KEY_LIFETIME_S {
+            format!(
+                ", but on some, which are idle or cut, up to {} minutes ago",
+                oldest_handshake_s.div_ceil(60)
+            )
+        } else {
+            String::new()
+        };
         // Keys may have been agreed on through a port that lets in answers only, or before it was closed.
         let untested = "whether the ports are open, only `cli ping-mesh` tests";
         writeln!(
             out,
-            "encryption: seen on {paths_seen} of {paths_total} paths; {NOT_ENCRYPTED}; {untested}"
+            "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {NOT_ENCRYPTED}; {untested}"
         )?;
         problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
     }
@@ -104,6 +119,22 @@ mod tests {
         assert_eq!(seen(&[]), Some((1, false, 0)), "another backend, or an earlier release");
         assert_eq!(EncryptedPaths::of(&[("a", &[][..])], 2, false), None);
         assert!(EncryptedPaths::of(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
+    }
+
+    #[test]
+    fn keys_that_have_expired_are_said_to_be_old() -> io::Result<()> {
+        for (oldest_handshake_s, said) in [
+            (180, "2 of 2 paths; not"),
+            (3_601, "2 of 2 paths, but on some, which are idle or cut, up to 61 minutes ago; not"),
+        ] {
+            let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
+            let (old, mut text) = (Encryption { oldest_handshake_s, ..new }, Vec::new());
+            EncryptedPaths::of(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
+                .map(|paths| paths.print_text(&mut text))
+                .transpose()?;
+            assert!(String::from_utf8_lossy(&text).contains(said), "{oldest_handshake_s}");
+        }
+        Ok(())
     }
 
     #[test]
