@@ -112,6 +112,37 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     })
 }
 
+/// The kernel carries packets without overlayd, except with `udp`.
+#[test]
+fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
+    for (backend, harm) in [
+        ("vxlan", Some("link delete flannel.1")),
+        ("vxlan", Some("link set flannel.1 down")),
+        ("host-gw", Some("route flush table all BASE")),
+        ("udp", None),
+    ] {
+        let fabric = Fabric::new(&HOSTS[..1])?;
+        let overlay = Overlay::new(&fabric, &CONFIG.replace("vxlan", backend))?;
+        let mut node = overlay.node(0, &[])?;
+        node.host.ns.ip("link del docker0")?;
+        let pod = Pod::new(overlay.file("flannel"), &fabric.hosts[0])?;
+        let mut config = pod.flannel_config(&overlay);
+        config["cniVersion"] = json!("1.0.0");
+        config["prevResult"] = pod.add(&config)?.1;
+        pod.call("CHECK", &config)?.ok()?;
+        node.stop()?;
+        if let Some(harm) = harm {
+            pod.call("CHECK", &config)?.ok()?;
+            node.host.ns.ip(&harm.replace("BASE", &node.env.base.to_string()))?;
+        }
+        let out = pod.call("CHECK", &config)?;
+        ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
+        node.start()?;
+        pod.call("CHECK", &config)?.ok()?;
+    }
+    Ok(())
+}
+
 /// As with the package's unit, where root writes the list that runtimes read.
 #[test]
 fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {

@@ -32,6 +32,7 @@ pub use names::NamesOptions;
 use crate::backend::DatapathOptions;
 use crate::types::Family;
 use crate::underlay::iface::{InterfaceChoice, public_ip_flag};
+use crate::wire::env::beside;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
 pub const ENV_PREFIX: &str = "FLANNELD";
@@ -300,17 +301,6 @@ fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
         Some(name) if given.ends_with('/') => Path::new(given).join(name),
         _ => PathBuf::from(given),
     }
-}
-
-/// A file of ours beside `subnet.env`: `overlayd.sock`. Beside `blue.env` it is `overlayd-blue.sock`, so that the
-/// networks of a host can share a directory.
-fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
-    let name = subnet_file.file_name().unwrap_or_default().to_string_lossy();
-    let name = match name.strip_suffix(".env").unwrap_or(&name) {
-        "subnet" => format!("overlayd.{ending}"),
-        other => format!("overlayd-{other}.{ending}"),
-    };
-    subnet_file.with_file_name(name)
 }
 
 /// Runtimes read files with other extensions as the configuration of a single plugin, or ignore them.

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressMessage;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Stats64};
-use netlink_packet_route::route::RouteMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Stats64};
+use netlink_packet_route::route::{RouteMessage, RouteType};
 use nix::errno::Errno;
 use rtnetlink::packet_core::Parseable;
 use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
@@ -233,6 +233,27 @@ impl Netlink {
     /// When the kernel cannot be asked.
     pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
+    }
+
+    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route makes it
+    /// local. A TUN or TAP has a carrier only while a process serves it.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
+        let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
+        if holders.is_empty() {
+            return Ok(self
+                .way_to(address)
+                .await?
+                .is_some_and(|route| route.header.kind == RouteType::Local));
+        }
+        let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
+        let links = self.links().await?;
+        Ok(links
+            .iter()
+            .filter(is_holder)
+            .any(|link| link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)))
     }
 
     /// The device called `name`, if there is one.

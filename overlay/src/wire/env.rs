@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
 
 use super::shell;
 use crate::types::{Family, Mtu, Subnet};
@@ -44,6 +45,20 @@ impl SubnetEnv {
         let _ = writeln!(text, "FLANNEL_IPMASQ={}", self.ip_masq);
         text
     }
+}
+
+/// The ending of a file [`beside`] `subnet.env`, with overlayd's version. It tells the CNI plugin that the subnet is not flanneld's.
+pub const VERSION_FILE: &str = "version";
+
+/// A file of ours beside `subnet.env`: `overlayd.sock`. Beside `blue.env` it is `overlayd-blue.sock`, so that the
+/// networks of a host can share a directory.
+pub fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
+    let name = subnet_file.file_name().unwrap_or_default().to_string_lossy();
+    let name = match name.strip_suffix(".env").unwrap_or(&name) {
+        "subnet" => format!("overlayd.{ending}"),
+        other => format!("overlayd-{other}.{ending}"),
+    };
+    subnet_file.with_file_name(name)
 }
 
 /// The variables with the network and the subnet of a family.

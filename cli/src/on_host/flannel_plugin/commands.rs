@@ -7,14 +7,17 @@ use std::{env, fs, thread};
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, setns};
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
-use overlay::net::netlink::Netlink;
+use overlay::net::netlink::{Netlink, NetlinkError};
 use overlay::wire::cni::WAIT_FOR;
+use overlay::wire::env::{VERSION_FILE, beside};
 use serde_json::{Value, json};
 
 use super::DATA_DIR;
 use super::containers::{Note, name_dns_server};
 use super::delegate::{NetworkConfig, gateway_bridge, subnets};
-use super::failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE};
+use super::failure::{
+    EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, NO_OVERLAY, TRY_LATER, UNAVAILABLE,
+};
 use super::plugin::Plugin;
 use super::state::{Attachment, State, is_name};
 use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, with_gateways};
@@ -71,8 +74,7 @@ impl Network {
             }
         };
         self.state.keep(attachment, &delegate, Some(&Note::of_call(attachment, &delegate, &result)))?;
-        let subnet_env = self.config.subnet_file.as_deref().filter(|path| !path.is_empty());
-        let subnet_env = fs::read_to_string(subnet_env.unwrap_or(SUBNET_FILE)).unwrap_or_default();
+        let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
         name_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();
         Ok(match &self.config.prev_result {
@@ -119,7 +121,31 @@ impl Network {
         if plugin.version.as_str() < WITH_CHECK {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
-        plugin.with_result(Some(with_gateways(result))).call("CHECK").map(drop)
+        plugin.with_result(Some(with_gateways(result))).call("CHECK")?;
+        self.check_overlay(&current)
+    }
+
+    /// Fails if the kernel has nothing that brings packets from other hosts. overlayd itself need not run: most backends go on without it.
+    fn check_overlay(&self, delegate: &Value) -> Result<(), Failure> {
+        // With every backend, overlayd receives at the base of the subnet. flanneld does so only with a tunnel.
+        if self.config.list.is_none() && !beside(Path::new(self.subnet_file()), VERSION_FILE).exists() {
+            return Ok(());
+        }
+        for subnet in subnets(delegate) {
+            if !ask_kernel("the overlay's device", async |netlink| netlink.receives_at(subnet.base()).await)?
+            {
+                let text = format!(
+                    "other hosts cannot reach {subnet}: the overlay's device is missing or down, or nothing serves it. overlayd sets it up: \
+                     see `systemctl status overlayd`"
+                );
+                return Err(Failure::new(NO_OVERLAY, text));
+            }
+        }
+        Ok(())
+    }
+
+    fn subnet_file(&self) -> &str {
+        self.config.subnet_file.as_deref().filter(|path| !path.is_empty()).unwrap_or(SUBNET_FILE)
     }
 
     /// Fails where `ADD` is known to fail.
@@ -181,9 +207,7 @@ impl Network {
 
     /// The configuration for the other plugin, with the subnet that this host has now.
     fn current(&self) -> Result<Value, Failure> {
-        let NetworkConfig { list, subnet_file, .. } = &self.config;
-        let given = list.as_deref().or(subnet_file.as_deref().filter(|path| !path.is_empty()));
-        let path = given.unwrap_or(SUBNET_FILE);
+        let path = self.config.list.as_deref().unwrap_or_else(|| self.subnet_file());
         let text = fs::read_to_string(path).map_err(|error| {
             let cure =
                 "overlayd writes it when it has a subnet; `systemctl status overlayd` says what it waits for";
@@ -205,23 +229,31 @@ fn container_has(interface: &str) -> bool {
 /// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.
 fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
-    let failed = |error: &dyn std::fmt::Display| Failure::new(IO, format!("{bridge}: {error}"));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let earlier = runtime.map_err(|error| failed(&error))?.block_on(async {
-        let netlink = Netlink::open()?;
+    let earlier = ask_kernel(bridge, async |netlink| {
         if remove {
             netlink.free_bridge(bridge, &subnets(delegate)).await
         } else {
             netlink.earlier_address(bridge, &subnets(delegate)).await
         }
-    });
-    match earlier.map_err(|error| failed(&error))? {
+    })?;
+    match earlier {
         Some(earlier @ EarlierAddress { address, .. }) if earlier.blocks_new_containers() => {
             let text = format!("{bridge} has the address {address} of an earlier subnet: {STOP_CONTAINERS}");
             Err(Failure::new(TRY_LATER, text))
         }
         _ => Ok(()),
     }
+}
+
+/// Errors begin with `subject`.
+fn ask_kernel<T>(
+    subject: &str,
+    ask: impl AsyncFnOnce(Netlink) -> Result<T, NetlinkError>,
+) -> Result<T, Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::new(IO, format!("{subject}: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let answer = runtime.map_err(|error| failed(&error))?.block_on(async { ask(Netlink::open()?).await });
+    answer.map_err(|error| failed(&error))
 }
 
 /// Runtimes log what a plugin writes to standard error.
