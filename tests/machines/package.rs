@@ -587,7 +587,8 @@ fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/overlay.md");
     let page = std::fs::read_to_string(page)?;
-    let commands = page.split("```sh\n").find(|block| block.starts_with("blue=")).context("the commands")?;
+    let commands =
+        page.split("```sh\n").find(|block| block.contains("/etc/weft/blue.env")).context("the commands")?;
     let commands = commands.split("```").next().unwrap_or_default();
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
@@ -598,8 +599,17 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
         ensure!(found.ok()? == "2\n", "{found}: {}", machine.run("journalctl -u overlayd-blue -n 20")?);
         Ok(())
     })?;
-    let remove = "systemctl disable --now overlayd-blue
-        rm /etc/systemd/system/overlayd-blue.service /run/flannel/*blue* && systemctl daemon-reload
+    let list = "/etc/cni/net.d/20-blue.conflist";
+    machine.run(&format!("rm {list}"))?.ok()?;
+    wait_for("its list to come back", Duration::from_secs(60), || {
+        says(&machine.run(&format!("cat {list} /var/lib/weft/cni{list}"))?, "\"bridge\": \"cni-2\"")?;
+        machine
+            .run(&format!("systemctl is-active --quiet overlayd-filter-blue && test -e {list}"))?
+            .ok()
+            .map(drop)
+    })?;
+    let remove = "systemctl disable --now overlayd-blue; systemctl stop overlayd-cni-blue overlayd-filter-blue
+        rm /etc/systemd/system/*-blue.service /etc/weft/blue.env /etc/cni/net.d/*blue* /run/flannel/*blue* && systemctl daemon-reload
         ip link delete flannel.2";
     machine.run(remove)?.ok()?;
     Ok(())
