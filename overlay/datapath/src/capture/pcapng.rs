@@ -16,6 +16,8 @@
 //!
 //! All numbers are little endian, which the section header declares. Times are nanoseconds since 1970. The functions
 //! append to a buffer; [`Scanner`] finds the blocks in a stream.
+//!
+//! The crate `pcap-file` would replace only the writing, for three more crates: a capture's limit needs each block's length in advance.
 
 use std::time::Duration;
 
