@@ -487,3 +487,24 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
     ensure!(outcome[0].lost == 0, "{outcome:?}");
     Ok(())
 }
+
+#[test]
+fn dockerds_table_for_ipv6_is_passed_too() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let host = &fabric.hosts[0].ns;
+    host.ip("address add fd00:31::63/64 dev eth0 nodad")?;
+    let network = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
+    let overlay = Overlay::new(&fabric, network)?;
+    let _node = overlay.node(0, &[])?;
+    host.nft(&dockerd_29(Ipv4Addr::UNSPECIFIED, "").replace("ip ", "ip6 ").replace("0.0.0.0", "fd00:17::2"))?;
+    wait_for("our table, and our rule in dockerd's", SOON, || {
+        let ours = host.run("nft", "list table ip6 overlayd-docker-1")?;
+        ensure!(ours.ok()?.contains("ip6 daddr 100::/64"), "{ours}");
+        let dockers = host.run("nft", "list table ip6 docker-bridges")?;
+        ensure!(
+            dockers.ok()?.matches("iifname \"flannel-v6.1\" ip6 saddr fd00:17::/48").count() == 1,
+            "{dockers}"
+        );
+        Ok(())
+    })
+}

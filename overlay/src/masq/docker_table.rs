@@ -10,17 +10,18 @@
 //! | `raw-PREROUTING` | their destination, a container | another destination, `240.0.0.2` for `172.17.71.2`, from just before that chain until just after it |
 //! | `filter-FORWARD` | the bridge that they leave through | the mark that dockerd accepts, if it was given one (`--bridge-accept-fwmark`) |
 //!
-//! Without such a mark one rule is in `filter-FORWARD` itself, which dockerd fills only when it starts.
+//! Without such a mark one rule is in `filter-FORWARD` itself, which dockerd fills only when it starts. IPv6 has the same tables and chains.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::{IpAddr, Ipv4Addr};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::FirewallConfig;
-use crate::types::{DeviceName, Subnet, Vni};
+use super::{FirewallConfig, nftables};
+use crate::types::{DeviceName, Family, Subnet, Vni};
 use crate::underlay::networks::is_overlay_device;
 
-/// dockerd's table, of family `ip`.
+/// dockerd's table, in the families `ip` and `ip6`.
 pub const DOCKER_TABLE: &str = "docker-bridges";
 /// Where it drops what leaves through its bridges.
 const FORWARD: &str = "filter-FORWARD";
@@ -28,9 +29,17 @@ const FORWARD: &str = "filter-FORWARD";
 const FORWARD_IN: &str = "filter-forward-in__";
 
 /// Where destinations are while dockerd's chain is asked: no host has an address there.
-const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 0));
+fn elsewhere(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(240, 0, 0, 0).into(),
+        Family::V6 => Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0).into(),
+    }
+}
 
-/// The name of our table, of family `ip`. Each network of a host has its own.
+/// The most bytes of a rule's comment.
+const COMMENT_BYTES: usize = 128;
+
+/// The name of our table. Each network of a host has its own.
 pub fn table(vni: Vni) -> String {
     format!("overlayd-docker-{vni}")
 }
@@ -70,8 +79,8 @@ impl Mark {
 /// Our table. Each rule has a comment that says what it was made for, because `nft` prints the rest in other words, which depend on its
 /// version.
 pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
-    let name = table(wanted.vni);
-    let mut text = format!("add table ip {name}\ndelete table ip {name}\ntable ip {name} {{\n");
+    let (ip, name) = (nftables::family(wanted.network.family()), table(wanted.vni));
+    let mut text = format!("add table {ip} {name}\ndelete table {ip} {name}\ntable {ip} {name} {{\n");
     for (chain, priority, rule) in chains(wanted, mark) {
         let hook = format!("type filter hook prerouting priority {priority}; policy accept;");
         let comment = purpose(wanted, mark);
@@ -84,28 +93,36 @@ pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 /// The chains of our table: name, priority, and the one rule.
 fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32, String)> {
     let FirewallConfig { network, subnet, .. } = wanted;
+    let (ip, elsewhere) = (nftables::family(network.family()), elsewhere(network.family()));
     let from =
-        |devices: &[String]| format!("iifname {{ \"{}\" }} ip saddr {network}", devices.join("\", \""));
+        |devices: &[String]| format!("iifname {{ \"{}\" }} {ip} saddr {network}", devices.join("\", \""));
     let all = devices(wanted);
     let (entries, bridges) = all.split_at(wanted.entries().count());
     let from_overlay = from(&all);
     let host_part =
-        Subnet::containing(Ipv4Addr::UNSPECIFIED.into(), subnet.len()).map_or(ELSEWHERE, Subnet::last);
+        Subnet::containing(network.family().address(0), subnet.len()).map_or(elsewhere, Subnet::last);
     let moved = |from: IpAddr, to: IpAddr| {
-        format!("{from_overlay} ip daddr {from}/{} ip daddr set ip daddr & {host_part} ^ {to}", subnet.len())
+        format!(
+            "{from_overlay} {ip} daddr {from}/{} {ip} daddr set {ip} daddr & {host_part} ^ {to}",
+            subnet.len()
+        )
     };
     let mut chains = vec![
         // Those of `raw` have -300.
-        ("before-raw", -301, moved(subnet.base(), ELSEWHERE)),
-        ("after-raw", -299, moved(ELSEWHERE, subnet.base())),
+        ("before-raw", -301, moved(subnet.base(), elsewhere)),
+        ("after-raw", -299, moved(elsewhere, subnet.base())),
     ];
     if let Some(Mark { value, mask }) = mark {
         let marked =
             if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
-        chains.push(("marking", -150, format!("{} ip daddr {subnet} meta mark set {marked}", from(entries))));
+        chains.push((
+            "marking",
+            -150,
+            format!("{} {ip} daddr {subnet} meta mark set {marked}", from(entries)),
+        ));
         if !bridges.is_empty() {
             // What stays on a bridge is left to dockerd (`--icc`).
-            let to_another = format!("ip daddr {subnet} fib daddr . iif oif missing");
+            let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
             chains.push(("bridges", -150, format!("{} {to_another} meta mark set {marked}", from(bridges))));
         }
     }
@@ -121,10 +138,13 @@ fn devices(wanted: &FirewallConfig) -> Vec<String> {
 fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let marked = mark.map(|Mark { value, mask }| format!(", mark {value}/{mask}")).unwrap_or_default();
-    // A comment has at most 128 bytes.
     let bridges = if wanted.is_divided { " and bridges" } else { "" };
     let devices: Vec<String> = wanted.entries().map(|device| device.to_string()).collect();
-    format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "))
+    let text = format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "));
+    if text.len() <= COMMENT_BYTES {
+        return text;
+    }
+    format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
 }
 
 /// Whether our table, as `nft list table` prints it, is the one that is wanted.
@@ -143,15 +163,19 @@ pub fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -
 /// chain too.
 pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let of = |device: DeviceName| format!("iifname \"{device}\" ip saddr {network} ip daddr {subnet} accept");
+    let ip = nftables::family(network.family());
+    let of =
+        |device: DeviceName| format!("iifname \"{device}\" {ip} saddr {network} {ip} daddr {subnet} accept");
     let to_another = |bridge: &&str| {
-        format!("iifname \"{bridge}\" oifname != \"{bridge}\" ip saddr {network} ip daddr {subnet} accept")
+        format!(
+            "iifname \"{bridge}\" oifname != \"{bridge}\" {ip} saddr {network} {ip} daddr {subnet} accept"
+        )
     };
     let ours: Vec<String> = wanted.entries().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
     // Whichever device and subnet it was made for.
     let is_ours = |rule: &str| {
-        lets_in(rule) && rule.contains(&format!(" ip saddr {network} ip daddr "))
-            || rule.starts_with(&format!("iifname \"{}\" ip saddr ", wanted.device))
+        lets_in(rule) && rule.contains(&format!(" {ip} saddr {network} {ip} daddr "))
+            || rule.starts_with(&format!("iifname \"{}\" {ip} saddr ", wanted.device))
                 && is_overlay_device(wanted.device.as_str())
     };
     let is_needed = wanted.docker && Mark::accepted(listing).is_none();
@@ -165,11 +189,11 @@ pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
             |rule: &str| is_needed && ours.iter().any(|ours| ours == rule) && first.contains(&rule);
         for (line, handle) in rules.iter().map(|line| without_handle(line)) {
             if is_ours(line) && !in_place(line) {
-                let _ = writeln!(changes, "delete rule ip {DOCKER_TABLE} {chain} handle {handle}");
+                let _ = writeln!(changes, "delete rule {ip} {DOCKER_TABLE} {chain} handle {handle}");
             }
         }
         for rule in ours.iter().filter(|rule| is_needed && !in_place(rule)) {
-            let _ = writeln!(changes, "insert rule ip {DOCKER_TABLE} {chain} {rule}");
+            let _ = writeln!(changes, "insert rule {ip} {DOCKER_TABLE} {chain} {rule}");
         }
     }
     changes
@@ -177,7 +201,8 @@ pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
 
 /// Whether a rule has the form of those that let an overlay's packets in.
 fn lets_in(rule: &str) -> bool {
-    rule.starts_with("iifname \"") && rule.contains("\" ip saddr ") && rule.ends_with(" accept")
+    let has_source = rule.contains("\" ip saddr ") || rule.contains("\" ip6 saddr ");
+    rule.starts_with("iifname \"") && has_source && rule.ends_with(" accept")
 }
 
 /// `RULE # handle 7` in two parts.
@@ -247,6 +272,32 @@ mod tests {
         let accepting = "\t\tmeta mark 0x00000001 counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\" # handle 14\n";
         assert_eq!(docker_changes(&want, &listing("", accepting)), "");
         assert_eq!(docker_changes(&want, &listing(&ours, accepting)), format!("{from_forward}{from_raw}"));
+    }
+
+    #[test]
+    fn ipv6_has_its_own_table_and_rule() {
+        let of = |network: &str, subnet: &str| FirewallConfig {
+            network: network.parse().unwrap(),
+            subnet: subnet.parse().unwrap(),
+            ..wanted("172.17.71.0/24")
+        };
+        let want = of("fd00:17::/48", "fd00:17:0:58::/64");
+        let text = ruleset(&want, None);
+        assert!(text.starts_with("add table ip6 ") && !text.contains(" ip "), "{text}");
+        assert!(text.contains(
+            "ip6 daddr 100::/64 ip6 daddr set ip6 daddr & ::ffff:ffff:ffff:ffff ^ fd00:17:0:58:: "
+        ));
+        let rule = "iifname \"flannel.1\" ip6 saddr fd00:17::/48 ip6 daddr fd00:17:0:58::/64 accept";
+        assert_eq!(
+            docker_changes(&want, &listing("", "")),
+            format!("insert rule ip6 docker-bridges filter-FORWARD {rule}\n")
+        );
+        assert!(!docker_changes(&want, &listing(&format!("\t\t{rule} # handle 12\n"), "")).contains(FORWARD));
+
+        let long =
+            of("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
+        let purposes = [1, 2].map(|value| purpose(&long, Some(Mark { value, mask: u32::MAX })));
+        assert!(purposes[0].len() <= COMMENT_BYTES && purposes[0] != purposes[1], "{purposes:?}");
     }
 
     #[test]

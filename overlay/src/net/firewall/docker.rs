@@ -4,8 +4,8 @@ use tracing::info;
 
 use super::{Firewall, FirewallError, remove_table, run};
 use crate::masq::docker_table::{self, DOCKER_TABLE, Mark};
+use crate::masq::nftables;
 use crate::telemetry::repeated_warning::{log_info, should_log};
-use crate::types::Family;
 
 impl Firewall {
     /// Looks whether dockerd has such a table, and puts ours and our rule there right.
@@ -13,32 +13,31 @@ impl Firewall {
     /// # Errors
     /// When `nft` cannot be run or refuses.
     pub(super) async fn pass_docker_table(&self) -> Result<(), FirewallError> {
-        // For IPv6 dockerd has a table of its own, which drops nothing that is routed to a container.
-        let Some(program) = self.nft().filter(|_| self.wanted.network.family() == Family::V4) else {
-            return Ok(());
-        };
+        let Some(program) = self.nft() else { return Ok(()) };
+        let family = self.wanted.network.family();
+        let ip = nftables::family(family);
         let (wanted, ours) = (&self.wanted, docker_table::table(self.wanted.vni));
-        let tables = run(program, &["list", "tables", "ip"], None).await?;
+        let tables = run(program, &["list", "tables", ip], None).await?;
         let is_there =
-            |table: &str| tables.lines().any(|line| line.trim_end() == format!("table ip {table}"));
+            |table: &str| tables.lines().any(|line| line.trim_end() == format!("table {ip} {table}"));
         let list = async |table: &str| {
             if !is_there(table) {
                 return String::new();
             }
             // It may be gone by now.
-            run(program, &["-a", "list", "table", "ip", table], None).await.unwrap_or_default()
+            run(program, &["-a", "list", "table", ip, table], None).await.unwrap_or_default()
         };
         let dockers = list(DOCKER_TABLE).await;
         if dockers.is_empty() || !wanted.docker {
             if is_there(&ours) {
-                remove_table(program, Family::V4, &ours).await;
+                remove_table(program, family, &ours).await;
             }
         } else {
             let mark = Mark::accepted(&dockers);
             // Before our rules in dockerd's table go.
             if !docker_table::is_complete(wanted, mark, &list(&ours).await) {
                 let line = format!(
-                    "writing nftables table ip {ours}: dockerd drops what does not come in through its own bridges"
+                    "writing nftables table {ip} {ours}: dockerd drops what does not come in through its own bridges"
                 );
                 log_info(&line);
                 run(program, &["-f", "-"], Some(docker_table::ruleset(wanted, mark))).await?;
