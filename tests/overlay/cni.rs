@@ -122,13 +122,24 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         ("udp", None),
     ] {
         let fabric = Fabric::new(&HOSTS[..1])?;
-        let overlay = Overlay::new(&fabric, &CONFIG.replace("vxlan", backend))?;
+        let is_dual_stack = backend == "host-gw";
+        let mut network = json!({"Network": "172.17.0.0/16", "Backend": {"Type": backend}});
+        if is_dual_stack {
+            fabric.hosts[0].ns.ip("address add fd00:31::63/64 dev eth0 nodad")?;
+            (network["EnableIPv6"], network["IPv6Network"]) = (json!(true), json!("fd00:17::/48"));
+        }
+        let overlay = Overlay::new(&fabric, &network.to_string())?;
         let mut node = overlay.node(0, &[])?;
         node.host.ns.ip("link del docker0")?;
         let pod = Pod::new(overlay.file("flannel"), &fabric.hosts[0])?;
         let mut config = pod.flannel_config(&overlay);
         config["cniVersion"] = json!("1.0.0");
         config["prevResult"] = pod.add(&config)?.1;
+        wait_for("the bridge's anycast route, which has overlayd's own address", LIMIT, || {
+            let routes = node.host.ns.ip("-6 route show table local")?;
+            ensure!(!is_dual_stack || routes.contains("anycast fd00:17:"), "{routes}");
+            Ok(())
+        })?;
         pod.call("CHECK", &config)?.ok()?;
         node.stop()?;
         if let Some(harm) = harm {

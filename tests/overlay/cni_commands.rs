@@ -81,6 +81,17 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
         ensure!(added["cniVersion"] == version && names_family == (version == "0.4.0"), "{added}");
         config["prevResult"] = added;
         host.ok("CHECK", pod, &config)?;
+        let port = config["prevResult"]["interfaces"][1]["name"].as_str().context("the host's end")?;
+        for (harm, cure) in [
+            (format!("link set {port} down"), format!("link set {port} up")),
+            ("link set cni1 down".to_owned(), "link set cni1 up".to_owned()),
+            ("address del 10.1.7.1/24 dev cni1".to_owned(), "address add 10.1.7.1/24 dev cni1".to_owned()),
+        ] {
+            host.ns.ip(&harm)?;
+            host.fails("CHECK", pod, &config, Some(101))?;
+            host.ns.ip(&cure)?;
+            host.ok("CHECK", pod, &config)?;
+        }
         ns.ip("link del eth0")?;
         host.fails("CHECK", pod, &config, None)?;
         host.ok("DEL", pod, &config)?;

@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Stats64};
-use netlink_packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use rtnetlink::packet_core::Parseable;
 use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
@@ -17,6 +17,7 @@ use super::bulk::Bulk;
 use super::decode::{
     interface, lasting_address, link_state, local_address, output_interface, route, route_to,
 };
+use super::own_routes::OwnRoute;
 use super::requests::List;
 use super::sysctl;
 use crate::plan::{KindState, LinkState, Observed};
@@ -235,18 +236,17 @@ impl Netlink {
         Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
     }
 
-    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route makes it
-    /// local. A TUN or TAP has a carrier only while a process serves it.
+    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
+    /// it local. A TUN or TAP has a carrier only while a process serves it.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
     pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
         if holders.is_empty() {
-            return Ok(self
-                .way_to(address)
-                .await?
-                .is_some_and(|route| route.header.kind == RouteType::Local));
+            // A lookup would find the bridge's anycast route to the same IPv6 address first.
+            let routes = self.of(Family::of(address)).routes().await?;
+            return Ok(routes.iter().any(|route| OwnRoute::of(route) == Some(OwnRoute::Here(address))));
         }
         let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
         let links = self.links().await?;

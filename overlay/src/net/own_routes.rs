@@ -76,7 +76,7 @@ impl OwnRoute {
     }
 
     /// `None` for a route that somebody else has made.
-    fn of(message: &RouteMessage) -> Option<Self> {
+    pub(super) fn of(message: &RouteMessage) -> Option<Self> {
         if message.header.protocol != PROTOCOL {
             return None;
         }

@@ -4,10 +4,12 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::{env, fs, thread};
 
-use nix::net::if_::if_nametoindex;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use nix::sched::{CloneFlags, setns};
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use overlay::net::netlink::{Netlink, NetlinkError};
+use overlay::types::Subnet;
 use overlay::wire::cni::WAIT_FOR;
 use overlay::wire::env::{VERSION_FILE, beside};
 use serde_json::{Value, json};
@@ -16,7 +18,7 @@ use super::DATA_DIR;
 use super::containers::{Note, name_dns_server};
 use super::delegate::{NetworkConfig, gateway_bridge, subnets};
 use super::failure::{
-    EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, NO_OVERLAY, TRY_LATER, UNAVAILABLE,
+    EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE,
 };
 use super::plugin::Plugin;
 use super::state::{Attachment, State, is_name};
@@ -60,7 +62,7 @@ impl Network {
             self.state.keep(attachment, &delegate, None::<&Note>)?;
         }
         drop(lock);
-        let was_there = container_has(&attachment.interface);
+        let was_there = flags_in_container(&attachment.interface).is_some();
         let mut result = match plugin.call("ADD") {
             Ok(result) => result,
             Err(failure) => {
@@ -122,6 +124,7 @@ impl Network {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
         plugin.with_result(Some(with_gateways(result))).call("CHECK")?;
+        check_gateway(attachment, &current)?;
         self.check_overlay(&current)
     }
 
@@ -138,7 +141,7 @@ impl Network {
                     "other hosts cannot reach {subnet}: the overlay's device is missing or down, or nothing serves it. overlayd sets it up: \
                      see `systemctl status overlayd`"
                 );
-                return Err(Failure::new(NO_OVERLAY, text));
+                return Err(Failure::new(UNREACHABLE, text));
             }
         }
         Ok(())
@@ -218,12 +221,34 @@ impl Network {
     }
 }
 
-/// Whether the container of this call has an interface of this name.
-fn container_has(interface: &str) -> bool {
-    let Some(Ok(namespace)) = env::var_os("CNI_NETNS").map(fs::File::open) else { return false };
-    let ask = || setns(&namespace, CloneFlags::CLONE_NEWNET).and_then(|()| if_nametoindex(interface)).is_ok();
+/// The flags of an interface of this call's container, if that has one of this name.
+fn flags_in_container(interface: &str) -> Option<InterfaceFlags> {
+    let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
+    let ask = || {
+        setns(&namespace, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags)
+    };
     // Only that thread enters the namespace.
     thread::scope(|scope| scope.spawn(ask).join().unwrap_or_default())
+}
+
+/// Fails if the container cannot reach its gateway, for a reason that the plugin `bridge` overlooks.
+fn check_gateway(attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
+    let fail = |why: String| Err(Failure::new(UNREACHABLE, format!("the container is cut off: {why}")));
+    let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
+    let interface = &attachment.interface;
+    if flags_in_container(interface).is_some_and(|flags| !flags.contains(InterfaceFlags::IFF_LOWER_UP)) {
+        return fail(format!("the host's end of its {interface} is down"));
+    }
+    if !ask_kernel(bridge, async |netlink| netlink.link(bridge).await)?.is_some_and(|link| link.up) {
+        return fail(format!("the bridge {bridge} is down"));
+    }
+    for gateway in subnets(delegate).into_iter().map(Subnet::first_host) {
+        if !ask_kernel(bridge, async |netlink| netlink.has_address(gateway).await)? {
+            return fail(format!("the bridge {bridge} has lost its address {gateway}"));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.

@@ -12,7 +12,7 @@ pub(super) const TRY_LATER: u64 = 11;
 pub(super) const UNAVAILABLE: u64 = 50;
 /// Codes from 100 on are each plugin's own.
 pub(super) const EARLIER_SUBNET: u64 = 100;
-pub(super) const NO_OVERLAY: u64 = 101;
+pub(super) const UNREACHABLE: u64 = 101;
 
 #[derive(Debug)]
 pub(super) struct Failure {
