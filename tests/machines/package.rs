@@ -55,7 +55,7 @@ fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
     Ok(())
 }
 
-/// Before the build, which takes half an hour.
+/// Before the build, which takes 20 minutes.
 #[test]
 fn what_a_package_needs_is_asked_for_first() -> Result<()> {
     let dir = tempfile::tempdir()?;
