@@ -3,7 +3,7 @@
 //!
 //! The contents follow cfssl's `signer` package: not-before is the time rounded to the minute and backdated,
 //! there is always a subject key identifier, basic constraints and key usage are critical, and the names are in
-//! Go's order. Key identifiers are the truncated SHA-256 of the SubjectPublicKeyInfo; old versions of cfssl have SHA-1.
+//! Go's order. Key identifiers are the truncated SHA-256 of the `SubjectPublicKeyInfo`; old versions of cfssl have SHA-1.
 //! Every new certificate is parsed and its signature verified before it is returned.
 
 mod error;
