@@ -148,6 +148,10 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         }
         let out = pod.call("CHECK", &config)?;
         ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
+        // flanneld writes the file anew, and may need no device.
+        let subnet_env = config["subnetFile"].as_str().context("subnetFile")?;
+        std::fs::write(subnet_env, std::fs::read(subnet_env)?)?;
+        pod.call("CHECK", &config)?.ok()?;
         node.start()?;
         pod.call("CHECK", &config)?.ok()?;
     }

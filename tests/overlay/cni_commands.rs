@@ -82,14 +82,15 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
         config["prevResult"] = added;
         host.ok("CHECK", pod, &config)?;
         let port = config["prevResult"]["interfaces"][1]["name"].as_str().context("the host's end")?;
-        for (harm, cure) in [
-            (format!("link set {port} down"), format!("link set {port} up")),
-            ("link set cni1 down".to_owned(), "link set cni1 up".to_owned()),
-            ("address del 10.1.7.1/24 dev cni1".to_owned(), "address add 10.1.7.1/24 dev cni1".to_owned()),
+        for (program, harm, cure) in [
+            ("ip", &*format!("link set {port} down"), &*format!("link set {port} up")),
+            ("ip", "link set cni1 down", "link set cni1 up"),
+            ("ip", "address del 10.1.7.1/24 dev cni1", "address add 10.1.7.1/24 dev cni1"),
+            ("busybox", "sysctl -w net.ipv4.ip_forward=0", "sysctl -w net.ipv4.ip_forward=1"),
         ] {
-            host.ns.ip(&harm)?;
+            host.ns.run(program, harm)?.ok()?;
             host.fails("CHECK", pod, &config, Some(101))?;
-            host.ns.ip(&cure)?;
+            host.ns.run(program, cure)?.ok()?;
             host.ok("CHECK", pod, &config)?;
         }
         ns.ip("link del eth0")?;
@@ -113,7 +114,9 @@ fn containers_of_an_encrypted_network_wait_for_overlayd() -> Result<()> {
     let network = CniNetwork::of(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
     fs::write(host.path("list"), network.render_waiting_for(&subnet_env))?;
     config["list"] = json!(host.path("list"));
-    host.ok("ADD", pod, &config)?;
+    config["prevResult"] = host.ok("ADD", pod, &config)?;
+    // The list is overlayd's, and its device is not there.
+    host.fails("CHECK", pod, &config, Some(101))?;
     fs::remove_file(subnet_env)?;
     host.ok("DEL", pod, &config)?;
     host.fails("STATUS", pod, &config, Some(50))?;

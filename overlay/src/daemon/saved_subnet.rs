@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
@@ -26,8 +26,15 @@ use crate::netconf::NetworkConfig;
 use crate::system::file::{self, write_atomically};
 use crate::types::{DeviceName, Family, Routing};
 use crate::underlay::networks::{HostNetworks, Reached, ReachedBy};
-use crate::wire::env::Previous;
+use crate::wire::env::{Previous, VERSION_FILE};
 use crate::wire::saved_subnet::SavedSubnet;
+
+/// Writes `subnet.env`, and after it the [`VERSION_FILE`], which only the plugin's `CHECK` needs.
+pub(super) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {
+    write_atomically(&config.subnet_file, text)?;
+    let _ = write_atomically(&config.beside(VERSION_FILE), concat!(env!("CARGO_PKG_VERSION"), "\n"));
+    Ok(())
+}
 
 /// Writes the file after each change of the lease.
 #[derive(Debug)]
@@ -132,7 +139,7 @@ pub(super) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
             return cni::withdraw(config);
         }
     }
-    match write_atomically(&config.subnet_file, &saved.subnet_env) {
+    match write_subnet_env(config, &saved.subnet_env) {
         Ok(()) => info!(
             "Wrote subnet file to {} as before the reboot: the store does not answer, and the lease is still valid",
             config.subnet_file.display()

@@ -11,7 +11,7 @@ use tracing::info;
 use super::leasing::LeasedHost;
 use super::main_loop::MainLoop;
 use super::reporter::Reporter;
-use super::saved_subnet::Saver;
+use super::saved_subnet::{Saver, write_subnet_env};
 use super::setting_up::StackSetup;
 use super::source::Upkeep;
 use super::stack::Stack;
@@ -26,7 +26,6 @@ use crate::net::netlink::Netlink;
 use crate::net::notifications::watch_kernel;
 use crate::net::sysctl;
 use crate::probe::{self, Identity, ProbeContext, Prober};
-use crate::system::file::write_atomically;
 use crate::types::Family;
 use crate::underlay::endpoint::Endpoint;
 use crate::underlay::networks::HostNetworks;
@@ -119,7 +118,7 @@ impl Start<'_> {
     /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will create.
     pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
-        write_atomically(file, &self.render(env))
+        write_subnet_env(self.config, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);

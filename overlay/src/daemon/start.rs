@@ -23,11 +23,11 @@ use crate::health::Health;
 use crate::names::Names;
 use crate::net::netlink::Netlink;
 use crate::netconf::NetworkConfig;
-use crate::system::file::{read, write_atomically};
+use crate::system::file::read;
 use crate::types::Family;
 use crate::underlay::endpoint::Endpoint;
 use crate::underlay::iface::External;
-use crate::wire::env::{Previous, VERSION_FILE};
+use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
 
 /// How long to wait for the store after a reboot before containers may start without it.
@@ -71,7 +71,6 @@ pub(super) async fn start(
     let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, waiting, tasks).await;
 
-    write_version(config);
     let saved = saved_subnet::from_before_reboot(config, endpoint.public_ip);
     let left = saved.as_ref().map_or_else(|| left_in(&config.subnet_file), |saved| saved.subnet_env.clone());
     protect_host_routes(&netlink, &host_watch, &left).await;
@@ -99,11 +98,6 @@ pub(super) async fn start(
     }
     let main_loop = start.serve(node, &bridge, ready, is_ready, tasks)?;
     Err(main_loop.run().await)
-}
-
-/// Before `subnet.env`, which may be restored without the store. If the directory is not writable, writing that file says so.
-fn write_version(config: &Config) {
-    let _ = write_atomically(&config.beside(VERSION_FILE), concat!(env!("CARGO_PKG_VERSION"), "\n"));
 }
 
 /// Chooses the external interface and address. The network config is not known yet, so this tries the family of the previous

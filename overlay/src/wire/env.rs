@@ -47,7 +47,8 @@ impl SubnetEnv {
     }
 }
 
-/// The ending of a file [`beside`] `subnet.env`, with overlayd's version. It tells the CNI plugin that the subnet is not flanneld's.
+/// The ending of a file [`beside`] `subnet.env`, with overlayd's version. Unless it is older, it tells the CNI plugin that the
+/// subnet is not flanneld's.
 pub const VERSION_FILE: &str = "version";
 
 /// A file of ours beside `subnet.env`: `overlayd.sock`. Beside `blue.env` it is `overlayd-blue.sock`, so that the

@@ -1,17 +1,12 @@
 //! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
 
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::{env, fs, thread};
 
-use nix::ifaddrs::getifaddrs;
-use nix::net::if_::InterfaceFlags;
-use nix::sched::{CloneFlags, setns};
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use overlay::net::netlink::{Netlink, NetlinkError};
-use overlay::types::Subnet;
 use overlay::wire::cni::WAIT_FOR;
-use overlay::wire::env::{VERSION_FILE, beside};
 use serde_json::{Value, json};
 
 use super::DATA_DIR;
@@ -21,6 +16,7 @@ use super::failure::{
     EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE,
 };
 use super::plugin::Plugin;
+use super::reach::{self, flags_in_container};
 use super::state::{Attachment, State, is_name};
 use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, with_gateways};
 
@@ -124,27 +120,26 @@ impl Network {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
         plugin.with_result(Some(with_gateways(result))).call("CHECK")?;
-        check_gateway(attachment, &current)?;
-        self.check_overlay(&current)
+        self.check_reach(attachment, &current)
     }
 
-    /// Fails if the kernel has nothing that brings packets from other hosts. overlayd itself need not run: most backends go on without it.
-    fn check_overlay(&self, delegate: &Value) -> Result<(), Failure> {
-        // With every backend, overlayd receives at the base of the subnet. flanneld does so only with a tunnel.
-        if self.config.list.is_none() && !beside(Path::new(self.subnet_file()), VERSION_FILE).exists() {
-            return Ok(());
-        }
-        for subnet in subnets(delegate) {
-            if !ask_kernel("the overlay's device", async |netlink| netlink.receives_at(subnet.base()).await)?
-            {
-                let text = format!(
-                    "other hosts cannot reach {subnet}: the overlay's device is missing or down, or nothing serves it. overlayd sets it up: \
-                     see `systemctl status overlayd`"
-                );
-                return Err(Failure::new(UNREACHABLE, text));
+    /// Fails if the kernel shows that the container is cut off.
+    fn check_reach(&self, attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
+        let subnets = subnets(delegate);
+        // Without a tunnel, flanneld leaves nothing in the kernel to look for.
+        let is_of_overlayd =
+            self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
+        let fault = ask_kernel("the host's devices", async |netlink| {
+            let mut fault = None;
+            if let Some(bridge) = gateway_bridge(delegate) {
+                fault = reach::fault_at_gateway(&netlink, &attachment.interface, bridge, &subnets).await?;
             }
-        }
-        Ok(())
+            if fault.is_none() && is_of_overlayd {
+                fault = reach::fault_in_overlay(&netlink, &subnets).await?;
+            }
+            Ok(fault)
+        })?;
+        fault.map_or(Ok(()), |why| Err(Failure::new(UNREACHABLE, format!("the container is cut off: {why}"))))
     }
 
     fn subnet_file(&self) -> &str {
@@ -219,36 +214,6 @@ impl Network {
         let delegate = self.config.clone().delegate(&text);
         delegate.map(Value::Object).map_err(|error| Failure::new(INVALID, format!("{path} {error}")))
     }
-}
-
-/// The flags of an interface of this call's container, if that has one of this name.
-fn flags_in_container(interface: &str) -> Option<InterfaceFlags> {
-    let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
-    let ask = || {
-        setns(&namespace, CloneFlags::CLONE_NEWNET).ok()?;
-        Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags)
-    };
-    // Only that thread enters the namespace.
-    thread::scope(|scope| scope.spawn(ask).join().unwrap_or_default())
-}
-
-/// Fails if the container cannot reach its gateway, for a reason that the plugin `bridge` overlooks.
-fn check_gateway(attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
-    let fail = |why: String| Err(Failure::new(UNREACHABLE, format!("the container is cut off: {why}")));
-    let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
-    let interface = &attachment.interface;
-    if flags_in_container(interface).is_some_and(|flags| !flags.contains(InterfaceFlags::IFF_LOWER_UP)) {
-        return fail(format!("the host's end of its {interface} is down"));
-    }
-    if !ask_kernel(bridge, async |netlink| netlink.link(bridge).await)?.is_some_and(|link| link.up) {
-        return fail(format!("the bridge {bridge} is down"));
-    }
-    for gateway in subnets(delegate).into_iter().map(Subnet::first_host) {
-        if !ask_kernel(bridge, async |netlink| netlink.has_address(gateway).await)? {
-            return fail(format!("the bridge {bridge} has lost its address {gateway}"));
-        }
-    }
-    Ok(())
 }
 
 /// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.

@@ -10,6 +10,7 @@ pub(crate) mod containers;
 mod delegate;
 mod failure;
 mod plugin;
+mod reach;
 mod state;
 mod version;
 

@@ -1,0 +1,74 @@
+//! Asks the kernel whether other hosts can reach a container, for `CHECK`. The plugin `bridge` overlooks all of this.
+
+use std::path::Path;
+use std::{env, fs, thread};
+
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use nix::sched::{CloneFlags, setns};
+use overlay::net::netlink::{Netlink, NetlinkError};
+use overlay::net::sysctl;
+use overlay::types::Subnet;
+use overlay::wire::env::{VERSION_FILE, beside};
+
+/// The flags of an interface of this call's container, if that has one of this name.
+pub(super) fn flags_in_container(interface: &str) -> Option<InterfaceFlags> {
+    let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
+    let ask = || {
+        setns(&namespace, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags)
+    };
+    // Only that thread enters the namespace.
+    thread::scope(|scope| scope.spawn(ask).join().unwrap_or_default())
+}
+
+/// Whether overlayd has written this `subnet.env`, and flanneld has not replaced it since.
+pub(super) fn is_of_overlayd(subnet_file: &Path) -> bool {
+    let written = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+    written(&beside(subnet_file, VERSION_FILE)) >= written(subnet_file)
+}
+
+/// What keeps the container's `interface` from sending through its gateway on `bridge`.
+pub(super) async fn fault_at_gateway(
+    netlink: &Netlink,
+    interface: &str,
+    bridge: &str,
+    subnets: &[Subnet],
+) -> Result<Option<String>, NetlinkError> {
+    if flags_in_container(interface).is_some_and(|flags| !flags.contains(InterfaceFlags::IFF_LOWER_UP)) {
+        return Ok(Some(format!("the host's end of its {interface} is down: recreate the container")));
+    }
+    if !netlink.link(bridge).await?.is_some_and(|link| link.up) {
+        return Ok(Some(format!("the bridge {bridge} is down: run `ip link set {bridge} up`")));
+    }
+    for subnet in subnets {
+        let gateway = subnet.first_host();
+        if !netlink.has_address(gateway).await? {
+            let cure = format!("ip address add {gateway}/{} dev {bridge}", subnet.len());
+            return Ok(Some(format!("the bridge {bridge} has lost its address: run `{cure}`")));
+        }
+        if sysctl::forwards(subnet.family()) == Some(false) {
+            let setting = sysctl::forwarding(subnet.family());
+            return Ok(Some(format!("the host forwards no packets: run `sysctl -w {setting}=1`")));
+        }
+    }
+    Ok(None)
+}
+
+/// What keeps packets of other hosts from arriving. With every backend, overlayd receives at the base of the subnet. It need not run for
+/// that: most backends go on without it.
+pub(super) async fn fault_in_overlay(
+    netlink: &Netlink,
+    subnets: &[Subnet],
+) -> Result<Option<String>, NetlinkError> {
+    for subnet in subnets {
+        if !netlink.receives_at(subnet.base()).await? {
+            return Ok(Some(format!(
+                "other hosts cannot reach {subnet}, because no device that is up has the overlay's address {}. overlayd sets it up: see \
+                 `systemctl status overlayd`",
+                subnet.base()
+            )));
+        }
+    }
+    Ok(None)
+}
