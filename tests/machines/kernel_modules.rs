@@ -63,12 +63,10 @@ containers; flows WireGuard ${ipv6}2; remove_containers
 kill $a $b; wait $a $b
 
 network ipip '"Backend":{"Type":"ipip"}'
-# A firewall that lets in only replies, and forgets a flow after 30 s. The keepalives of b hold it open.
+# A firewall that lets in only replies. Keepalives hold it open, and their answers show that.
 ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP
-    echo 30 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
-until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'no keepalives' /mesh; do sleep 1; done
-sleep 35
-ip netns exec a busybox ping -c 1 -W 5 $(sed -n 's|^FLANNEL_SUBNET=\(.*\)1/24|\10|p' /run/b/subnet.env)
+    echo 25 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
+until sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; do :; done
 ip netns exec b iptables -D INPUT 1
 for _ in 1 2 3 4 5; do
     ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true

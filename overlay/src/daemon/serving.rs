@@ -144,8 +144,8 @@ impl Start<'_> {
 
         let mut probers = Vec::new();
         for (me, context) in identities.iter().zip(probed) {
-            tasks.spawn(probe::respond(me.clone(), context.heard.clone()));
             let prober = Arc::new(Prober::new(me.clone(), context, Arc::clone(&source)));
+            tasks.spawn(probe::respond(Arc::clone(&prober)));
             tasks.spawn(probe::watch(Arc::clone(&prober)));
             tasks.spawn(probe::send_keepalives(Arc::clone(&prober)));
             probers.push(prober);

@@ -13,9 +13,6 @@ pub struct HostState {
     pub port: u16,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ip_in_ip: bool,
-    /// Seconds between the keepalives of IP in IP; 0 unless the last ones have left for all peers. WireGuard's are in [`Self::encryption`].
-    #[serde(default)]
-    pub keepalive_s: u16,
     #[serde(default)]
     pub routing: Routing,
     /// Whether it answers the [port test](super::port_test); `None` if its backend needs none, and from an earlier release.
@@ -141,6 +138,9 @@ pub struct PathDetails {
     /// Whether the peer has answered the [port test](super::port_test); `None` if it was not seen to take part in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_port_open: Option<bool>,
+    /// With IP in IP: whether the peer answers the [keepalives](super::keepalive) that follow a silence; `None` until that is seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_open_when_idle: Option<bool>,
     /// Whether WireGuard has counted packets to and from the peer during the probes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,

@@ -7,6 +7,8 @@ use std::time::Instant;
 use super::{ECHO_BYTES, Echo, Probe, Rtt};
 use crate::types::{Family, Subnet, number};
 
+const NO_ANSWER: &str = "no answer";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
     /// Its subnet; the base address is what answers.
@@ -122,6 +124,13 @@ impl ProbeRound {
     }
 }
 
+impl Probe {
+    /// Whether the kernel has taken all echoes.
+    pub(super) fn has_left(&self) -> bool {
+        self.error.as_deref().is_none_or(|error| error == NO_ANSWER)
+    }
+}
+
 fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
     tally.rtts_us.sort_unstable();
     let rtts = &tally.rtts_us;
@@ -129,7 +138,7 @@ fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
         (Some(min), Some(median), Some(max)) => Some(Rtt { min: *min, median: *median, max: *max }),
         _ => None,
     };
-    let no_answer = || rtt_us.is_none().then(|| "no answer".to_owned());
+    let no_answer = || rtt_us.is_none().then(|| NO_ANSWER.to_owned());
     Probe {
         subnet: target.subnet,
         public_ip: target.public_ip,

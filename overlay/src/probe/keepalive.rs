@@ -1,61 +1,35 @@
-//! Keeps stateful firewalls open for IP in IP.
-//!
-//! It has no ports, so a firewall takes all packets between two hosts for one flow. No probe can then tell whether the firewall lets in only
-//! replies: whichever host sends first opens the way for the other. Instead, each host sends to each peer often enough to keep it open.
+//! Sends the [keepalives](crate::mesh::keepalive) of IP in IP.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
 
-use super::{BURST, Prober, bind};
-use crate::mesh::PORT;
-use crate::types::{Subnet, Wrapping};
+use super::{Prober, echoes};
+use crate::mesh::keepalive::ID;
+use crate::mesh::{ProbeRequest, VERSION};
+use crate::system::mutex::lock;
+use crate::types::Wrapping;
 
-/// Linux forgets an idle flow without ports after 600 s, other firewalls after as little as 30.
-const INTERVAL_S: u16 = 20;
-/// How soon a new peer gets its first keepalive, and one that could not be sent is tried again: a peer is known before its route is there.
-const RETRY: Duration = Duration::from_millis(500);
+/// Two echoes, so that a single lost packet does not count.
+const KEEPALIVE: ProbeRequest = ProbeRequest {
+    version: VERSION,
+    count: 2,
+    interval_ms: 200,
+    timeout_ms: 2000,
+    only: None,
+    containers: false,
+};
+const STEP: Duration = Duration::from_millis(500);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
 pub async fn send_keepalives(prober: Arc<Prober>) {
-    if prober.me.wrapping != Wrapping::IpInIp {
-        return;
-    }
-    let mut targets = prober.context.targets.clone();
-    loop {
-        let next_round = Instant::now() + Duration::from_secs(INTERVAL_S.into());
-        let mut served = BTreeSet::new();
-        while Instant::now() < next_round {
-            let are_all_sent = send(&prober, &mut served).await;
-            prober.keepalive_s.store(if are_all_sent { INTERVAL_S } else { 0 }, Ordering::Relaxed);
-            if are_all_sent && timeout_at(next_round, targets.changed()).await.is_err() {
-                break;
-            }
-            sleep(RETRY).await;
+    while prober.me.wrapping == Wrapping::IpInIp {
+        let due = lock(&prober.keepalives).take_due(&prober.targets(), Instant::now());
+        if !due.is_empty() {
+            let results = echoes(&prober.me, ID, &KEEPALIVE, &due).await;
+            lock(&prober.keepalives).finish(&results, Instant::now());
         }
+        sleep(STEP).await;
     }
-}
-
-/// Sends an empty datagram, which overlayd ignores, through the tunnel to each peer that is not `served` yet at its public address. Returns
-/// whether the kernel has taken them all.
-async fn send(prober: &Prober, served: &mut BTreeSet<(Subnet, IpAddr)>) -> bool {
-    let Ok(socket) = bind(SocketAddr::new(prober.me.subnet.base(), 0)) else { return false };
-    let mut due = prober.targets();
-    due.retain(|peer| peer.skip.is_none() && !served.contains(&(peer.subnet, peer.public_ip)));
-    let mut are_all_sent = true;
-    for burst in due.chunks(BURST) {
-        for peer in burst {
-            if socket.send_to(&[], (peer.subnet.base(), PORT)).await.is_ok() {
-                served.insert((peer.subnet, peer.public_ip));
-            } else {
-                are_all_sent = false;
-            }
-        }
-        sleep(Duration::from_millis(1)).await;
-    }
-    are_all_sent
 }

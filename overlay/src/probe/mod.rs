@@ -25,7 +25,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -49,6 +49,7 @@ use crate::mesh::{
     VERSION,
 };
 use crate::net::netlink::{Netlink, NetlinkError};
+use crate::system::mutex::lock;
 use crate::telemetry::repeated_warning::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 use crate::underlay::networks::is_overlay_device;
@@ -102,20 +103,20 @@ pub struct SharedSenders(Arc<Mutex<Senders>>);
 
 impl SharedSenders {
     fn with<T>(&self, act: impl FnOnce(&mut Senders) -> T) -> T {
-        act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.0))
     }
 }
 
 /// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
-pub async fn respond(me: Identity, heard: SharedSenders) {
-    let address = SocketAddr::new(me.subnet.base(), PORT);
+pub async fn respond(prober: Arc<Prober>) {
+    let address = SocketAddr::new(prober.me.subnet.base(), PORT);
     let mut complained = false;
     loop {
         match bind(address) {
             Ok(socket) => {
                 complained = false;
                 debug!(%address, "answering mesh echoes");
-                if let Err(error) = answer(&socket, me.network, &heard).await {
+                if let Err(error) = answer(&socket, &prober).await {
                     log_warn(&format!("probes of other hosts cannot be answered at {address}: {error}"));
                 }
             }
@@ -142,7 +143,8 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn answer(socket: &UdpSocket, network: Subnet, heard: &SharedSenders) -> io::Result<()> {
+async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
+    let Identity { network, subnet, .. } = prober.me;
     let mut buffer = [0u8; ECHO_BYTES + 1];
     let mut limit = RateLimit::new(REPLIES_PER_S, Instant::now());
     loop {
@@ -157,7 +159,8 @@ async fn answer(socket: &UdpSocket, network: Subnet, heard: &SharedSenders) -> i
         if !limit.take(Instant::now()) {
             continue;
         }
-        heard.with(|senders| senders.count(echo.id, from.ip()));
+        prober.context.heard.with(|senders| senders.count(echo.id, from.ip()));
+        lock(&prober.keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
         let reply = Echo { reply: true, ..echo }.encode();
         if let Err(error) = socket.send_to(&reply, from).await {
             debug!(%from, %error, "mesh echo not answered");

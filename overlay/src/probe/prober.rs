@@ -1,7 +1,6 @@
 //! The state that all probes of one address family share. The other files of this folder add its methods.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU16;
 
 use rand::seq::IteratorRandom as _;
 use tokio::sync::Mutex;
@@ -11,6 +10,7 @@ use super::stand_in::{Place, StandIns};
 use super::{Identity, ProbeContext};
 use crate::datapath::status::Source;
 use crate::mesh::ProbeTarget;
+use crate::mesh::keepalive::Keepalives;
 
 /// Peers that are asked for answers.
 const PEERS: usize = 3;
@@ -27,16 +27,15 @@ pub struct Prober {
     pub(super) listeners: Listeners,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
-    /// See [`crate::mesh::HostState::keepalive_s`].
-    pub(super) keepalive_s: AtomicU16,
+    pub(super) keepalives: std::sync::Mutex<Keepalives>,
 }
 
 impl Prober {
     pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>) -> Self {
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
         let first_stand_ins = StandIns::at(Place::First);
-        let (examining, keepalive_s) = Default::default();
-        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalive_s }
+        let (examining, keepalives) = Default::default();
+        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives }
     }
 
     /// The other hosts, as far as they are known.

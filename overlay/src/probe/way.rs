@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use super::stand_in::StandIn;
 use super::underlay;
 use crate::mesh::frames::StandInAddress;
 use crate::mesh::{Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
+use crate::system::mutex::lock;
 use crate::types::{Family, Routing, Subnet, Wrapping};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
@@ -66,7 +66,6 @@ impl Prober {
         HostState {
             port: self.me.wrapping.port(),
             is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,
-            keepalive_s: self.keepalive_s.load(Ordering::Relaxed),
             routing: self.context.routing,
             answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),
@@ -151,6 +150,7 @@ impl Prober {
             probe.way = Some(PathDetails {
                 heard: heard(probe.subnet.base()),
                 is_port_open: ports.is_open.get(&probe.subnet.base()).copied(),
+                is_open_when_idle: lock(&self.keepalives).is_open(probe.subnet.base()),
                 is_encrypted: after.has_carried(&before, probe.subnet),
                 containers: crossings.get(&probe.subnet).copied(),
                 ..PathDetails::default()

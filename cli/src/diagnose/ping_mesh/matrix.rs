@@ -81,6 +81,8 @@ pub(super) struct Mesh {
     pub(super) ipv6: Option<Box<Mesh>>,
     /// The paths on which packets were seen encrypted, from one place among the nodes to another.
     pub(super) encrypted: BTreeSet<(usize, usize)>,
+    /// The paths of which nobody has seen whether they can be begun after a silence, and which rely on keepalives for that.
+    pub(super) unseen_when_idle: BTreeSet<(usize, usize)>,
     /// What the network config asks for.
     pub(super) needs: Needs,
     /// The changes to it that would mend paths.
@@ -184,10 +186,15 @@ impl Mesh {
             })
             .collect();
         let places = (0..nodes.len()).flat_map(|from| (0..nodes.len()).map(move |to| (from, to)));
-        let encrypted =
-            places.filter(|(from, to)| is_encrypted(&nodes[*from], &nodes[*to], reports)).collect();
+        let paths_with = |has: fn(&MeshNode, &MeshNode, &Reports) -> bool| {
+            places
+                .clone()
+                .filter(|(from, to)| from != to && has(&nodes[*from], &nodes[*to], reports))
+                .collect()
+        };
+        let (encrypted, unseen_when_idle) = (paths_with(is_encrypted), paths_with(is_unseen_when_idle));
         let (needs, cures, missing) = (Needs::default(), Vec::new(), BTreeMap::new());
-        let mut mesh = Self { nodes, paths, ipv6: None, encrypted, needs, cures, missing };
+        let mut mesh = Self { nodes, paths, ipv6: None, encrypted, unseen_when_idle, needs, cures, missing };
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -396,6 +403,18 @@ fn is_encrypted(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
         way.is_encrypted && (probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0))
     };
     keys.is_some_and(|keys| keys.is_tunnel_only == Some(true)) && probe.is_some_and(is_seen)
+}
+
+/// IP in IP sends keepalives that are answered. Those of WireGuard are not, so behind a closed port nothing shows that they suffice.
+fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
+    let way = || probe_of(reports.get(&from.subnet)?.as_ref().ok()?, to)?.way;
+    if [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip) {
+        return way().is_none_or(|way| way.is_open_when_idle.is_none());
+    }
+    let is_held_open = |host: &HostState| {
+        host.answers_port_test == Some(true) && host.encryption.is_some_and(|keys| keys.keepalive_s > 0)
+    };
+    to.host.as_ref().is_some_and(is_held_open) && way().is_some_and(|way| way.is_port_open == Some(false))
 }
 
 fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {

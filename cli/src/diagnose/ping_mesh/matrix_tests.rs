@@ -72,15 +72,23 @@ fn a_path_that_only_the_other_side_can_begin_is_broken() {
 }
 
 #[test]
-fn hosts_that_hold_no_firewall_open_for_ip_in_ip_are_named() {
-    let notes = |seconds: [u16; 2]| {
-        let host = |keepalive_s| HostState { is_ip_in_ip: true, keepalive_s, ..HostState::default() };
-        let way = PathDetails { heard: 3, ..PathDetails::default() };
-        let reports = [reported(1, 2, host(seconds[0]), way), reported(2, 1, host(seconds[1]), way)];
-        Mesh::new(&[lease(1), lease(2)], &reports.into()).notes().join("\n")
+fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
+    let mesh = |is_open_when_idle| {
+        let host = HostState { is_ip_in_ip: true, ..HostState::default() };
+        let back = PathDetails { heard: 3, is_open_when_idle: Some(true), ..PathDetails::default() };
+        let first = PathDetails { is_open_when_idle, ..back };
+        let reports = [reported(1, 2, host.clone(), first), reported(2, 1, host, back)];
+        Mesh::new(&[lease(1), lease(2)], &reports.into())
     };
-    assert_eq!(notes([20, 20]), "");
-    assert!(notes([20, 0]).starts_with("no keepalives are known to come from 192.168.31.2, so"));
+    assert!(mesh(Some(true)).is_complete() && mesh(Some(true)).notes().is_empty());
+    assert!(
+        mesh(None).notes()[0].starts_with("not seen yet whether a firewall lets packets in at 192.168.31.2 ")
+    );
+    let closed = mesh(Some(false));
+    assert!(!closed.is_complete() && closed.notes().is_empty());
+    assert!(closed.problems()[0].contains("let IP protocol 4 in at the firewall of 192.168.31.2"));
+    let held_open = encrypted_pair(wireguard(25, Some(true)), Some(false), true).notes();
+    assert!(held_open[1].contains("only answers at 192.168.31.2: not tested whether the keepalives"));
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! What there is to say of a mesh besides its problems: what was seen encrypted, and what could not be tested. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay::mesh::HostState;
 
 use super::{
-    matrix::{Mesh, MeshNode},
-    words::{NOT_ENCRYPTED, some},
+    matrix::{Mesh, MeshNode, PathResult},
+    words::{NOT_ENCRYPTED, UNTIL_SEEN_S, some},
 };
 
 impl Mesh {
@@ -15,7 +15,7 @@ impl Mesh {
         [
             self.encryption(),
             self.untested_ports(),
-            self.without_keepalives(),
+            self.unseen_when_idle(),
             self.unprobed(),
             self.small_bridges(),
         ]
@@ -83,19 +83,27 @@ impl Mesh {
         self.names(is_untested).map(line).into_iter().collect()
     }
 
-    /// Where nothing holds a stateful firewall open for IP in IP, which no probe can test.
-    fn without_keepalives(&self) -> Vec<String> {
-        if !self.nodes.iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip) {
+    /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
+    fn unseen_when_idle(&self) -> Vec<String> {
+        let is_reached =
+            |(from, to): &&(usize, usize)| matches!(self.paths[*from][*to], Some(PathResult::Reached { .. }));
+        let ends: BTreeSet<usize> =
+            self.unseen_when_idle.iter().filter(is_reached).map(|(_, to)| *to).collect();
+        if ends.is_empty() {
             return Vec::new();
         }
-        let line = |names| {
+        let names = some(&ends.iter().map(|to| self.nodes[*to].name.as_str()).collect::<Vec<_>>());
+        vec![if self.nodes.iter().any(|node| node.host.as_ref().is_some_and(|host| host.is_ip_in_ip)) {
             format!(
-                "no keepalives are known to come from {names}, so a firewall there that lets in only replies would cut idle containers off: \
-                 make sure that it has a rule for IP protocol 4"
+                "not seen yet whether a firewall lets packets in at {names} when the path has been idle: with ipip that takes \
+                 {UNTIL_SEEN_S} s without probes, and senders with an overlayd of this release"
             )
-        };
-        let names = self.names(|node| node.host.as_ref().is_none_or(|host| host.keepalive_s == 0));
-        names.map(line).into_iter().collect()
+        } else {
+            format!(
+                "the tunnel's port lets in only answers at {names}: not tested whether the keepalives from there come often enough to hold \
+                 it open"
+            )
+        }]
     }
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.

@@ -22,7 +22,7 @@ pub(super) enum PathFault {
     Vnis { here: u32, there: u32 },
     /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
     Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
-    /// Probes pass only because the other host sends too: its port does not let in what this one begins.
+    /// Probes pass only because the other host sends too: its port does not let in what this one begins. The port of IP in IP is 0.
     OnlyAnswers { port: u16 },
     /// A router is between the hosts, and the backend has no tunnel.
     OtherLan,
@@ -130,7 +130,8 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
     let found = fault_of_probes(probe, from, to);
     let holds_open =
         |to: PathSide<'_>| to.host.encryption.is_some_and(|it| (1..FORGOTTEN_S).contains(&it.keepalive_s));
-    let is_closed = to.is_some_and(|to| from.is_port_open(to) == Some(false) && !holds_open(to));
+    let is_closed = to.is_some_and(|to| from.is_port_open(to) == Some(false) && !holds_open(to))
+        || from.way.is_open_when_idle == Some(false) && probe.received > 0;
     // The port comes before everything that is seen through the tunnel.
     if is_closed && found.is_none_or(|fault| fault.is_behind_tunnel() || fault == PathFault::Tunnel) {
         return Some(PathFault::OnlyAnswers { port: from.host.port });

@@ -1,6 +1,10 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
-use overlay::{mesh::Unprobed, runtimes::Runtime, types::Wrapping};
+use overlay::{
+    mesh::{Unprobed, keepalive},
+    runtimes::Runtime,
+    types::Wrapping,
+};
 
 use super::{
     cure::{self, Needs},
@@ -13,6 +17,9 @@ use crate::common::output::{self, quoted};
 /// What is said wherever "encrypted" is.
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
+
+/// How long two hosts with IP in IP take to send each other a keepalive after a silence.
+pub(super) const UNTIL_SEEN_S: u64 = 3 * keepalive::TURN.as_secs();
 
 /// The first few names, and how many more there are.
 pub(super) fn some(names: &[&str]) -> String {
@@ -119,6 +126,11 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             from.name, to.name
         ),
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
+        PathFault::OnlyAnswers { port: 0 } => format!(
+            "the last keepalives were lost, and so are idle containers' packets, unless {0} has just sent some itself; let IP protocol 4 in \
+             at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s",
+            to.name
+        ),
         PathFault::OnlyAnswers { port } => {
             let host = &to.name;
             let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
