@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Compose, Container, Health, Name, Network, Runtime, Text};
+use super::{Compose, Container, Health, Name, Network, RESOLV_CONF, Runtime, Text};
 
 /// The newest version of the API that this module was written for: that of Docker 29.0.
 const NEWEST: ApiVersion = ApiVersion(1, 52);
@@ -109,7 +109,8 @@ pub fn concerned(line: &[u8]) -> Option<FullId> {
 /// # Errors
 /// When it is another answer.
 pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidAnswer> {
-    let Inspected { id, name, state, config, host_config, network_settings } = parse(json, "a container")?;
+    let Inspected { id, name, state, config, host_config, mounts, network_settings } =
+        parse(json, "a container")?;
     let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
         ("running", Some("healthy")) => Health::Healthy,
@@ -128,9 +129,11 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     if networks.is_empty() && matches!(mode.as_str(), "host" | "none") {
         networks.push(Network { name: Text::lossy(&mode), addresses: Vec::new(), aliases: Vec::new() });
     }
+    let is_ours = |mount: &Mount| (&*mount.source, &*mount.destination) == (RESOLV_CONF, "/etc/resolv.conf");
+    let asks_overlayd = mounts.iter().flatten().any(is_ours);
     let (id, name) = (Text::lossy(id.short()), Some(Text::lossy(name)));
     Ok(Some(Running {
-        container: Container { id, runtime, name, compose, health, networks },
+        container: Container { id, runtime, name, compose, health, asks_overlayd, networks },
         pid: state.pid,
     }))
 }
@@ -163,7 +166,15 @@ struct Inspected {
     state: State,
     config: Option<Config>,
     host_config: Option<HostConfig>,
+    mounts: Option<Vec<Mount>>,
     network_settings: Option<NetworkSettings>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Mount {
+    source: String,
+    destination: String,
 }
 
 #[derive(Deserialize)]

@@ -23,6 +23,9 @@ pub use self::text::{InvalidText, Name, Text};
 /// The systemd unit that writes the list.
 pub const UNIT: &str = "weft-containers.service";
 
+/// The file that makes a container ask overlayd alone, if it is mounted as its `/etc/resolv.conf`.
+pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
+
 /// Containers in the list of one host.
 pub const MOST_CONTAINERS: usize = 2000;
 /// Networks of one container.
@@ -64,6 +67,9 @@ pub struct Container {
     pub compose: Option<Compose>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub health: Health,
+    /// Whether it has mounted [`RESOLV_CONF`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub asks_overlayd: bool,
     /// Includes networks outside the overlay. Empty for a container that shares another's network namespace.
     #[serde(default)]
     pub networks: Vec<Network>,
@@ -199,6 +205,11 @@ impl Container {
     /// The name for a reverse lookup: the container's, or else its ID.
     pub fn own_name(&self) -> Option<Name> {
         self.name.iter().chain([&self.id]).find_map(|text| text.as_str().parse().ok())
+    }
+
+    /// The name that Docker and podman give it for its Compose service, whichever project asks: `db`.
+    pub fn bare_service(&self) -> Option<Name> {
+        self.compose.as_ref().filter(|compose| compose.replica.is_some())?.service.as_str().parse().ok()
     }
 
     /// All its names in the zone: its own (`shop-db-1`, `1.db.shop`), and those that it shares (`db.shop`, its aliases).

@@ -70,8 +70,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
     let is_one_word = !name.contains('.');
-    // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
-    let short = |name| table.lookup(name, client).filter(|_| table.is_in_overlay(client));
+    let short = |name| table.lookup_short(name, client);
     if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_one_word || found.is_service {

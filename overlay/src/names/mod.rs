@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`records`] | the keys and values in the store | yes |
 //! | [`table`] | which addresses a name has, and which name an address | yes |
+//! | `private` | the same for networks outside the overlay | yes |
 //! | [`message`] | reads queries and writes replies | yes |
 //! | [`answer`] | which queries are answered here and how, and which are forwarded | yes |
 //! | [`resolvers`] | the host's name servers and search domains | yes |
@@ -22,6 +23,7 @@ mod forward;
 mod listener;
 pub mod message;
 mod port_holder;
+mod private;
 pub mod records;
 pub mod resolvers;
 mod saved;

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
 use crate::containers::{Compose, Container, Name, NameKind, Text};
 use crate::types::Subnet;
@@ -28,6 +29,7 @@ pub struct Table {
     /// Their IDs by their addresses.
     ids: BTreeMap<IpAddr, Text>,
     local: Index,
+    private: PrivateNames,
     /// The Compose services that this host knows of, whether they run or not.
     local_services: BTreeSet<Name>,
     /// All that the store has, this host's too.
@@ -47,6 +49,8 @@ pub struct Table {
 struct LocalClient {
     compose: Option<Compose>,
     is_in_overlay: bool,
+    /// Its networks outside the overlay, unless its runtime answers for them.
+    private: BTreeSet<NetworkId>,
     /// The services of its project that have lost a container while it ran.
     former_services: BTreeSet<Name>,
 }
@@ -56,7 +60,7 @@ struct LocalClient {
 pub struct Found {
     /// Sorted, and at least one.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is a name such as `db.shop`, which hides a name of the outside.
+    /// Whether it is a name such as `db.shop`, or one of a private network, which hides a name of the outside.
     pub is_service: bool,
 }
 
@@ -124,12 +128,15 @@ impl Index {
 impl Table {
     /// Replaces this host's subnets and containers.
     pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
-        (self.own, self.local) = (subnets.to_vec(), Index::default());
+        (self.own, self.local, self.private) = (subnets.to_vec(), Index::default(), PrivateNames::default());
         let mut before = std::mem::take(&mut self.clients);
         self.ids.clear();
         for container in containers {
             self.local.add(container.id.as_str(), container, subnets);
+            let outside = container.within(|address| !self.is_own(address));
+            let private = outside.map(|outside| self.private.add(&outside));
             let client = LocalClient {
+                private: private.filter(|_| container.asks_overlayd).unwrap_or_default(),
                 compose: container.compose.clone(),
                 is_in_overlay: container.addresses().any(|address| self.is_own(address)),
                 former_services: before
@@ -224,7 +231,7 @@ impl Table {
     }
 
     /// Whether this is the host, or a container with an address in the overlay.
-    pub fn is_in_overlay(&self, client: IpAddr) -> bool {
+    fn is_in_overlay(&self, client: IpAddr) -> bool {
         self.is_own(client) || self.client(client).is_some_and(|client| client.is_in_overlay)
     }
 
@@ -247,6 +254,19 @@ impl Table {
         if in_project.is_some() || is_service { in_project } else { self.find(name) }
     }
 
+    /// What `name` means without the zone. Then a neighbour in a private network comes before the strangers in the overlay.
+    pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
+        // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
+        let found = self.lookup(name, client).filter(|_| self.is_in_overlay(client));
+        let private = self.client(client).map(|client| self.private.find(name, &client.private));
+        match private.filter(|addresses| !addresses.is_empty()) {
+            Some(addresses) if !found.as_ref().is_some_and(|found| found.is_service) => {
+                Some(Found { addresses: Vec::from_iter(addresses), is_service: true })
+            }
+            _ => found,
+        }
+    }
+
     /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
     /// or by an address in the overlay beside the one that it asks from.
     pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
@@ -254,7 +274,7 @@ impl Table {
         if is_host || self.ids.contains_key(&client) {
             return false;
         }
-        if !self.is_own(client) && self.find(name).is_some() {
+        if !self.is_own(client) && self.find(name).is_some() || self.private.has(name) {
             return true;
         }
         // The slash follows the dot.

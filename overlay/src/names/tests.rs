@@ -103,6 +103,42 @@ fn a(table: &Table, client: &str, name: &str) -> String {
 }
 
 #[test]
+fn a_container_that_asks_overlayd_alone_finds_those_of_its_private_network() {
+    let with = |mut container: Container, network: &str, address: &str| {
+        let network = json!({"name": network, "addresses": [address], "aliases": [format!("{}.example", container.id)]});
+        container.networks.push(serde_json::from_value(network).unwrap());
+        container
+    };
+    let private =
+        |container, network, address| with(Container { networks: vec![], ..container }, network, address);
+    let web = with(replica("shop", "web", 1, "10.1.1.130"), "back", "172.19.0.2");
+    let local = [
+        Container { asks_overlayd: true, ..web },
+        with(replica("shop", "api", 1, "10.1.1.131"), "back", "172.19.0.3"),
+        private(replica("shop", "db", 1, HOST), "back", "172.19.0.4"),
+        private(container("cache", &[]), "other", "172.20.0.2"),
+    ];
+    let remote = vec![container("db", &["10.1.2.2"]), replica("shop", "api", 1, "10.1.2.130")];
+    let table = table(&local, vec![(2, remote)]);
+    for (name, wanted) in [
+        ("db", "172.19.0.4"),
+        ("shop-db-1", "172.19.0.4"),
+        ("id-shop-db-1.example", "172.19.0.4"),
+        ("api", "10.1.1.131 10.1.2.130"),
+        ("shop-db-1.weft.internal", "NameError"),
+        ("cache", "forwarded: NameError"),
+    ] {
+        assert_eq!(a(&table, "10.1.1.130", name), wanted, "{name}");
+    }
+    assert_eq!(
+        a(&table, "10.1.1.131", "shop-db-1"),
+        "forwarded: NameError",
+        "its runtime has been asked first"
+    );
+    assert!(is_early(&query("cache", TYPE::A), ip("10.1.1.132"), &table));
+}
+
+#[test]
 fn a_container_has_its_name_with_and_without_the_zone() {
     let table = table(
         &[container("web", &["10.1.1.2"])],

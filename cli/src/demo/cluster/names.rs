@@ -21,6 +21,7 @@ impl DemoCluster {
                 name: Some(name),
                 compose: None,
                 health: Health::Unchecked,
+                asks_overlayd: false,
                 networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],
             };
             let file = self.paths.containers(&node.host);

@@ -1,12 +1,12 @@
 //! Finds short names that lead to another container than their users will expect. Pure.
 //!
-//! In the network `weft`, the DNS of Docker or podman answers before overlayd. It knows only its own host, and takes the name of a
+//! In the network `weft`, the DNS of Docker or podman answers before overlayd, unless the asker has mounted our `resolv.conf`. It knows only its own host, and takes the name of a
 //! Compose service for that of the container, whichever project asks. overlayd knows the asker's project, but its services only while
 //! a host that has them is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::containers::{Container, Name};
+use overlay::containers::{Container, Name, RESOLV_CONF};
 use overlay::names::ZONE;
 
 use super::inventory::{Entry, Host, is_in};
@@ -70,11 +70,12 @@ fn while_away<'a>(entries: &[Entry<'a>], all: &BTreeSet<Name>) -> Vec<(String, &
 fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
     let mut holders: BTreeMap<Name, Neighbours<'a>> = BTreeMap::new();
     for &(entry, inside) in neighbours {
-        for name in inside.names().into_keys().chain(service(inside)) {
+        for name in inside.names().into_keys().chain(inside.bare_service()) {
             holders.entry(name).or_default().push((entry, inside));
         }
     }
-    let projects: BTreeSet<Option<Name>> = neighbours.iter().map(|(_, inside)| project(inside)).collect();
+    let askers = neighbours.iter().filter(|(_, inside)| !inside.asks_overlayd);
+    let projects: BTreeSet<Option<Name>> = askers.map(|(_, inside)| project(inside)).collect();
     let mut lines = BTreeMap::new();
     for (name, holders) in holders.iter().filter(|(name, _)| name.labels().count() == 1) {
         for asker in &projects {
@@ -99,7 +100,10 @@ fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, 
                     "{name} can lead to {wrong} in the network weft: write {name}.{ZONE} for the container of that name"
                 ),
             };
-            lines.insert(line, first.host);
+            lines.insert(
+                format!("{line}, or give those that ask the volume {RESOLV_CONF}:/etc/resolv.conf:ro"),
+                first.host,
+            );
         }
     }
     lines.into_iter().collect()
@@ -107,8 +111,4 @@ fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, 
 
 fn project(container: &Container) -> Option<Name> {
     container.compose.as_ref()?.project_name()
-}
-
-fn service(container: &Container) -> Option<Name> {
-    container.compose.as_ref().filter(|compose| compose.replica.is_some())?.service.as_str().parse().ok()
 }

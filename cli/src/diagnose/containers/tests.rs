@@ -126,16 +126,25 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
         service("shop-pg-1", "172.17.1.130", "shop", "pg"),
         container("db", "bridge", Some("172.17.1.2"), None),
     ]});
-    let second = json!({"containers": [
+    let mut second = json!({"containers": [
         service("shop-db-1", "172.17.2.130", "shop", "db"),
         service("shop-worker-1", "172.17.2.131", "shop", "worker"),
         service("blog-pg-1", "172.17.2.132", "blog", "pg"),
     ]});
-    let inventory = Inventory::new(&[1, 2].map(lease), vec![published(1, first), published(2, second)], &[]);
+    let notes = |second: &Value| {
+        let lists = vec![published(1, first.clone()), published(2, second.clone())];
+        super::Findings::of(&Inventory::new(&[1, 2].map(lease), lists, &[])).notes
+    };
     let wanted = [
-        "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name",
-        "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service",
+        "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name, \
+         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
+        "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service, \
+         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
         "web1: while the host of db.shop is down, db can lead the project shop to another container: write db.shop",
     ];
-    assert_eq!(super::Findings::of(&inventory).notes, wanted);
+    assert_eq!(notes(&second), wanted);
+    for container in second["containers"].as_array_mut().unwrap() {
+        container["asks_overlayd"] = json!(true);
+    }
+    assert_eq!(notes(&second), wanted[2..]);
 }

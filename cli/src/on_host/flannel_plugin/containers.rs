@@ -67,7 +67,15 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         aliases: chosen.filter_map(|alias| alias.parse().ok()).collect(),
     }];
     let name = name.as_deref().map(Text::lossy);
-    Container { id, runtime: Runtime::Cni, name, compose: None, health: Health::Unchecked, networks }
+    Container {
+        id,
+        runtime: Runtime::Cni,
+        name,
+        compose: None,
+        health: Health::Unchecked,
+        asks_overlayd: false,
+        networks,
+    }
 }
 
 /// Names overlayd's DNS server in a result that has none, if `subnet.env` has one. That file is not root's, so it can only choose an

@@ -9,7 +9,7 @@ use overlay::{
     runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
 };
 
-use super::{docker, podman, read_layout, settings::Layout};
+use super::{docker, podman, read_layout, resolv_conf, settings::Layout};
 use crate::common::output::{say, with_causes};
 
 /// How often the host is looked at, which starts no program.
@@ -34,7 +34,7 @@ impl ChangeMarkers {
     }
 }
 
-/// One runtime's network, or the settings for both.
+/// One runtime's network, or a file for both.
 #[derive(Debug, Default)]
 struct Kept {
     /// At the last attempt.
@@ -62,11 +62,12 @@ impl Kept {
 
 /// Runs until the process is ended.
 pub(super) async fn keep(netlink: &Netlink) {
-    let [mut settings, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
+    let [mut settings, mut of_names, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
     let mut dockerd: Option<PathBuf> = None;
     for round in (0..RETRY).cycle() {
         let retries = round == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
+            of_names.note("names", resolv_conf::apply(layout.dns()));
             let markers = ChangeMarkers::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
             if layout.settings.network.docker && markers.bridges[0].is_some() {
                 // Going through all processes is not cheap.

@@ -5,12 +5,14 @@
 //! | [`settings`] | says which slices of the host's subnet the runtimes get | yes |
 //! | [`docker_network`] | says how Docker's network should be | yes |
 //! | [`docker`], [`podman`] | look at a runtime's network, make it and remove it | |
+//! | [`resolv_conf`] | writes the file by which a container asks overlayd alone | |
 //! | [`keeper`] | does so whenever something has changed | |
 
 pub(crate) mod docker;
 mod docker_network;
 mod keeper;
 pub(crate) mod podman;
+mod resolv_conf;
 pub(crate) mod settings;
 
 use std::{
@@ -143,5 +145,6 @@ pub(crate) async fn remove() -> Result<()> {
     if docker::process().is_some() {
         docker::remove().await.context("Docker")?;
     }
-    podman::remove(&Netlink::open()?).await.context("podman")
+    podman::remove(&Netlink::open()?).await.context("podman")?;
+    resolv_conf::remove()
 }

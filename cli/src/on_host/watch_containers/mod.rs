@@ -143,6 +143,7 @@ mod tests {
             name: None,
             compose: None,
             health: Health::Unchecked,
+            asks_overlayd: false,
             networks: vec![],
         };
         let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });

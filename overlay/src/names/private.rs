@@ -1,0 +1,40 @@
+//! The names in this host's networks outside the overlay, for containers that do not ask their runtime's DNS server. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::containers::{Container, Name, Runtime, Text};
+
+/// Docker and podman may each have a network of the same name.
+pub(super) type NetworkId = (Runtime, Text);
+
+#[derive(Debug, Default)]
+pub(super) struct PrivateNames(BTreeMap<Name, Vec<(NetworkId, IpAddr)>>);
+
+impl PrivateNames {
+    /// Adds the names that its runtime gives a container in each of these networks, and returns the networks.
+    pub(super) fn add(&mut self, outside: &Container) -> BTreeSet<NetworkId> {
+        let names: Vec<Name> = outside.own_name().into_iter().chain(outside.bare_service()).collect();
+        let mut networks = BTreeSet::new();
+        for network in &outside.networks {
+            let id = (outside.runtime, network.name.clone());
+            for name in names.iter().chain(&network.aliases) {
+                let addresses = network.addresses.iter().map(|address| (id.clone(), *address));
+                self.0.entry(name.clone()).or_default().extend(addresses);
+            }
+            networks.insert(id);
+        }
+        networks
+    }
+
+    /// Whether any network has the name.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// The addresses of the name in these networks.
+    pub(super) fn find(&self, name: &str, networks: &BTreeSet<NetworkId>) -> BTreeSet<IpAddr> {
+        let all = self.0.get(name).into_iter().flatten();
+        all.filter(|(network, _)| networks.contains(network)).map(|(_, address)| *address).collect()
+    }
+}
