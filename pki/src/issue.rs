@@ -272,7 +272,8 @@ fn granted(
 }
 
 fn no_hosts(params: &CertificateParams, profile: &Profile) -> Option<Warning> {
-    let is_server = profile.usages.extended.contains(&SERVER_AUTH);
+    // In a CA the usage limits what it may sign.
+    let is_server = profile.ca.is_none() && profile.usages.extended.contains(&SERVER_AUTH);
     (params.subject_alt_names.is_empty() && is_server).then_some(Warning::NoHosts)
 }
 

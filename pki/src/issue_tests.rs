@@ -188,6 +188,8 @@ fn what_is_likely_a_mistake_is_warned_about() {
     let (cert, ca_key) = ca();
     let root = authority(&cert, ca_key.to_pem()).unwrap();
     assert_eq!(issue(&root, &Profile::default(), &[]).unwrap().warnings, [Warning::NoHosts]);
+    let of_ca = Profile { ca: Some(CaConstraint { max_path_len: Some(0) }), ..Profile::default() };
+    assert_eq!(issue(&root, &of_ca, &[]).unwrap().warnings, []);
     let long = Profile { expiry: Duration::from_secs(87_600 * 3_600), ..Profile::default() };
     let warnings = issue(&root, &long, &["a"]).unwrap().warnings;
     assert!(matches!(warnings[..], [Warning::OutlivesCa { .. }]), "{warnings:?}");
