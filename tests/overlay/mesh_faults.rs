@@ -389,7 +389,7 @@ fn a_rule_against_single_containers_is_named() -> Result<()> {
         &format!(
             "{B} (<S>): iptables drops what other hosts' containers send to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
         ),
-        "mesh is broken: 2 hosts, 2 of 2 paths",
+        "mesh is broken: 2 hosts, 2 of 2 paths pass the probes, but see the problems above",
     ])?;
     ns.run("iptables", &format!("-t raw -D {rule}"))?.ok()?;
     pair.whole()

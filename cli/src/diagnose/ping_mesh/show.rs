@@ -79,7 +79,8 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
             0 => String::new(),
             missing => format!(" of {}", mesh.nodes.len() + missing),
         };
-        writeln!(out, "mesh is broken: {}{of_all} hosts, {reached} of {all} paths", mesh.nodes.len())
+        let yet = if reached == all && all > 0 { " pass the probes, but see the problems above" } else { "" };
+        writeln!(out, "mesh is broken: {}{of_all} hosts, {reached} of {all} paths{yet}", mesh.nodes.len())
     }
 }
 
