@@ -24,7 +24,10 @@ const STEP: Duration = Duration::from_millis(500);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
 pub async fn send_keepalives(prober: Arc<Prober>) {
-    while prober.me.wrapping == Wrapping::IpInIp {
+    if prober.me.wrapping != Wrapping::IpInIp {
+        return;
+    }
+    loop {
         let due = lock(&prober.keepalives).take_due(&prober.targets(), Instant::now());
         if !due.is_empty() {
             let results = echoes(&prober.me, ID, &KEEPALIVE, &due).await;
