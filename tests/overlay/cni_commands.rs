@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -106,7 +106,7 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
 }
 
 #[test]
-fn containers_of_an_encrypted_network_wait_for_overlayd() -> Result<()> {
+fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     let host = Host::new()?;
     let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
     let (pod, subnet_env) = (("pod", &ns, "eth0"), host.path("1.env"));
@@ -120,7 +120,48 @@ fn containers_of_an_encrypted_network_wait_for_overlayd() -> Result<()> {
     fs::remove_file(subnet_env)?;
     host.ok("DEL", pod, &config)?;
     host.fails("STATUS", pod, &config, Some(50))?;
-    host.fails("ADD", pod, &config, Some(11))
+    host.fails("ADD", pod, &config, Some(11))?;
+    std::thread::scope(|scope| {
+        let adding = scope.spawn(|| host.ok("ADD", pod, &config));
+        std::thread::sleep(Duration::from_secs(1));
+        host.lease(1, "10.1.7", "10.1.0.0/16")?;
+        adding.join().ok().context("a panic")?.map(drop)
+    })
+}
+
+#[test]
+fn del_enters_only_the_namespace_of_a_container_that_is_still_there() -> Result<()> {
+    let host = Host::new()?;
+    let ([gone, other], config) = ([Namespace::new("gone")?, Namespace::new("other")?], host.config(1));
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.ok("ADD", ("other", &other, "eth0"), &config)?;
+    host.ok("ADD", ("gone", &gone, "eth0"), &config)?;
+    // What is left of a namespace that is no longer mounted.
+    fs::write(host.path("unmounted"), "")?;
+    ensure!(host.call("DEL", ("gone", &host.path("unmounted"), "eth0"), &config)?.0, "DEL has failed");
+    ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
+    // A path with the number of a process can come to mean another namespace.
+    host.ok("DEL", ("gone", &other, "eth0"), &config)?;
+    other.ip("link show eth0").map(drop)
+}
+
+#[test]
+fn check_bears_with_the_other_plugins_of_a_list() -> Result<()> {
+    let host = Host::new()?;
+    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
+    let pod = ("pod", &ns, "eth0");
+    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    config["prevResult"] = json!({
+        "cniVersion": "1.1.0", "interfaces": [{"name": "x0", "sandbox": ns.path()}], "ips": [{"address": "192.0.2.2/24", "interface": 0}],
+        "routes": [{"dst": "198.51.100.0/24", "gw": "192.0.2.1"}],
+    });
+    config["prevResult"] = host.ok("ADD", pod, &config)?;
+    host.ok("CHECK", pod, &config)?;
+    ns.ip("route del default")?;
+    host.fails("CHECK", pod, &config, Some(101))?;
+    // As the plugin `sbr` does.
+    ns.ip("route add default via 10.1.7.1 table 100")?;
+    host.ok("CHECK", pod, &config).map(drop)
 }
 
 #[test]
@@ -172,6 +213,9 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
         ensure!(host.taken(1) == expected, "{:?} are taken instead of {expected:?}", host.taken(1));
         Ok(())
     };
+    // What a power cut leaves of a reservation.
+    let damage = || fs::write(host.path("ipam/net1/10.1.7.77"), "");
+    damage()?;
     // podman starts a container again under the same name.
     let anew = Namespace::new("pod")?;
     host.ok("ADD", ("rebooted", &anew, "eth0"), &config)?;
@@ -192,6 +236,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
     taken(&[2, 3, 4, 5, 7, 9])?;
     config["cni.dev/valid-attachments"] =
         json!(["live", "old-live"].map(|name| json!({"containerID": name, "ifname": "eth0"})));
+    damage()?;
     host.ok("GC", none, &config)?;
     taken(&[2, 3])?;
     let left = [host.names("data"), host.names("data/_networks/net1")].concat();
@@ -252,11 +297,11 @@ impl Host {
     fn call(
         &self,
         what: &str,
-        (name, ns, interface): Attachment<'_>,
+        (name, namespace, interface): (&str, &Path, &str),
         config: &Value,
     ) -> Result<(bool, Value)> {
         let mut plugin = self.ns.command(self.path("flannel"))?;
-        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", ns.path());
+        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", namespace);
         plugin.env("CNI_IFNAME", interface).env("CNI_PATH", PLUGINS);
         let out = command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)?;
         let answer = if out.stdout.is_empty() { Value::Null } else { serde_json::from_str(&out.stdout)? };
@@ -264,7 +309,8 @@ impl Host {
     }
 
     fn ok(&self, what: &str, attachment: Attachment<'_>, config: &Value) -> Result<Value> {
-        let (is_done, answer) = self.call(what, attachment, config)?;
+        let (is_done, answer) =
+            self.call(what, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
         ensure!(
             is_done && answer.is_null() == (what != "ADD"),
             "{what} of {} with {config}: {answer}",
@@ -275,7 +321,8 @@ impl Host {
 
     /// Without a `code` the error is another plugin's.
     fn fails(&self, what: &str, attachment: Attachment<'_>, config: &Value, code: Option<u64>) -> Result<()> {
-        let (is_done, answer) = self.call(what, attachment, config)?;
+        let (is_done, answer) =
+            self.call(what, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
         let is_expected = match code {
             Some(code) => answer["code"] == code,
             None => answer["msg"].as_str().is_some_and(|text| text.starts_with("plugin bridge: ")),

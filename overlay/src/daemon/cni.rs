@@ -32,15 +32,11 @@ fn own_list(config: &Config) -> Option<PathBuf> {
     Some(config.cni_state_dir.as_ref().map_or_else(|| file.clone(), |dir| own_list_path(dir, file)))
 }
 
-/// The list survives a reboot, but the packet filter of an encrypted network does not. So the plugin waits for `subnet.env`,
-/// which is written after that filter.
-fn render(config: &Config, network: &CniNetwork, is_encrypted: bool) -> String {
+/// The list survives a reboot, but the lease may not, nor does the packet filter of an encrypted network. So the plugin waits for
+/// `subnet.env`, which is written when both are there.
+fn render(config: &Config, network: &CniNetwork) -> String {
     let file = &config.subnet_file;
-    if is_encrypted {
-        network.render_waiting_for(&std::path::absolute(file).unwrap_or_else(|_| file.clone()))
-    } else {
-        network.render()
-    }
+    network.render_waiting_for(&std::path::absolute(file).unwrap_or_else(|_| file.clone()))
 }
 
 /// Writes the configuration, if one is asked for, and keeps it. Returns the name of the bridge that the container runtime will have.
@@ -50,13 +46,12 @@ fn render(config: &Config, network: &CniNetwork, is_encrypted: bool) -> String {
 pub(super) fn offer(
     config: &Config,
     network: CniNetwork,
-    is_encrypted: bool,
     tasks: &mut JoinSet<()>,
 ) -> Result<String, DaemonError> {
     let Some((file, own)) = config.cni_conf.clone().zip(own_list(config)) else {
         return Ok(DOCKER_BRIDGE.to_owned());
     };
-    let text = render(config, &network, is_encrypted);
+    let text = render(config, &network);
     write_atomically(&own, &text).map_err(|error| DaemonError::CniConf { path: own.clone(), error })?;
     info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
     if file != own {
@@ -73,7 +68,7 @@ pub(super) fn restore(config: &Config) {
     let Some(NetworkConfig { backend, .. }) = super::read_config(&config.kept("config.json")) else { return };
     let subnet_env = read(&config.subnet_file, true).unwrap_or_default();
     let Some(network) = CniNetwork::of(&subnet_env, backend.vni()) else { return };
-    if let Err(why) = repair(&own, &render(config, &network, backend.is_encrypted())) {
+    if let Err(why) = repair(&own, &render(config, &network)) {
         warn!("{why}");
     }
 }

@@ -123,7 +123,7 @@ impl Start<'_> {
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
         let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
-        cni::offer(self.config, offered, backend.is_encrypted(), tasks)
+        cni::offer(self.config, offered, tasks)
     }
 
     /// Starts the tasks that watch the leases and the kernel and answer `cli`. Returns the main loop, which programs the

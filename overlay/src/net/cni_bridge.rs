@@ -7,7 +7,7 @@ use crate::types::Subnet;
 
 /// What an operator does about containers in an earlier subnet.
 pub const STOP_CONTAINERS: &str =
-    "stop the containers that are there, or move them to other hosts (kubectl drain)";
+    "stop the containers that are there, or move them to other hosts (in Kubernetes: kubectl drain)";
 
 /// The address of a bridge in a subnet that the host no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

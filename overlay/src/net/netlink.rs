@@ -236,6 +236,14 @@ impl Netlink {
         Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
     }
 
+    /// Whether any table has a route to exactly this network.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
+        Ok(self.of(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
+    }
+
     /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
     /// it local. A TUN or TAP has a carrier only while a process serves it.
     ///

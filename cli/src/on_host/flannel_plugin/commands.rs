@@ -1,11 +1,13 @@
 //! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use overlay::net::netlink::{Netlink, NetlinkError};
+use overlay::types::Subnet;
 use overlay::wire::cni::WAIT_FOR;
 use serde_json::{Value, json};
 
@@ -16,15 +18,19 @@ use super::failure::{
     EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE,
 };
 use super::plugin::Plugin;
-use super::reach::{self, flags_in_container};
+use super::reach::{self, flags_in_container, in_container};
+use super::reservations::Reservations;
 use super::state::{Attachment, State, is_name};
-use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, with_gateways};
+use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, own_part};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+/// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
+const BOOT_PATIENCE: Duration = Duration::from_secs(20);
 
 pub(super) struct Network {
     config: NetworkConfig,
     state: State,
+    reservations: Reservations,
 }
 
 impl Network {
@@ -37,12 +43,13 @@ impl Network {
             return Err(Failure::new(INVALID, text));
         }
         let dir = config.data_dir.as_deref().filter(|dir| !dir.is_empty()).unwrap_or(DATA_DIR);
-        Ok(Self { state: State::new(Path::new(dir), &config.name), config })
+        let reservations = Reservations::new(&config.name, &json!(config.ipam));
+        Ok(Self { state: State::new(Path::new(dir), &config.name), reservations, config })
     }
 
     /// Connects a container, and returns the result in the version that was asked for.
     pub(super) fn add(&self, attachment: &Attachment) -> Result<Value, Failure> {
-        self.check_started()?;
+        self.check_started(BOOT_PATIENCE)?;
         let delegate = self.current()?;
         let plugin = Plugin::find(&delegate)?;
         let lock = self.state.lock()?;
@@ -52,6 +59,7 @@ impl Network {
                 log(&failure);
             }
         }
+        self.reservations.remove_damaged()?;
         prepare_bridge(&delegate, true)?;
         let is_new = !self.state.has(attachment);
         if is_new {
@@ -83,10 +91,18 @@ impl Network {
     }
 
     pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let kept = self.state.delegate(attachment)?;
+        let is_known = kept.is_some()
+            || self.state.has(attachment)
+            || self.reservations.holders()?.iter().any(|(container, _)| *container == attachment.container);
+        // After an earlier DEL or a reboot, the path of the namespace may lead to another container's.
+        let is_there =
+            is_known && !self.state.is_of_earlier_boot(attachment) && in_container(|| ()).is_some();
         let delete = |delegate: &Value| {
-            Plugin::find(delegate)?.with_result(self.config.prev_result.clone()).call("DEL").map(drop)
+            let plugin = Plugin::find(delegate)?.with_result(self.config.prev_result.clone());
+            if is_there { plugin.call("DEL").map(drop) } else { plugin.delete_outside() }
         };
-        if let Some(delegate) = self.state.delegate(attachment)? {
+        if let Some(delegate) = kept {
             delete(&delegate)?;
         } else if let Err(failure) = self.current().and_then(|delegate| delete(&delegate)) {
             // Most likely there is nothing to undo, and an error would keep the runtime from ever removing the container.
@@ -119,25 +135,36 @@ impl Network {
         if plugin.version.as_str() < WITH_CHECK {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
-        plugin.with_result(Some(with_gateways(result))).call("CHECK")?;
-        self.check_reach(attachment, &current)
+        let (result, routes) = own_part(result, &attachment.interface, &subnets(&delegate));
+        plugin.with_result(Some(result)).call("CHECK")?;
+        self.check_reach(attachment, &current, &routes)
     }
 
     /// Fails if the kernel shows that the container is cut off.
-    fn check_reach(&self, attachment: &Attachment, delegate: &Value) -> Result<(), Failure> {
+    fn check_reach(
+        &self,
+        attachment: &Attachment,
+        delegate: &Value,
+        routes: &[Subnet],
+    ) -> Result<(), Failure> {
         let subnets = subnets(delegate);
         // Without a tunnel, flanneld leaves nothing in the kernel to look for.
         let is_of_overlayd =
             self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
-        let fault = ask_kernel("the host's devices", async |netlink| {
-            let mut fault = None;
-            if let Some(bridge) = gateway_bridge(delegate) {
+        let ask = || {
+            ask_kernel("the container's routes", async |netlink| {
+                reach::fault_in_routes(&netlink, routes).await
+            })
+        };
+        let mut fault = in_container(ask).transpose()?.flatten();
+        ask_kernel("the host's devices", async |netlink| {
+            if let Some(bridge) = gateway_bridge(delegate).filter(|_| fault.is_none()) {
                 fault = reach::fault_at_gateway(&netlink, &attachment.interface, bridge, &subnets).await?;
             }
             if fault.is_none() && is_of_overlayd {
                 fault = reach::fault_in_overlay(&netlink, &subnets).await?;
             }
-            Ok(fault)
+            Ok(())
         })?;
         fault.map_or(Ok(()), |why| Err(Failure::new(UNREACHABLE, format!("the container is cut off: {why}"))))
     }
@@ -148,7 +175,7 @@ impl Network {
 
     /// Fails where `ADD` is known to fail.
     pub(super) fn status(&self) -> Result<(), Failure> {
-        let ready = self.check_started().and_then(|()| {
+        let ready = self.check_started(Duration::ZERO).and_then(|()| {
             let delegate = self.current()?;
             prepare_bridge(&delegate, false)?;
             Plugin::find(&delegate)
@@ -163,8 +190,9 @@ impl Network {
     /// Releases as much as it can of what belongs to no valid attachment.
     pub(super) fn collect_garbage(&self, valid: &[Attachment]) -> Result<(), Failure> {
         let _lock = self.state.lock()?;
-        let stale = self.state.stale(valid, &json!(self.config.ipam))?;
+        let stale = self.state.stale(valid, self.reservations.holders()?)?;
         let mut failures: Vec<Failure> = stale.iter().filter_map(|dead| self.release(dead).err()).collect();
+        failures.extend(self.reservations.remove_damaged().err());
         // Without a subnet there is no configuration to pass on.
         if let Ok(delegate) = self.current() {
             let forward = |plugin: Plugin| {
@@ -191,16 +219,22 @@ impl Network {
         })
     }
 
-    /// Fails while a file is missing that overlayd's list says to wait for.
-    fn check_started(&self) -> Result<(), Failure> {
-        let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
-        let list: Value = serde_json::from_slice(&text).unwrap_or_default();
-        if list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists()) {
-            return Ok(());
+    /// Fails if a file that overlayd's list says to wait for is still missing after `patience`.
+    fn check_started(&self, patience: Duration) -> Result<(), Failure> {
+        let end = Instant::now() + patience;
+        loop {
+            let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
+            let list: Value = serde_json::from_slice(&text).unwrap_or_default();
+            if list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists()) {
+                return Ok(());
+            }
+            if Instant::now() >= end {
+                let text = "overlayd has not confirmed this host's subnet since the host has booted; `systemctl status overlayd` says \
+                            what it waits for";
+                return Err(Failure::new(TRY_LATER, text));
+            }
+            thread::sleep(Duration::from_millis(100));
         }
-        let text = "the network is encrypted, and overlayd has not set it up since this host has booted; \
-                    `systemctl status overlayd` says what it waits for";
-        Err(Failure::new(TRY_LATER, text))
     }
 
     /// The configuration for the other plugin, with the subnet that this host has now.

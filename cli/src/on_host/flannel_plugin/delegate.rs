@@ -19,6 +19,7 @@ pub(super) struct NetworkConfig {
     pub(super) data_dir: Option<String>,
     delegate: Option<Map<String, Value>>,
     runtime_config: Option<Value>,
+    dns: Option<Value>,
     /// For `ADD` the result of the plugins before this one, otherwise that of the whole list.
     pub(super) prev_result: Option<Value>,
 }
@@ -71,6 +72,9 @@ impl NetworkConfig {
         }
         if let Some(runtime) = self.runtime_config {
             delegate.insert("runtimeConfig".to_owned(), runtime);
+        }
+        if let Some(dns) = self.dns {
+            delegate.entry("dns").or_insert(dns);
         }
         delegate.insert("name".to_owned(), json!(self.name));
         delegate.insert("ipam".to_owned(), host.ipam(self.ipam.unwrap_or_default()));
@@ -230,11 +234,11 @@ mod tests {
         let config = json!({
             "cniVersion": "0.3.1", "name": "cbr0", "type": "flannel",
             "delegate": {"hairpinMode": true, "isDefaultGateway": true},
-            "runtimeConfig": {"portMappings": []},
+            "runtimeConfig": {"portMappings": []}, "dns": {"domain": "a"},
         });
         let expected = json!({
             "cniVersion": "0.3.1", "name": "cbr0", "type": "bridge", "hairpinMode": true, "isDefaultGateway": true, "isGateway": true,
-            "ipMasq": false, "mtu": 1450, "runtimeConfig": {"portMappings": []},
+            "ipMasq": false, "mtu": 1450, "runtimeConfig": {"portMappings": []}, "dns": {"domain": "a"},
             "ipam": {"type": "host-local", "ranges": [[{"subnet": "172.17.43.0/24"}]], "routes": [{"dst": "172.17.0.0/16"}]},
         });
         assert_eq!(delegate(config, SUBNET_ENV), Ok(expected));

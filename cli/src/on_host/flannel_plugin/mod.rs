@@ -11,6 +11,7 @@ mod delegate;
 mod failure;
 mod plugin;
 mod reach;
+mod reservations;
 mod state;
 mod version;
 

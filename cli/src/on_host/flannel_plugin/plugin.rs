@@ -75,6 +75,11 @@ impl Plugin {
         })
     }
 
+    /// Runs `DEL` for this call's container, and leaves its namespace alone.
+    pub(super) fn delete_outside(&self) -> Result<(), Failure> {
+        run(&self.program, &[("CNI_COMMAND", "DEL"), ("CNI_NETNS", "")], &json!(self.config)).map(drop)
+    }
+
     /// Releases what a container has held whose namespace is gone.
     pub(super) fn release(&self, Attachment { container, interface }: &Attachment) -> Result<(), Failure> {
         let variables = [

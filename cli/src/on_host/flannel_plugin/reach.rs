@@ -1,7 +1,8 @@
-//! Asks the kernel whether other hosts can reach a container, for `CHECK`. The plugin `bridge` overlooks all of this.
+//! Asks the kernel what the plugin `bridge` overlooks: whether a container is still there, and whether other hosts can reach it.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::{env, fs, thread};
+use std::{env, fs, io, thread};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -11,21 +12,40 @@ use overlay::net::sysctl;
 use overlay::types::Subnet;
 use overlay::wire::env::{VERSION_FILE, beside};
 
+/// Does something in the network namespace of this call's container. `None` if that is gone, or is the host's own.
+pub(super) fn in_container<T: Send>(act: impl FnOnce() -> T + Send) -> Option<T> {
+    let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
+    let id = |file: io::Result<fs::Metadata>| file.ok().map(|file| (file.dev(), file.ino()));
+    if id(namespace.metadata()) == id(fs::metadata("/proc/self/ns/net")) {
+        return None;
+    }
+    // Only that thread enters the namespace.
+    let enter = || setns(&namespace, CloneFlags::CLONE_NEWNET).ok().map(|()| act());
+    thread::scope(|scope| scope.spawn(enter).join().unwrap_or_default())
+}
+
 /// The flags of an interface of this call's container, if that has one of this name.
 pub(super) fn flags_in_container(interface: &str) -> Option<InterfaceFlags> {
-    let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
-    let ask = || {
-        setns(&namespace, CloneFlags::CLONE_NEWNET).ok()?;
-        Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags)
-    };
-    // Only that thread enters the namespace.
-    thread::scope(|scope| scope.spawn(ask).join().unwrap_or_default())
+    in_container(|| Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags))?
 }
 
 /// Whether overlayd has written this `subnet.env`, and flanneld has not replaced it since.
 pub(super) fn is_of_overlayd(subnet_file: &Path) -> bool {
     let written = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
     written(&beside(subnet_file, VERSION_FILE)) >= written(subnet_file)
+}
+
+/// Names the first of the `routes` that no table has. `netlink` is the container's.
+pub(super) async fn fault_in_routes(
+    netlink: &Netlink,
+    routes: &[Subnet],
+) -> Result<Option<String>, NetlinkError> {
+    for to in routes {
+        if !netlink.has_route(*to).await? {
+            return Ok(Some(format!("it has lost its route to {to}: recreate the container")));
+        }
+    }
+    Ok(None)
 }
 
 /// What keeps the container's `interface` from sending through its gateway on `bridge`.

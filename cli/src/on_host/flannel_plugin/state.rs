@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -17,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::failure::Failure;
+use super::reservations::Holder;
 
 /// No container's name begins like this.
 pub(super) const NETWORKS: &str = "_networks";
-const HOST_LOCAL_DIR: &str = "/var/lib/cni/networks";
 /// What runtimes call a container's first interface.
 const FIRST_INTERFACE: &str = "eth0";
 
@@ -133,19 +132,22 @@ impl State {
 
     /// The attachments that were made before this host last booted.
     pub(super) fn of_earlier_boots(&self) -> Result<Vec<Attachment>, Failure> {
-        let Some(boot) = &self.boot else { return Ok(Vec::new()) };
-        let is_earlier = |attachment: &Attachment| {
-            let kept = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
-            kept["bootId"].as_str().is_some_and(|then| then != boot)
-        };
-        Ok(self.kept()?.into_iter().filter(is_earlier).collect())
+        Ok(self.kept()?.into_iter().filter(|attachment| self.is_of_earlier_boot(attachment)).collect())
     }
 
-    /// Everything that holds something in this network and is not `valid`. `ipam` is the network's IPAM configuration.
-    pub(super) fn stale(&self, valid: &[Attachment], ipam: &Value) -> Result<BTreeSet<Attachment>, Failure> {
+    pub(super) fn is_of_earlier_boot(&self, attachment: &Attachment) -> bool {
+        let kept = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
+        kept["bootId"].as_str().zip(self.boot.as_deref()).is_some_and(|(then, now)| then != now)
+    }
+
+    /// Everything that holds something in this network and is not `valid`. The `holders` of addresses count too: `host-local` collects no
+    /// garbage itself, and may hold addresses of which nothing else is left.
+    pub(super) fn stale(
+        &self,
+        valid: &[Attachment],
+        mut holders: Vec<Holder>,
+    ) -> Result<BTreeSet<Attachment>, Failure> {
         let mut all: BTreeSet<Attachment> = self.kept()?.into_iter().collect();
-        // `host-local` collects no garbage itself, and may hold addresses of which nothing else is left.
-        let mut holders = self.address_holders(ipam)?;
         for container in names(&self.data_dir)?.into_iter().filter(|name| is_name(name)) {
             if self.of_container(&container)?.is_some_and(|kept| kept.is_object()) {
                 holders.push((container, None));
@@ -159,22 +161,6 @@ impl State {
         }
         all.retain(|attachment| !valid.contains(attachment));
         Ok(all)
-    }
-
-    /// The containers for which `host-local` has reserved an address, with the interface if it has noted that.
-    fn address_holders(&self, ipam: &Value) -> Result<Vec<(String, Option<String>)>, Failure> {
-        if ipam["type"].as_str().is_some_and(|kind| kind != "host-local") {
-            return Ok(Vec::new());
-        }
-        let base = ipam["dataDir"].as_str().filter(|dir| !dir.is_empty()).unwrap_or(HOST_LOCAL_DIR);
-        let dir = Path::new(base).join(&self.network);
-        let addresses = names(&dir)?.into_iter().filter(|name| name.parse::<IpAddr>().is_ok());
-        let holder = |address: String| {
-            let text = fs::read_to_string(dir.join(address)).ok()?;
-            let mut words = text.split_whitespace().map(str::to_owned);
-            Some((words.next()?, words.next()))
-        };
-        Ok(addresses.filter_map(holder).collect())
     }
 
     fn kept(&self) -> Result<Vec<Attachment>, Failure> {
@@ -205,14 +191,14 @@ fn read(path: &Path) -> Result<Option<Value>, Failure> {
     }
 }
 
-fn remove(path: &Path) -> Result<(), Failure> {
+pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::io(path, &error)),
         _ => Ok(()),
     }
 }
 
-fn names(dir: &Path) -> Result<Vec<String>, Failure> {
+pub(super) fn names(dir: &Path) -> Result<Vec<String>, Failure> {
     match fs::read_dir(dir) {
         Ok(entries) => Ok(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),

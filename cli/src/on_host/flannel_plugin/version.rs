@@ -1,5 +1,8 @@
 //! The versions of the CNI specification, and results in each of them. No I/O.
 
+use std::net::IpAddr;
+
+use overlay::types::Subnet;
 use serde_json::{Value, json};
 
 /// Oldest first, which is also their order as text.
@@ -51,17 +54,33 @@ pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
     Value::Object(all)
 }
 
-/// Names the gateway that a route without one has got. The standard plugins before 1.2 do not find such a route when they check it.
-pub(super) fn with_gateways(mut result: Value) -> Value {
-    let gateways: Vec<Value> =
-        list(&result, "ips").iter().filter_map(|ip| ip.get("gateway").cloned()).collect();
-    for route in items(&mut result, "routes").filter_map(Value::as_object_mut) {
-        let of_ipv6 = route.get("dst").is_some_and(is_ipv6);
-        if let Some(gateway) = gateways.iter().find(|gateway| is_ipv6(gateway) == of_ipv6) {
-            route.entry("gw").or_insert_with(|| gateway.clone());
-        }
+/// Divides the result of a whole list for `CHECK`. The standard plugins take all of it for their own, and expect its routes in the table
+/// `main`, although other plugins add interfaces and move routes. So they get `interface`, the addresses in `subnets`, and no routes. Also
+/// returns the destinations of the routes that name no other gateway.
+pub(super) fn own_part(mut result: Value, interface: &str, subnets: &[Subnet]) -> (Value, Vec<Subnet>) {
+    let is_own = |text: &Value| {
+        let address = text.as_str().and_then(|text| text.split('/').next()?.parse::<IpAddr>().ok());
+        address.is_some_and(|address| subnets.iter().any(|subnet| subnet.contains(address)))
+    };
+    let routes = list(&result, "routes").iter().filter(|route| route.get("gw").is_none_or(is_own));
+    let routes = routes.filter_map(|route| route["dst"].as_str()?.parse().ok()).collect();
+    // A plugin lists the host's devices before the container's.
+    let is_inside = |one: &Value| one["sandbox"].as_str().is_some_and(|path| !path.is_empty());
+    let mut groups = list(&result, "interfaces").split_inclusive(is_inside);
+    let interfaces =
+        groups.find(|group| group.last().is_some_and(|last| is_inside(last) && last["name"] == interface));
+    let interfaces = interfaces.unwrap_or_default().to_vec();
+    let mut ips: Vec<Value> =
+        list(&result, "ips").iter().filter(|ip| is_own(&ip["address"])).cloned().collect();
+    for index in ips.iter_mut().filter_map(|ip| ip.get_mut("interface")) {
+        *index = json!(interfaces.len().saturating_sub(1));
     }
-    result
+    if let Some(fields) = result.as_object_mut() {
+        fields.insert("interfaces".to_owned(), json!(interfaces));
+        fields.insert("ips".to_owned(), json!(ips));
+        fields.remove("routes");
+    }
+    (result, routes)
 }
 
 fn is_ipv6(address: &Value) -> bool {
@@ -101,7 +120,7 @@ mod tests {
         assert_eq!(convert(old.clone(), "1.1.0"), new);
         assert_eq!(convert(new, "0.4.0"), old);
         for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
-            chain(&odd, with_gateways(convert(odd.clone(), "0.4.0")));
+            chain(&odd, own_part(convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
         }
     }
 
