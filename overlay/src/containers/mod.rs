@@ -220,6 +220,13 @@ impl Container {
         shared.map(|name| (name, NameKind::Shared)).chain(own.map(|name| (name, NameKind::Own))).collect()
     }
 
+    /// Those, and its ID, which is its host name unless it was given another. Some programs tell that to their peers.
+    pub fn names_and_id(&self) -> BTreeMap<Name, NameKind> {
+        let mut names = self.names();
+        names.extend(self.id.as_str().parse().ok().map(|id| (id, NameKind::Own)));
+        names
+    }
+
     /// # Errors
     /// When it has too many networks, addresses or aliases.
     pub fn check_limits(&self) -> Result<(), InvalidList> {

@@ -70,8 +70,8 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
     let is_one_word = !name.contains('.');
-    let short = |name| table.lookup_short(name, client);
-    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
+    let short = |name| table.resolve(name, client, false);
+    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.resolve(name, client, true)) {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_one_word || found.is_service {
             return Decision::Reply(reply);
@@ -99,7 +99,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
 pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
     let in_zone = below(&query.name, ZONE);
     let name = in_zone.unwrap_or(&query.name);
-    let matters = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
+    let matters = !name.contains('.') || in_zone.is_none() && !table.is_own(client);
     matters && table.depends_on_unknown_client(name, client)
 }
 

@@ -1,4 +1,4 @@
-//! The names in this host's networks outside the overlay, for containers that do not ask their runtime's DNS server. No I/O.
+//! The names in this host's networks outside the overlay, which only their members get. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,9 +12,11 @@ pub(super) type NetworkId = (Runtime, Text);
 pub(super) struct PrivateNames(BTreeMap<Name, Vec<(NetworkId, IpAddr)>>);
 
 impl PrivateNames {
-    /// Adds the names that its runtime gives a container in each of these networks, and returns the networks.
+    /// Adds a container's names in each of these networks, and returns the networks.
     pub(super) fn add(&mut self, outside: &Container) -> BTreeSet<NetworkId> {
-        let names: Vec<Name> = outside.own_name().into_iter().chain(outside.bare_service()).collect();
+        let without_aliases = Container { networks: Vec::new(), ..outside.clone() };
+        let names: Vec<Name> =
+            without_aliases.names_and_id().into_keys().chain(outside.bare_service()).collect();
         let mut networks = BTreeSet::new();
         for network in &outside.networks {
             let id = (outside.runtime, network.name.clone());

@@ -49,7 +49,8 @@ pub struct Table {
 struct LocalClient {
     compose: Option<Compose>,
     is_in_overlay: bool,
-    /// Its networks outside the overlay, unless its runtime answers for them.
+    asks_overlayd: bool,
+    /// Its networks outside the overlay.
     private: BTreeSet<NetworkId>,
     /// The services of its project that have lost a container while it ran.
     former_services: BTreeSet<Name>,
@@ -88,7 +89,7 @@ impl Index {
     fn add(&mut self, key: &str, container: &Container, subnets: &[Subnet]) {
         let subnet_of = |address| subnets.iter().copied().find(|subnet| subnet.contains(address));
         let Some(container) = container.within(|address| subnet_of(address).is_some()) else { return };
-        let (key, names): (Arc<str>, _) = (key.into(), container.names());
+        let (key, names): (Arc<str>, _) = (key.into(), container.names_and_id());
         let is_public =
             |project: Name| project.labels().next_back().is_some_and(|it| PUBLIC_DOMAINS.contains(&it));
         let compose =
@@ -116,7 +117,7 @@ impl Index {
                 map.remove(at);
             }
         }
-        for name in container.names().keys() {
+        for name in container.names_and_id().keys() {
             retain(&mut self.names, name, |target| *target.key != *key);
         }
         for address in container.addresses() {
@@ -136,7 +137,8 @@ impl Table {
             let outside = container.within(|address| !self.is_own(address));
             let private = outside.map(|outside| self.private.add(&outside));
             let client = LocalClient {
-                private: private.filter(|_| container.asks_overlayd).unwrap_or_default(),
+                asks_overlayd: container.asks_overlayd,
+                private: private.unwrap_or_default(),
                 compose: container.compose.clone(),
                 is_in_overlay: container.addresses().any(|address| self.is_own(address)),
                 former_services: before
@@ -254,17 +256,22 @@ impl Table {
         if in_project.is_some() || is_service { in_project } else { self.find(name) }
     }
 
-    /// What `name` means without the zone. Then a neighbour in a private network comes before the strangers in the overlay.
-    pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
+    /// The same, but a neighbour in a private network comes before the strangers in the overlay. With the zone it does so only for a
+    /// container that has the zone as its search domain.
+    pub fn resolve(&self, name: &str, client: IpAddr, has_zone: bool) -> Option<Found> {
+        let known = self.client(client);
+        let asks_overlayd = known.is_some_and(|client| client.asks_overlayd);
         // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
-        let found = self.lookup(name, client).filter(|_| self.is_in_overlay(client));
-        let private = self.client(client).map(|client| self.private.find(name, &client.private));
-        match private.filter(|addresses| !addresses.is_empty()) {
-            Some(addresses) if !found.as_ref().is_some_and(|found| found.is_service) => {
-                Some(Found { addresses: Vec::from_iter(addresses), is_service: true })
-            }
-            _ => found,
+        if !has_zone && !asks_overlayd && !self.is_in_overlay(client) {
+            return None;
         }
+        let found = self.lookup(name, client);
+        if has_zone && !asks_overlayd || found.as_ref().is_some_and(|found| found.is_service) {
+            return found;
+        }
+        let addresses =
+            Vec::from_iter(known.into_iter().flat_map(|client| self.private.find(name, &client.private)));
+        if addresses.is_empty() { found } else { Some(Found { addresses, is_service: true }) }
     }
 
     /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,

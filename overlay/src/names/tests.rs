@@ -125,16 +125,14 @@ fn a_container_that_asks_overlayd_alone_finds_those_of_its_private_network() {
         ("shop-db-1", "172.19.0.4"),
         ("id-shop-db-1.example", "172.19.0.4"),
         ("api", "10.1.1.131 10.1.2.130"),
-        ("shop-db-1.weft.internal", "NameError"),
+        ("db.weft.internal", "172.19.0.4"),
+        ("id-db", "10.1.2.2"),
         ("cache", "forwarded: NameError"),
     ] {
         assert_eq!(a(&table, "10.1.1.130", name), wanted, "{name}");
     }
-    assert_eq!(
-        a(&table, "10.1.1.131", "shop-db-1"),
-        "forwarded: NameError",
-        "its runtime has been asked first"
-    );
+    assert_eq!(a(&table, "10.1.1.131", "db.shop"), "172.19.0.4");
+    assert_eq!(a(&table, "10.1.1.131", "db.shop.weft.internal"), "NameError");
     assert!(is_early(&query("cache", TYPE::A), ip("10.1.1.132"), &table));
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use overlay::containers::{Container, MOST_CONTAINERS, Name, Runtime, UNIT};
+use overlay::containers::{Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
 use overlay::names::ZONE;
 use serde::Serialize;
 
@@ -40,6 +40,7 @@ impl Findings {
                 with_hosts(shadowed(&inventory.hosts, &entries)),
                 names_of_several_hosts(&entries),
                 nameless,
+                with_hosts(entries.iter().filter_map(may_lack_a_server)),
             ]
             .concat(),
         }
@@ -131,6 +132,19 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
         (format!("{who} outside the overlay, so other hosts cannot reach {them}: {cure}"), host)
     };
     groups.into_iter().map(line).collect()
+}
+
+/// An internal network has no way to overlayd. The list does not say which networks are internal.
+fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+    (entry.container.asks_overlayd && entry.is_stranded()).then(|| {
+        let name = entry.name();
+        (
+            format!(
+                "{name} finds no names if its networks are internal: then remove its volume {RESOLV_CONF}"
+            ),
+            entry.host,
+        )
+    })
 }
 
 /// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.

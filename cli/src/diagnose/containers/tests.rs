@@ -116,6 +116,14 @@ fn a_container_in_the_right_network_is_not_told_to_join_it() {
 }
 
 #[test]
+fn our_resolv_conf_outside_the_overlay_is_noted() {
+    let mut private = container("worker", "shop_back", Some("172.19.0.2"), Some("shop"));
+    private["asks_overlayd"] = json!(true);
+    let text = text(&Inventory::new(&[lease(1)], vec![published(1, json!({"containers": [private]}))], &[]));
+    assert!(text.contains("note: web1: worker finds no names if its networks are internal"), "{text}");
+}
+
+#[test]
 fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
     let service = |name: &str, address: &str, project: &str, service: &str| {
         let mut container = container(name, "weft", Some(address), Some(project));

@@ -114,6 +114,7 @@ async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
     if layout.settings.network.podman {
         found.push(("podman", podman::check(layout, &Netlink::open()?).await.map(|()| layout.podman())));
     }
+    found.extend(resolv_conf::check(layout.dns()).err().map(|error| ("names", Err(error))));
     Ok(found)
 }
 

@@ -6,28 +6,37 @@ use std::net::IpAddr;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay::containers::RESOLV_CONF;
+use overlay::names::{ZONE, resolvers::Resolvers};
 
-/// The `host`'s search domains and options, with overlayd as the only server. Like Docker it adds `ndots:0`, so that `db` is tried before
-/// `db.corp.example`.
-fn render(host: &str, server: IpAddr) -> String {
-    let is_kept =
-        |line: &&str| matches!(line.split_whitespace().next(), Some("search" | "domain" | "options"));
-    let mut lines: Vec<&str> = host.lines().filter(is_kept).collect();
-    if !lines.iter().any(|line| line.contains("ndots:")) {
-        lines.push("options ndots:0");
+/// The `host`'s options and search domains, with overlayd as the only server. The zone comes first, or `db.corp.example` would hide `db`.
+fn render(host: &[u8], server: IpAddr) -> String {
+    let search =
+        [vec![ZONE.to_owned()], Resolvers::parse(host, &[], None, |_| None).search].concat().join(" ");
+    let mut text = format!(
+        "# For containers to mount. weft-network.service keeps it up to date.\nnameserver {server}\nsearch {search}\n"
+    );
+    for line in String::from_utf8_lossy(host).lines().filter(|line| line.starts_with("options")) {
+        text.extend([line, "\n"]);
     }
-    format!(
-        "# For containers to mount. weft-network.service keeps it up to date.\nnameserver {server}\n{}\n",
-        lines.join("\n")
-    )
+    text
+}
+
+fn wanted(server: IpAddr) -> String {
+    render(&fs::read("/etc/resolv.conf").unwrap_or_default(), server)
+}
+
+/// Fails unless the file is up to date.
+pub(super) fn check(server: IpAddr) -> Result<()> {
+    let is_right = fs::read_to_string(RESOLV_CONF).is_ok_and(|found| found == wanted(server));
+    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: see `systemctl status weft-network`");
+    Ok(())
 }
 
 /// Brings the file up to date.
 pub(super) fn apply(server: IpAddr) -> Result<()> {
-    let host = fs::read("/etc/resolv.conf").unwrap_or_default();
-    overwrite(Path::new(RESOLV_CONF), &render(&String::from_utf8_lossy(&host), server)).context(RESOLV_CONF)
+    overwrite(Path::new(RESOLV_CONF), &wanted(server)).context(RESOLV_CONF)
 }
 
 /// Writes into the file that is there, because running containers have mounted that one.
@@ -61,13 +70,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_server_differs_from_the_hosts_settings() {
-        let lines = |host| render(host, [10, 1, 9, 1].into()).lines().skip(1).collect::<Vec<_>>().join("; ");
+    fn the_hosts_settings_follow_the_server_and_the_zone() {
+        let lines = |host: &str| {
+            render(host.as_bytes(), [10, 1, 9, 1].into()).lines().skip(1).collect::<Vec<_>>().join("; ")
+        };
         assert_eq!(
-            lines("# ndots:3\nnameserver 127.0.0.53\noptions edns0\nsearch corp.example"),
-            "nameserver 10.1.9.1; options edns0; search corp.example; options ndots:0"
+            lines("domain old.example\nnameserver 127.0.0.53\noptions ndots:2\nsearch corp.example ."),
+            "nameserver 10.1.9.1; search weft.internal corp.example; options ndots:2"
         );
-        assert_eq!(lines("options ndots:2\n"), "nameserver 10.1.9.1; options ndots:2");
+        assert_eq!(lines(""), "nameserver 10.1.9.1; search weft.internal");
     }
 
     #[test]
