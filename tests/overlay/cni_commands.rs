@@ -161,7 +161,14 @@ fn check_bears_with_the_other_plugins_of_a_list() -> Result<()> {
     host.fails("CHECK", pod, &config, Some(101))?;
     // As the plugin `sbr` does.
     ns.ip("route add default via 10.1.7.1 table 100")?;
-    host.ok("CHECK", pod, &config).map(drop)
+    for to in ["10.1.0.0/16", "10.1.7.0/24"] {
+        ns.ip(&format!("route add {to} dev eth0 table 100"))?;
+        ns.ip(&format!("route del {to}"))?;
+    }
+    host.ok("CHECK", pod, &config)?;
+    ns.ip("address add 10.1.7.200/25 dev eth0")?;
+    ns.ip("address del 10.1.7.2/24 dev eth0")?;
+    host.fails("CHECK", pod, &config, Some(101))
 }
 
 #[test]

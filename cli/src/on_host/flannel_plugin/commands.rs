@@ -7,7 +7,6 @@ use std::{fs, thread};
 
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use overlay::net::netlink::{Netlink, NetlinkError};
-use overlay::types::Subnet;
 use overlay::wire::cni::WAIT_FOR;
 use serde_json::{Value, json};
 
@@ -21,7 +20,7 @@ use super::plugin::Plugin;
 use super::reach::{self, flags_in_container, in_container};
 use super::reservations::Reservations;
 use super::state::{Attachment, State, is_name};
-use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, own_part};
+use super::version::{Expected, WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, own_part};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
@@ -135,9 +134,9 @@ impl Network {
         if plugin.version.as_str() < WITH_CHECK {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
-        let (result, routes) = own_part(result, &attachment.interface, &subnets(&delegate));
+        let (result, expected) = own_part(&result, &attachment.interface, &subnets(&delegate));
         plugin.with_result(Some(result)).call("CHECK")?;
-        self.check_reach(attachment, &current, &routes)
+        self.check_reach(attachment, &current, &expected)
     }
 
     /// Fails if the kernel shows that the container is cut off.
@@ -145,15 +144,15 @@ impl Network {
         &self,
         attachment: &Attachment,
         delegate: &Value,
-        routes: &[Subnet],
+        expected: &Expected,
     ) -> Result<(), Failure> {
         let subnets = subnets(delegate);
         // Without a tunnel, flanneld leaves nothing in the kernel to look for.
         let is_of_overlayd =
             self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
         let ask = || {
-            ask_kernel("the container's routes", async |netlink| {
-                reach::fault_in_routes(&netlink, routes).await
+            ask_kernel("the container's addresses and routes", async |netlink| {
+                reach::fault_in_container(&netlink, expected).await
             })
         };
         let mut fault = in_container(ask).transpose()?.flatten();

@@ -12,6 +12,8 @@ use overlay::net::sysctl;
 use overlay::types::Subnet;
 use overlay::wire::env::{VERSION_FILE, beside};
 
+use super::version::Expected;
+
 /// Does something in the network namespace of this call's container. `None` if that is gone, or is the host's own.
 pub(super) fn in_container<T: Send>(act: impl FnOnce() -> T + Send) -> Option<T> {
     let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
@@ -35,12 +37,17 @@ pub(super) fn is_of_overlayd(subnet_file: &Path) -> bool {
     written(&beside(subnet_file, VERSION_FILE)) >= written(subnet_file)
 }
 
-/// Names the first of the `routes` that no table has. `netlink` is the container's.
-pub(super) async fn fault_in_routes(
+/// What the container has lost. `netlink` is in its namespace.
+pub(super) async fn fault_in_container(
     netlink: &Netlink,
-    routes: &[Subnet],
+    expected: &Expected,
 ) -> Result<Option<String>, NetlinkError> {
-    for to in routes {
+    for address in &expected.addresses {
+        if !netlink.has_address(*address).await? {
+            return Ok(Some(format!("it has lost its address {address}: recreate the container")));
+        }
+    }
+    for to in &expected.routes {
         if !netlink.has_route(*to).await? {
             return Ok(Some(format!("it has lost its route to {to}: recreate the container")));
         }

@@ -54,33 +54,33 @@ pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
     Value::Object(all)
 }
 
+/// What `CHECK` must find in a container.
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Their destinations.
+    pub(super) routes: Vec<Subnet>,
+}
+
 /// Divides the result of a whole list for `CHECK`. The standard plugins take all of it for their own, and expect its routes in the table
-/// `main`, although other plugins add interfaces and move routes. So they get `interface`, the addresses in `subnets`, and no routes. Also
-/// returns the destinations of the routes that name no other gateway.
-pub(super) fn own_part(mut result: Value, interface: &str, subnets: &[Subnet]) -> (Value, Vec<Subnet>) {
-    let is_own = |text: &Value| {
-        let address = text.as_str().and_then(|text| text.split('/').next()?.parse::<IpAddr>().ok());
-        address.is_some_and(|address| subnets.iter().any(|subnet| subnet.contains(address)))
+/// `main`, although other plugins add interfaces and move routes. So they get only the devices that make up `interface`. The rest is what
+/// belongs to `subnets`.
+pub(super) fn own_part(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
+    let own = |text: &Value| {
+        let address: IpAddr = text.as_str()?.split('/').next()?.parse().ok()?;
+        Some((address, *subnets.iter().find(|subnet| subnet.contains(address))?))
     };
-    let routes = list(&result, "routes").iter().filter(|route| route.get("gw").is_none_or(is_own));
-    let routes = routes.filter_map(|route| route["dst"].as_str()?.parse().ok()).collect();
+    let (addresses, mut routes): (_, Vec<_>) =
+        list(result, "ips").iter().filter_map(|ip| own(&ip["address"])).unzip();
+    let listed =
+        list(result, "routes").iter().filter(|route| route.get("gw").is_none_or(|gw| own(gw).is_some()));
+    routes.extend(listed.filter_map(|route| route["dst"].as_str()?.parse::<Subnet>().ok()));
     // A plugin lists the host's devices before the container's.
     let is_inside = |one: &Value| one["sandbox"].as_str().is_some_and(|path| !path.is_empty());
-    let mut groups = list(&result, "interfaces").split_inclusive(is_inside);
-    let interfaces =
-        groups.find(|group| group.last().is_some_and(|last| is_inside(last) && last["name"] == interface));
-    let interfaces = interfaces.unwrap_or_default().to_vec();
-    let mut ips: Vec<Value> =
-        list(&result, "ips").iter().filter(|ip| is_own(&ip["address"])).cloned().collect();
-    for index in ips.iter_mut().filter_map(|ip| ip.get_mut("interface")) {
-        *index = json!(interfaces.len().saturating_sub(1));
-    }
-    if let Some(fields) = result.as_object_mut() {
-        fields.insert("interfaces".to_owned(), json!(interfaces));
-        fields.insert("ips".to_owned(), json!(ips));
-        fields.remove("routes");
-    }
-    (result, routes)
+    let is_own =
+        |group: &&[Value]| group.last().is_some_and(|last| is_inside(last) && last["name"] == interface);
+    let devices = list(result, "interfaces").split_inclusive(is_inside).find(is_own).unwrap_or_default();
+    (json!({"interfaces": devices}), Expected { addresses, routes })
 }
 
 fn is_ipv6(address: &Value) -> bool {
@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(convert(old.clone(), "1.1.0"), new);
         assert_eq!(convert(new, "0.4.0"), old);
         for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
-            chain(&odd, own_part(convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
+            chain(&odd, own_part(&convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
         }
     }
 
