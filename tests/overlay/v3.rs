@@ -14,7 +14,9 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
+use weft_tests::ports::free_addresses;
 use weft_tests::programs;
+use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B, SOON};
 use weft_tests::wait::wait_for;
 
@@ -63,6 +65,28 @@ fn lease_of(fabric: &Fabric, key: &str) -> Result<Option<String>> {
 
 fn routes(fabric: &Fabric, host: usize) -> Result<String> {
     fabric.hosts[host].ns.ip("route show dev flannel.1")
+}
+
+#[test]
+fn a_key_stays_when_the_answer_to_its_renewal_is_lost() -> Result<()> {
+    let mut store = Cluster::on_loopback(Server::Weft, 1)?;
+    store.start()?;
+    let ([relayed], direct) = (free_addresses()?, store.members[0].endpoint().address);
+    let _relay = Relay::losing_answers(relayed, direct, b"renewed")?;
+    let keys = |address| {
+        Client::new(Config { endpoints: vec![format!("http://{address}")], ..Config::default() })
+            .map(Keys::V3)
+    };
+    let (relayed, direct) = (keys(relayed)?, keys(direct)?);
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let first = relayed.put("/n/a", "first".to_owned(), Some(600), Condition::Absent).await?;
+        let unchanged = Condition::Unchanged(first.modified_index);
+        let lost = relayed.put("/n/a", "renewed".to_owned(), Some(600), unchanged).await;
+        ensure!(matches!(lost, Err(ClientError::Unanswered { .. })), "{lost:?}");
+        let change = direct.watch("/n/a", first.modified_index).next().await?;
+        ensure!(change.node.and_then(|node| node.value).as_deref() == Some("renewed"));
+        direct.get("/n/a").await.context("the key has gone with the lease").map(drop)
+    })
 }
 
 #[test]

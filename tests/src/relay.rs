@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
@@ -35,7 +36,7 @@ impl Relay {
     /// # Errors
     /// When the address is taken.
     pub fn start(at: SocketAddr, to: SocketAddr, bytes: usize) -> Result<Self> {
-        Self::with(at, to, bytes, |_| {})
+        Self::with(at, to, bytes, |_| false)
     }
 
     /// Passes everything on, after `inspect` has returned that is called with each piece.
@@ -47,14 +48,26 @@ impl Relay {
         to: SocketAddr,
         inspect: impl Fn(&[u8]) + Send + Sync + 'static,
     ) -> Result<Self> {
-        Self::with(at, to, usize::MAX, inspect)
+        Self::with(at, to, usize::MAX, move |piece| {
+            inspect(piece);
+            false
+        })
     }
 
+    /// Passes everything on, but closes a connection instead of answering a request that has these `words`.
+    ///
+    /// # Errors
+    /// When the address is taken.
+    pub fn losing_answers(at: SocketAddr, to: SocketAddr, words: &'static [u8]) -> Result<Self> {
+        Self::with(at, to, usize::MAX, move |piece| piece.windows(words.len()).any(|part| part == words))
+    }
+
+    /// `inspect` says whether the answer to a piece is lost.
     fn with(
         at: SocketAddr,
         to: SocketAddr,
         bytes: usize,
-        inspect: impl Fn(&[u8]) + Send + Sync + 'static,
+        inspect: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener = TcpListener::bind(at).with_context(|| format!("a relay at {at}"))?;
         let state =
@@ -98,7 +111,7 @@ fn accept(
     listener: &TcpListener,
     to: SocketAddr,
     shared: &(Mutex<RelayState>, Condvar),
-    inspect: &(impl Fn(&[u8]) + Sync),
+    inspect: &(impl Fn(&[u8]) -> bool + Sync),
 ) {
     std::thread::scope(|threads| {
         while let Ok((from, _)) = listener.accept() {
@@ -113,13 +126,15 @@ fn accept(
             let (Ok(from3), Ok(into3)) = (from.try_clone(), into.try_clone()) else { continue };
             state.streams.extend([from3, into3]);
             drop(state);
+            let is_lost = Arc::new(AtomicBool::new(false));
+            let loses = Arc::clone(&is_lost);
             threads.spawn(move || {
                 pass(from, into, |piece| {
-                    inspect(piece);
+                    loses.fetch_or(inspect(piece), Ordering::Relaxed);
                     take(shared, piece.len())
                 });
             });
-            threads.spawn(move || pass(into2, from2, |_| true));
+            threads.spawn(move || pass(into2, from2, |_| !is_lost.load(Ordering::Relaxed)));
         }
     });
 }

@@ -78,8 +78,10 @@ pub(super) async fn put(
     // Only a read tells when the key was made.
     let success = vec![op(Request::RequestPut(put)), read(key)];
     let written = commit(client, key, condition, success).await;
-    if written.is_err() && lease != 0 {
-        // Else it would run out by itself.
+    // After any other error the key may have been written all the same, and would go with the lease.
+    if lease != 0
+        && written.as_ref().is_err_and(|error| error.api_code().is_some() || error.is_permission_denied())
+    {
         let _ = client.lease_revoke(LeaseRevokeRequest { id: lease }).await;
     }
     Ok(written?.map(|kv| node(&kv, ttl)).unwrap_or_default())
