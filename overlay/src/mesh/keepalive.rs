@@ -30,8 +30,8 @@ struct Peer {
     sent: Option<Instant>,
     /// When an echo last went to the peer or came from it.
     busy: Instant,
-    /// Whether the last keepalive to it followed a whole turn of silence.
-    was_idle: bool,
+    /// Whether the last keepalive to it followed a whole turn of silence, and whether the one before did.
+    was_idle: [bool; 2],
     /// After a lost keepalive: whether the peer has got through to this host since. If not, the peer or the network may be down.
     heard_since_loss: Option<bool>,
     is_open: Option<bool>,
@@ -50,12 +50,12 @@ impl Keepalives {
                 due: now,
                 sent: None,
                 busy: now,
-                was_idle: false,
+                was_idle: [false; 2],
                 heard_since_loss: None,
                 is_open: None,
             });
             if peer.due <= now {
-                peer.was_idle = now.duration_since(peer.busy) >= TURN;
+                peer.was_idle = [now.duration_since(peer.busy) >= TURN, peer.was_idle[0]];
                 (peer.due, peer.sent, peer.busy) = (now + ALONE, Some(now), now);
                 due.push(target.clone());
             }
@@ -70,7 +70,9 @@ impl Keepalives {
             let Some(peer) = self.0.get_mut(&result.subnet.base()) else { continue };
             if result.received > 0 {
                 peer.heard_since_loss = None;
-                peer.is_open = (peer.was_idle || peer.is_open == Some(true)).then_some(true);
+                // One round of probes does not undo what was seen, but it must not grow old.
+                let [is_shown, is_recent] = peer.was_idle;
+                peer.is_open = (is_shown || is_recent && peer.is_open == Some(true)).then_some(true);
             } else if result.has_left() {
                 let is_closed = peer.heard_since_loss == Some(true) || peer.is_open == Some(false);
                 peer.is_open = is_closed.then_some(false);
@@ -220,6 +222,11 @@ mod tests {
         pair.timeouts[1] = None;
         pair.run(45, &[0, 1]);
         assert_eq!(pair.seen(), [Some(true); 2]);
+        for _ in 0..20 {
+            pair.echo(7, 1);
+            pair.run(3, &[0, 1]);
+        }
+        assert_eq!(pair.seen()[0], None, "it has grown old");
     }
 
     #[test]

@@ -84,6 +84,9 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
     assert!(
         mesh(None).notes()[0].starts_with("not seen yet whether a firewall lets packets in at 192.168.31.2 ")
     );
+    let mut shown = Vec::new();
+    crate::diagnose::ping_mesh::show::text(&mut shown, &mesh(None), "/").unwrap();
+    assert!(shown.ends_with(b"2 of 2 paths, but 1 not tested when idle\n"));
     let closed = mesh(Some(false));
     assert!(!closed.is_complete() && closed.notes().is_empty());
     assert!(closed.problems()[0].contains("let IP protocol 4 in at the firewall of 192.168.31.2"));

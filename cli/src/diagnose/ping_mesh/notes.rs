@@ -85,18 +85,18 @@ impl Mesh {
 
     /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
     fn unseen_when_idle(&self) -> Vec<String> {
-        let is_reached =
-            |(from, to): &&(usize, usize)| matches!(self.paths[*from][*to], Some(PathResult::Reached { .. }));
-        let ends: BTreeSet<usize> =
-            self.unseen_when_idle.iter().filter(is_reached).map(|(_, to)| *to).collect();
+        let is_told = |(from, to): &&(usize, usize)| {
+            matches!(self.paths[*from][*to], Some(PathResult::Reached { .. } | PathResult::NoReport))
+        };
+        let ends: BTreeSet<usize> = self.unseen_when_idle.iter().filter(is_told).map(|(_, to)| *to).collect();
         if ends.is_empty() {
             return Vec::new();
         }
         let names = some(&ends.iter().map(|to| self.nodes[*to].name.as_str()).collect::<Vec<_>>());
         vec![if self.nodes.iter().any(|node| node.host.as_ref().is_some_and(|host| host.is_ip_in_ip)) {
             format!(
-                "not seen yet whether a firewall lets packets in at {names} when the path has been idle: with ipip that takes \
-                 {UNTIL_SEEN_S} s without probes, and senders with an overlayd of this release"
+                "not seen yet whether a firewall lets packets in at {names} when the path has been idle: with ipip, ask again after \
+                 {UNTIL_SEEN_S} s without probes; paths from flanneld or earlier releases stay untested"
             )
         } else {
             format!(

@@ -66,7 +66,11 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     }
     let (reached, all) = mesh.reached();
     if mesh.is_complete() {
-        writeln!(out, "mesh is complete: {} hosts, {all} of {all} paths", mesh.nodes.len())
+        let but = match mesh.unseen_when_idle.len() {
+            0 => String::new(),
+            unseen => format!(", but {unseen} not tested when idle"),
+        };
+        writeln!(out, "mesh is complete: {} hosts, {all} of {all} paths{but}", mesh.nodes.len())
     } else if mesh.needs.is_kubernetes && mesh.lacks_only_reports() {
         writeln!(
             out,
@@ -131,6 +135,7 @@ fn cell(path: Option<&PathResult>) -> String {
         }
         Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
         Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
+        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { port: 0 }, .. }) => "replies only".to_owned(),
         Some(PathResult::Cut { fault: PathFault::OnlyAnswers { .. }, .. }) => "port closed".to_owned(),
         Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
@@ -193,6 +198,9 @@ struct PathJson<'a> {
     longest_packet: Option<u16>,
     /// Whether its packets were seen encrypted.
     encrypted: bool,
+    /// Whether it relies on keepalives that were not seen to suffice.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    untested_when_idle: bool,
 }
 
 /// Prints one JSON object on one line.
@@ -208,6 +216,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
     });
     let subnets = |(from, to): &(usize, usize)| (mesh.nodes[*from].subnet, mesh.nodes[*to].subnet);
     let encrypted: BTreeSet<(Subnet, Subnet)> = mesh.encrypted.iter().map(subnets).collect();
+    let unseen: BTreeSet<(Subnet, Subnet)> = mesh.unseen_when_idle.iter().map(subnets).collect();
     let paths = mesh.pairs().map(|(from, to, path)| {
         let (status, sent, received, rtt_us, error) = match path {
             PathResult::Reached { sent, received, rtt } => ("reached", *sent, *received, *rtt, None),
@@ -231,6 +240,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             error,
             fault: path.fault().map(PathFault::stage),
             encrypted: encrypted.contains(&(from.subnet, to.subnet)),
+            untested_when_idle: unseen.contains(&(from.subnet, to.subnet)),
             longest_packet: match path.fault() {
                 Some(PathFault::Length { longest, .. }) => Some(longest),
                 _ => None,

@@ -18,8 +18,8 @@ use crate::common::output::{self, quoted};
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
-/// How long two hosts with IP in IP take to send each other a keepalive after a silence.
-pub(super) const UNTIL_SEEN_S: u64 = 3 * keepalive::TURN.as_secs();
+/// How long it takes with IP in IP until each of two hosts has sent two keepalives after a silence.
+pub(super) const UNTIL_SEEN_S: u64 = 4 * keepalive::TURN.as_secs();
 
 /// The first few names, and how many more there are.
 pub(super) fn some(names: &[&str]) -> String {
@@ -127,7 +127,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         ),
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
         PathFault::OnlyAnswers { port: 0 } => format!(
-            "the last keepalives were lost, and so are idle containers' packets, unless {0} has just sent some itself; let IP protocol 4 in \
+            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
              at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s",
             to.name
         ),
