@@ -269,8 +269,8 @@ impl Table {
         if has_zone && !asks_overlayd || found.as_ref().is_some_and(|found| found.is_service) {
             return found;
         }
-        let addresses =
-            Vec::from_iter(known.into_iter().flat_map(|client| self.private.find(name, &client.private)));
+        let addresses: Vec<IpAddr> =
+            known.into_iter().flat_map(|client| self.private.find(name, &client.private)).collect();
         if addresses.is_empty() { found } else { Some(Found { addresses, is_service: true }) }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
@@ -219,21 +219,20 @@ impl Network {
     }
 
     /// Fails if a file that overlayd's list says to wait for is still missing after `patience`.
-    fn check_started(&self, patience: Duration) -> Result<(), Failure> {
-        let end = Instant::now() + patience;
-        loop {
+    fn check_started(&self, mut patience: Duration) -> Result<(), Failure> {
+        const PAUSE: Duration = Duration::from_millis(100);
+        let is_started = || {
             let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
             let list: Value = serde_json::from_slice(&text).unwrap_or_default();
-            if list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists()) {
-                return Ok(());
-            }
-            if Instant::now() >= end {
-                let text = "overlayd has not confirmed this host's subnet since the host has booted; `systemctl status overlayd` says \
-                            what it waits for";
-                return Err(Failure::new(TRY_LATER, text));
-            }
-            thread::sleep(Duration::from_millis(100));
+            list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists())
+        };
+        while !is_started() {
+            let text = "overlayd has not confirmed this host's subnet since the host has booted; `systemctl status overlayd` says what it \
+                        waits for";
+            patience = patience.checked_sub(PAUSE).ok_or_else(|| Failure::new(TRY_LATER, text))?;
+            thread::sleep(PAUSE);
         }
+        Ok(())
     }
 
     /// The configuration for the other plugin, with the subnet that this host has now.
