@@ -118,12 +118,14 @@ impl Start<'_> {
     /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will create.
     pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
+        let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
+        let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
+        // First, because the plugin reads the list as soon as `subnet.env` is there.
+        let bridge = cni::offer(self.config, offered, tasks)?;
         write_subnet_env(self.config, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
-        let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
-        let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
-        cni::offer(self.config, offered, tasks)
+        Ok(bridge)
     }
 
     /// Starts the tasks that watch the leases and the kernel and answer `cli`. Returns the main loop, which programs the
