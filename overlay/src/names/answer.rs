@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | in the zone | its addresses | NXDOMAIN |
 //! | one word, or a Compose service such as `db.shop` | its addresses | forwarded |
+//! | one of these two in the search domain | its addresses | NXDOMAIN |
 //! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
 //! | a reversed address | its container's name | forwarded |
 //!
@@ -15,9 +16,9 @@ use std::net::IpAddr;
 
 use simple_dns::{RCODE, TYPE};
 
-use super::ZONE;
 use super::message::{Query, code};
 use super::table::Table;
+use super::{SEARCH_DOMAIN, ZONE};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
@@ -69,9 +70,17 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     if let Some(container) = query.reversed_address().and_then(|address| table.name_of(address)) {
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
+    let short = |name| table.lookup_short(name, client);
+    if let Some(name) = below(name, SEARCH_DOMAIN) {
+        // Any other name is the outside's first, and the client goes on to ask for it.
+        let found = short(name).filter(|found| found.is_service || !name.contains('.'));
+        let unknown = || query.reply_with_code(RCODE::NameError);
+        return Decision::Reply(
+            found.map_or_else(unknown, |found| query.reply_with_addresses(&found.addresses)),
+        );
+    }
     let is_one_word = !name.contains('.');
-    let short = |name| table.resolve(name, client, false);
-    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.resolve(name, client, true)) {
+    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_one_word || found.is_service {
             return Decision::Reply(reply);
@@ -98,8 +107,8 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.
 pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
     let in_zone = below(&query.name, ZONE);
-    let name = in_zone.unwrap_or(&query.name);
-    let matters = !name.contains('.') || in_zone.is_none() && !table.is_own(client);
+    let name = in_zone.or_else(|| below(&query.name, SEARCH_DOMAIN)).unwrap_or(&query.name);
+    let matters = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
     matters && table.depends_on_unknown_client(name, client)
 }
 

@@ -42,5 +42,7 @@ pub use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
 pub const ZONE: &str = "weft.internal";
+/// Before the host's search domains, it lets `db` win over `db.corp.example`. With the zone there, a container called `example.com` would win too.
+pub const SEARCH_DOMAIN: &str = "weft-short.internal";
 /// The variable in `subnet.env` with the address at which overlayd answers, if it does.
 pub const ENV_VARIABLE: &str = "WEFT_DNS";

@@ -256,19 +256,15 @@ impl Table {
         if in_project.is_some() || is_service { in_project } else { self.find(name) }
     }
 
-    /// The same, but a neighbour in a private network comes before the strangers in the overlay. With the zone it does so only for a
-    /// container that has the zone as its search domain.
-    pub fn resolve(&self, name: &str, client: IpAddr, has_zone: bool) -> Option<Found> {
-        let known = self.client(client);
-        let asks_overlayd = known.is_some_and(|client| client.asks_overlayd);
+    /// What `name` means without the zone. Then a neighbour in a private network comes before the strangers in the overlay.
+    pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
         // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
-        if !has_zone && !asks_overlayd && !self.is_in_overlay(client) {
-            return None;
-        }
-        let found = self.lookup(name, client);
-        if has_zone && !asks_overlayd || found.as_ref().is_some_and(|found| found.is_service) {
+        let is_in_overlay = self.is_in_overlay(client);
+        let found = self.lookup(name, client).filter(|_| is_in_overlay);
+        if found.as_ref().is_some_and(|found| found.is_service) {
             return found;
         }
+        let known = self.client(client).filter(|client| is_in_overlay || client.asks_overlayd);
         let addresses: Vec<IpAddr> =
             known.into_iter().flat_map(|client| self.private.find(name, &client.private)).collect();
         if addresses.is_empty() { found } else { Some(Found { addresses, is_service: true }) }

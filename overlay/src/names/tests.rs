@@ -118,22 +118,31 @@ fn a_container_that_asks_overlayd_alone_finds_those_of_its_private_network() {
         private(replica("shop", "db", 1, HOST), "back", "172.19.0.4"),
         private(container("cache", &[]), "other", "172.20.0.2"),
     ];
-    let remote = vec![container("db", &["10.1.2.2"]), replica("shop", "api", 1, "10.1.2.130")];
+    let remote = vec![
+        container("db", &["10.1.2.2"]),
+        container("example.com", &["10.1.2.3"]),
+        replica("shop", "api", 1, "10.1.2.130"),
+    ];
     let table = table(&local, vec![(2, remote)]);
     for (name, wanted) in [
         ("db", "172.19.0.4"),
         ("shop-db-1", "172.19.0.4"),
         ("id-shop-db-1.example", "172.19.0.4"),
         ("api", "10.1.1.131 10.1.2.130"),
-        ("db.weft.internal", "172.19.0.4"),
+        ("db.weft-short.internal", "172.19.0.4"),
+        ("db.weft.internal", "10.1.2.2"),
+        ("api.shop.weft-short.internal", "10.1.1.131 10.1.2.130"),
+        ("example.com.weft-short.internal", "NameError"),
         ("id-db", "10.1.2.2"),
         ("cache", "forwarded: NameError"),
     ] {
         assert_eq!(a(&table, "10.1.1.130", name), wanted, "{name}");
     }
     assert_eq!(a(&table, "10.1.1.131", "db.shop"), "172.19.0.4");
-    assert_eq!(a(&table, "10.1.1.131", "db.shop.weft.internal"), "NameError");
-    assert!(is_early(&query("cache", TYPE::A), ip("10.1.1.132"), &table));
+    assert_eq!(a(&table, "172.19.0.4", "db.shop"), "forwarded: NameError", "it has not joined");
+    for client in ["10.1.1.132", "172.19.0.9"] {
+        assert!(is_early(&query("cache.weft-short.internal", TYPE::A), ip(client), &table));
+    }
 }
 
 #[test]

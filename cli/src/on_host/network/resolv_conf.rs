@@ -8,12 +8,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay::containers::RESOLV_CONF;
-use overlay::names::{ZONE, resolvers::Resolvers};
+use overlay::names::{SEARCH_DOMAIN, resolvers::Resolvers};
 
-/// The `host`'s options and search domains, with overlayd as the only server. The zone comes first, or `db.corp.example` would hide `db`.
+/// The `host`'s options and search domains, after our own, with overlayd as the only server.
 fn render(host: &[u8], server: IpAddr) -> String {
-    let search =
-        [vec![ZONE.to_owned()], Resolvers::parse(host, &[], None, |_| None).search].concat().join(" ");
+    let search = [vec![SEARCH_DOMAIN.to_owned()], Resolvers::parse(host, &[], None, |_| None).search]
+        .concat()
+        .join(" ");
     let mut text = format!(
         "# For containers to mount. weft-network.service keeps it up to date.\nnameserver {server}\nsearch {search}\n"
     );
@@ -70,15 +71,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_settings_follow_the_server_and_the_zone() {
+    fn the_hosts_settings_follow_our_own() {
         let lines = |host: &str| {
             render(host.as_bytes(), [10, 1, 9, 1].into()).lines().skip(1).collect::<Vec<_>>().join("; ")
         };
         assert_eq!(
             lines("domain old.example\nnameserver 127.0.0.53\noptions ndots:2\nsearch corp.example ."),
-            "nameserver 10.1.9.1; search weft.internal corp.example; options ndots:2"
+            "nameserver 10.1.9.1; search weft-short.internal corp.example; options ndots:2"
         );
-        assert_eq!(lines(""), "nameserver 10.1.9.1; search weft.internal");
+        assert_eq!(lines(""), "nameserver 10.1.9.1; search weft-short.internal");
     }
 
     #[test]
