@@ -28,7 +28,7 @@ struct Peer {
     public_ip: IpAddr,
     due: Instant,
     sent: Option<Instant>,
-    /// When an echo last went to the peer or came from it.
+    /// When a keepalive last went to the peer, or any echo came from it.
     busy: Instant,
     /// Whether the last keepalive to it followed a whole turn of silence, and whether the one before did.
     was_idle: [bool; 2],

@@ -58,8 +58,9 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
+/// Also the directory that Docker may have made in its place.
 pub(super) fn remove() -> Result<()> {
-    match fs::remove_file(RESOLV_CONF) {
+    match fs::remove_dir(RESOLV_CONF).or_else(|_| fs::remove_file(RESOLV_CONF)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.context(RESOLV_CONF),
     }
