@@ -161,8 +161,8 @@ async fn run_with_restarts(
                 warn!("{moved}: starting again, to look for it there");
             }
             Err(overlap @ DaemonError::Overlap { .. }) => {
-                warn!("{overlap}, and no containers are there: taking another subnet");
                 saved_subnet::forget(config);
+                warn!("{overlap}, and no containers are there: taking another subnet");
                 has_moved = true;
             }
             Err(error) => {
