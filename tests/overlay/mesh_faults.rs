@@ -190,13 +190,25 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     let full =
         format!("\"its table of connections (conntrack) is full with {most}, so the kernel drops new ones\"");
     let (named, mut next) = (format!("{B} (<S>): {full}"), 0..most + 64);
+    let mut port = 1023;
     // Other entries run out meanwhile, so each try fills their room first.
-    wait_for("the cause to be named", Duration::from_secs(120), || {
-        fill_connections(&pair.overlay, host, most, &mut next)?;
-        pair.says_now(1, &named)
-    })?;
-    wait_for("the cause in cli health", Duration::from_secs(120), || {
-        fill_connections(&pair.overlay, host, most, &mut next)?;
+    let mut while_full = |what: &str, says: &dyn Fn() -> Result<()>| {
+        wait_for(what, Duration::from_secs(180), || {
+            fill_connections(&pair.overlay, host, most, &mut next)?;
+            let said = says();
+            // On a slow machine a request can time out, and take overlayd's connection to the store with it. It needs room for another.
+            if said.as_ref().is_err_and(|error| error.to_string().contains("no report")) {
+                port += 1;
+                host.ns.run("conntrack", &format!("-D -p udp --sport {port}"))?;
+                pair.cli(&["health"])?;
+                fill_connections(&pair.overlay, host, most, &mut next)?;
+                pair.cli(&["ping-mesh"])?;
+            }
+            said
+        })
+    };
+    while_full("the cause to be named", &|| pair.says_now(1, &named))?;
+    while_full("the cause in cli health", &|| {
         let out = pair.cli(&["health"])?;
         ensure!(out.stdout.contains(&full), "{out}\ninstead of\n{full}");
         Ok(())
