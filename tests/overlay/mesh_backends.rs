@@ -1,6 +1,8 @@
 //! Backends by faults: `cli ping-mesh` names the cause in the backend's own terms, the cure that it prints is carried out, and the mesh is
 //! complete afterwards.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
@@ -117,7 +119,22 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
     // What the first probes have opened does not mislead the next.
     let text = broken(&pair, &words)?;
     follow(&mut pair, &text)?;
-    complete(&pair).map(drop)
+    complete(&pair)?;
+
+    // A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
+    for (seconds, words) in [("12", "complete: 2 hosts, 2 of 2 paths\n"), ("3", "in spite of keepalives")] {
+        for name in ["udp_timeout", "udp_timeout_stream"] {
+            fabric.outside.sysctl(&format!("net/netfilter/nf_conntrack_{name}"), seconds)?;
+        }
+        wait_for("the verdict on an idle path", 3 * SOON, || {
+            // Probes open the way, so only a silence can show anything.
+            std::thread::sleep(Duration::from_secs(30));
+            let out = pair.cli(&["ping-mesh"])?;
+            ensure!(out.stdout.contains(words) && !out.stdout.contains("KeepaliveInterval"), "{out}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `ipip`: packets in IP, without UDP. Firewalls between the hosts must let IP protocol 4 pass.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde_json::{Map, Value};
@@ -9,6 +10,7 @@ use super::device::inner_mtu;
 use super::routed::{RouteMode, Routed};
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, no_ipv6, vxlan};
+use crate::mesh::keepalive;
 use crate::plan::KindSpec;
 use crate::types::{Family, Vni, Wrapping};
 use crate::wire::gojson;
@@ -39,6 +41,10 @@ impl Backend for IpIp {
 
     fn wrapping(&self, _: Family) -> Wrapping {
         Wrapping::IpInIp
+    }
+
+    fn keepalive_turn(&self) -> Option<Duration> {
+        Some(keepalive::IPIP_TURN)
     }
 
     fn lacks(&self, family: Family) -> Option<&'static str> {

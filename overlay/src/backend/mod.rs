@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
 use serde_json::{Map, Value};
@@ -66,6 +67,11 @@ pub trait Backend: fmt::Debug + Send + Sync {
     /// Whether its packets leave from the UDP port that they go to, so that firewalls take both directions for one flow.
     fn is_one_flow(&self) -> bool {
         false
+    }
+
+    /// After how long a silence two hosts exchange [keepalives](crate::mesh::keepalive); `None` if they need none.
+    fn keepalive_turn(&self) -> Option<Duration> {
+        None
     }
 
     /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets bypass the tunnel.

@@ -83,6 +83,7 @@ impl StackSetup<'_> {
             uplink: external.name.clone(),
             address: external.address,
             is_one_flow: network.backend.is_one_flow(),
+            keepalive_turn: network.backend.keepalive_turn(),
             routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
             targets: known_targets,
         };

@@ -51,6 +51,11 @@ impl HostState {
             port => Wrapping::Udp(port),
         }
     }
+
+    /// Whether `PersistentKeepaliveInterval` is set there.
+    pub fn has_wireguard_keepalives(&self) -> bool {
+        self.encryption.is_some_and(|keys| keys.keepalive_s > 0)
+    }
 }
 
 /// How packets between a host and its peers are encrypted.
@@ -138,7 +143,7 @@ pub struct PathDetails {
     /// Whether the peer has answered the [port test](super::port_test); `None` if it was not seen to take part in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_port_open: Option<bool>,
-    /// With IP in IP: whether the peer answers the [keepalives](super::keepalive) that follow a silence; `None` until that is seen.
+    /// Whether the peer answers the [keepalives](super::keepalive) that follow a silence; `None` until that is seen, and if none are sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_open_when_idle: Option<bool>,
     /// Whether WireGuard has counted packets to and from the peer during the probes.

@@ -1,7 +1,7 @@
-//! When keepalives for IP in IP are due, and what they have shown. The caller passes the time.
+//! When keepalives are due, and what they have shown. The caller passes the time.
 //!
-//! That protocol has no ports, so a firewall takes all packets between two hosts for one flow, and probes from both sides open it for each
-//! other. So two hosts take turns: each sends a keepalive after [`TURN`] of silence, and the other only answers. That holds a stateful
+//! With IP in IP and WireGuard, a firewall takes all packets between two hosts for one flow, and probes from both sides open it for each
+//! other. So two hosts take turns: each sends a keepalive after a turn of silence, and the other only answers. That holds a stateful
 //! firewall open. The path is never idle for longer, so an answer also shows that the sender's containers can begin at any time.
 
 use std::collections::BTreeMap;
@@ -12,20 +12,26 @@ use super::{Probe, ProbeTarget};
 
 /// The number of the request in the echoes that are keepalives.
 pub const ID: u64 = 0;
-/// How long after a peer's keepalive this host sends its own. Linux forgets an idle flow without ports after 600 s.
-pub const TURN: Duration = Duration::from_secs(15);
-/// How long after its own it sends another, if none has come from the peer.
-pub const ALONE: Duration = Duration::from_secs(20);
+/// Linux forgets an idle flow without ports after 600 s.
+pub const IPIP_TURN: Duration = Duration::from_secs(15);
+/// WireGuard itself sends a packet 10 s after an answer, which would open the firewall just before the peer tests it.
+pub const WIREGUARD_TURN: Duration = Duration::from_secs(7);
+/// How long after the peer's keepalive was due this host sends another of its own.
+const PATIENCE: Duration = Duration::from_secs(5);
 /// Keepalives of two hosts that are closer than this have crossed.
 const CROSSED: Duration = Duration::from_secs(3);
 
-/// By the bases of the peers' subnets.
-#[derive(Debug, Default)]
-pub struct Keepalives(BTreeMap<IpAddr, Peer>);
+#[derive(Debug)]
+pub struct Keepalives {
+    /// How long after a peer's keepalive this host sends its own.
+    turn: Duration,
+    /// By the bases of their subnets.
+    peers: BTreeMap<IpAddr, Peer>,
+}
 
 #[derive(Debug)]
 struct Peer {
-    public_ip: IpAddr,
+    target: ProbeTarget,
     due: Instant,
     sent: Option<Instant>,
     /// When a keepalive last went to the peer, or any echo came from it.
@@ -38,15 +44,17 @@ struct Peer {
 }
 
 impl Keepalives {
-    /// Those of `peers` that get a keepalive now. Any others that it knew are forgotten.
-    pub fn take_due(&mut self, peers: &[ProbeTarget], now: Instant) -> Vec<ProbeTarget> {
-        let mut known = std::mem::take(&mut self.0);
-        let mut due = Vec::new();
-        for target in peers.iter().filter(|target| target.skip.is_none()) {
-            let (base, public_ip) = (target.subnet.base(), target.public_ip);
-            let found = known.remove(&base).filter(|peer| peer.public_ip == public_ip);
-            let mut peer = found.unwrap_or(Peer {
-                public_ip,
+    pub fn new(turn: Duration) -> Self {
+        Self { turn, peers: BTreeMap::new() }
+    }
+
+    /// Forgets all other peers, and what it has seen of those whose address has changed.
+    pub fn set_peers(&mut self, targets: &[ProbeTarget], now: Instant) {
+        let mut known = std::mem::take(&mut self.peers);
+        for target in targets.iter().filter(|target| target.skip.is_none()) {
+            let base = target.subnet.base();
+            let peer = known.remove(&base).filter(|peer| peer.target == *target).unwrap_or_else(|| Peer {
+                target: target.clone(),
                 due: now,
                 sent: None,
                 busy: now,
@@ -54,12 +62,17 @@ impl Keepalives {
                 heard_since_loss: None,
                 is_open: None,
             });
-            if peer.due <= now {
-                peer.was_idle = [now.duration_since(peer.busy) >= TURN, peer.was_idle[0]];
-                (peer.due, peer.sent, peer.busy) = (now + ALONE, Some(now), now);
-                due.push(target.clone());
-            }
-            self.0.insert(base, peer);
+            self.peers.insert(base, peer);
+        }
+    }
+
+    /// The peers that get a keepalive now.
+    pub fn take_due(&mut self, now: Instant) -> Vec<ProbeTarget> {
+        let mut due = Vec::new();
+        for peer in self.peers.values_mut().filter(|peer| peer.due <= now) {
+            peer.was_idle = [now.duration_since(peer.busy) >= self.turn, peer.was_idle[0]];
+            (peer.due, peer.sent, peer.busy) = (now + self.turn + PATIENCE, Some(now), now);
+            due.push(peer.target.clone());
         }
         due
     }
@@ -67,7 +80,7 @@ impl Keepalives {
     /// Takes the results of the keepalives that were due.
     pub fn finish(&mut self, results: &[Probe], now: Instant) {
         for result in results {
-            let Some(peer) = self.0.get_mut(&result.subnet.base()) else { continue };
+            let Some(peer) = self.peers.get_mut(&result.subnet.base()) else { continue };
             if result.received > 0 {
                 peer.heard_since_loss = None;
                 // One round of probes does not undo what was seen, but it must not grow old.
@@ -86,19 +99,19 @@ impl Keepalives {
 
     /// An echo of the request `id` came to this host, which has the address `own`.
     pub fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
-        let Some(peer) = self.0.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.busy = now;
         peer.heard_since_loss = peer.heard_since_loss.map(|_| true);
         if id == ID {
             // Or both would send at the same moment for ever.
             let goes_first = own < from && peer.sent.is_some_and(|sent| now.duration_since(sent) < CROSSED);
-            peer.due = now + if goes_first { TURN / 2 } else { TURN };
+            peer.due = now + if goes_first { self.turn / 2 } else { self.turn };
         }
     }
 
     /// Whether this host can begin to send to the peer after a silence, as far as that was seen.
     pub fn is_open(&self, peer: IpAddr) -> Option<bool> {
-        self.0.get(&peer)?.is_open
+        self.peers.get(&peer)?.is_open
     }
 }
 
@@ -136,7 +149,11 @@ mod tests {
 
     impl Pair {
         fn new(timeouts: [Option<u64>; 2]) -> Self {
-            let (hosts, open_until) = Default::default();
+            Self::with_turn(IPIP_TURN, timeouts)
+        }
+
+        fn with_turn(turn: Duration, timeouts: [Option<u64>; 2]) -> Self {
+            let (hosts, open_until) = ([turn; 2].map(Keepalives::new), [None; 2]);
             Self { hosts, timeouts, open_until, is_cut: false, start: Instant::now(), second: 0 }
         }
 
@@ -164,7 +181,10 @@ mod tests {
         fn run(&mut self, seconds: u64, senders: &[usize]) {
             for _ in 0..seconds {
                 let now = self.now();
-                let take = |&host: &usize| (host, self.hosts[host].take_due(&[target(1 - host)], now));
+                let take = |&host: &usize| {
+                    self.hosts[host].set_peers(&[target(1 - host)], now);
+                    (host, self.hosts[host].take_due(now))
+                };
                 let due: Vec<_> = senders.iter().map(take).filter(|(_, due)| !due.is_empty()).collect();
                 for (host, due) in due {
                     let mut round = ProbeRound::new(ID, due);
@@ -190,10 +210,11 @@ mod tests {
         #[test]
         fn both_call_a_path_open_exactly_if_both_can_always_begin(
             timeouts in prop::array::uniform2(prop::option::of(1..40u64)),
+            turn in prop::sample::select(vec![IPIP_TURN, WIREGUARD_TURN]),
             first in 0..2usize,
             head_start in 0..25u64,
         ) {
-            let mut pair = Pair::new(timeouts);
+            let mut pair = Pair::with_turn(turn, timeouts);
             pair.run(head_start, &[first]);
             pair.run(60, &[0, 1]);
             let (mut can_begin, mut is_said) = (true, true);
@@ -204,7 +225,7 @@ mod tests {
                 pair.run(1, &[0, 1]);
             }
             prop_assert_eq!(is_said, can_begin);
-            prop_assert!(can_begin || timeouts.iter().flatten().any(|it| *it < TURN.as_secs()));
+            prop_assert!(can_begin || timeouts.iter().flatten().any(|it| *it < turn.as_secs()));
         }
     }
 
@@ -244,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_sends_none_gets_them_all_the_same() {
-        let mut pair = Pair::new([Some(ALONE.as_secs()), None]);
+        let mut pair = Pair::new([Some((IPIP_TURN + PATIENCE).as_secs()), None]);
         for _ in 0..100 {
             pair.run(1, &[0]);
             assert!(pair.can_begin(1));
@@ -253,12 +274,13 @@ mod tests {
 
     #[test]
     fn a_keepalive_that_has_not_left_is_due_again_at_once() {
-        let (mut keepalives, now, peers) = (Keepalives::default(), Instant::now(), [target(1)]);
-        let mut round = ProbeRound::new(ID, keepalives.take_due(&peers, now));
+        let (mut keepalives, now, peers) = (Keepalives::new(IPIP_TURN), Instant::now(), [target(1)]);
+        keepalives.set_peers(&peers, now);
+        let mut round = ProbeRound::new(ID, keepalives.take_due(now));
         round.sent(base(1), 0, now);
         round.failed(base(1), "Network is unreachable".to_owned());
         keepalives.finish(&round.finish(), now);
-        assert_eq!(keepalives.take_due(&peers, now), peers);
-        assert_eq!(keepalives.take_due(&peers, now), []);
+        assert_eq!(keepalives.take_due(now), peers);
+        assert_eq!(keepalives.take_due(now), []);
     }
 }

@@ -10,7 +10,7 @@
 //! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in* ([`frames`]).
 //! Probes between stand-ins take the path of containers' packets. If the host has the shortcut, further probes test that
 //! ([`train`]). If one host's probes could open a stateful firewall for the other's, the [`port_test`] shows whether each
-//! host can start a flow; without ports, [`keepalive`]s do.
+//! host can start a flow. Without ports, or behind a closed one, [`keepalive`]s do.
 //!
 //! A daemon that needs longer writes [`started_key`], and `cli` then waits for it.
 //!

@@ -1,4 +1,4 @@
-//! Sends the [keepalives](crate::mesh::keepalive) of IP in IP.
+//! Sends the [keepalives](crate::mesh::keepalive).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,6 @@ use super::{Prober, echoes};
 use crate::mesh::keepalive::ID;
 use crate::mesh::{ProbeRequest, VERSION};
 use crate::system::mutex::lock;
-use crate::types::Wrapping;
 
 /// Two echoes, so that a single lost packet does not count.
 const KEEPALIVE: ProbeRequest = ProbeRequest {
@@ -24,14 +23,18 @@ const STEP: Duration = Duration::from_millis(500);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
 pub async fn send_keepalives(prober: Arc<Prober>) {
-    if prober.me.wrapping != Wrapping::IpInIp {
-        return;
-    }
-    loop {
-        let due = lock(&prober.keepalives).take_due(&prober.targets(), Instant::now());
+    let Some(keepalives) = &prober.keepalives else { return };
+    let mut targets = prober.context.targets.clone();
+    targets.mark_changed();
+    while let Ok(has_changed) = targets.has_changed() {
+        if has_changed {
+            let peers = targets.borrow_and_update();
+            lock(keepalives).set_peers(peers.as_deref().unwrap_or_default(), Instant::now());
+        }
+        let due = lock(keepalives).take_due(Instant::now());
         if !due.is_empty() {
             let results = echoes(&prober.me, ID, &KEEPALIVE, &due).await;
-            lock(&prober.keepalives).finish(&results, Instant::now());
+            lock(keepalives).finish(&results, Instant::now());
         }
         sleep(STEP).await;
     }

@@ -160,7 +160,9 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
             continue;
         }
         prober.context.heard.with(|senders| senders.count(echo.id, from.ip()));
-        lock(&prober.keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
+        if let Some(keepalives) = &prober.keepalives {
+            lock(keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
+        }
         let reply = Echo { reply: true, ..echo }.encode();
         if let Err(error) = socket.send_to(&reply, from).await {
             debug!(%from, %error, "mesh echo not answered");
@@ -179,6 +181,8 @@ pub struct ProbeContext {
     pub address: IpAddr,
     /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the UDP of these backends.
     pub is_one_flow: bool,
+    /// See [`crate::backend::Backend::keepalive_turn`].
+    pub keepalive_turn: Option<Duration>,
     pub routing: Routing,
     /// The leases of the other hosts, `None` until they are known.
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,

@@ -27,14 +27,16 @@ pub struct Prober {
     pub(super) listeners: Listeners,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
-    pub(super) keepalives: std::sync::Mutex<Keepalives>,
+    /// `None` if the backend needs none.
+    pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
 }
 
 impl Prober {
     pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>) -> Self {
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
         let first_stand_ins = StandIns::at(Place::First);
-        let (examining, keepalives) = Default::default();
+        let examining = Mutex::default();
+        let keepalives = context.keepalive_turn.map(|turn| Keepalives::new(turn).into());
         Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives }
     }
 

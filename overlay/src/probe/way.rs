@@ -150,7 +150,10 @@ impl Prober {
             probe.way = Some(PathDetails {
                 heard: heard(probe.subnet.base()),
                 is_port_open: ports.is_open.get(&probe.subnet.base()).copied(),
-                is_open_when_idle: lock(&self.keepalives).is_open(probe.subnet.base()),
+                is_open_when_idle: self
+                    .keepalives
+                    .as_ref()
+                    .and_then(|it| lock(it).is_open(probe.subnet.base())),
                 is_encrypted: after.has_carried(&before, probe.subnet),
                 containers: crossings.get(&probe.subnet).copied(),
                 ..PathDetails::default()

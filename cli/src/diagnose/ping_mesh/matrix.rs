@@ -138,7 +138,8 @@ impl Mesh {
                     && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
                 {
                     // Where one device carries both families, its port is closed for both.
-                    let shared = node.host.as_ref().map(|host| PathFault::OnlyAnswers { port: host.port });
+                    let shared =
+                        node.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
                     let fault = by_ipv6.and_then(PathResult::fault).filter(|fault| Some(*fault) == shared);
                     *path = Some(PathResult::Cut {
                         sent,
@@ -160,6 +161,11 @@ impl Mesh {
             let by_ipv6 = self.nodes[*from].ipv6.zip(self.nodes[*to].ipv6);
             by_ipv6.is_none_or(|path| ipv6.encrypted.contains(&path))
         });
+        let in_ipv4: BTreeMap<usize, usize> =
+            self.nodes.iter().zip(0..).filter_map(|(node, place)| Some((node.ipv6?, place))).collect();
+        let unseen = ipv6.unseen_when_idle.iter();
+        self.unseen_when_idle
+            .extend(unseen.filter_map(|(from, to)| Some((*in_ipv4.get(from)?, *in_ipv4.get(to)?))));
         self.ipv6 = Some(Box::new(ipv6));
     }
 
@@ -195,6 +201,9 @@ impl Mesh {
         let (encrypted, unseen_when_idle) = (paths_with(is_encrypted), paths_with(is_unseen_when_idle));
         let (needs, cures, missing) = (Needs::default(), Vec::new(), BTreeMap::new());
         let mut mesh = Self { nodes, paths, ipv6: None, encrypted, unseen_when_idle, needs, cures, missing };
+        mesh.unseen_when_idle.retain(|(from, to)| {
+            matches!(mesh.paths[*from][*to], Some(PathResult::Reached { .. } | PathResult::NoReport))
+        });
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -405,16 +414,17 @@ fn is_encrypted(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
     keys.is_some_and(|keys| keys.is_tunnel_only == Some(true)) && probe.is_some_and(is_seen)
 }
 
-/// IP in IP sends keepalives that are answered. Those of WireGuard are not, so behind a closed port nothing shows that they suffice.
+/// Whether only keepalives can show that the path is open, with IP in IP or behind a closed port, and have not done so yet.
 fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
-    let way = || probe_of(reports.get(&from.subnet)?.as_ref().ok()?, to)?.way;
-    if [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip) {
-        return way().is_none_or(|way| way.is_open_when_idle.is_none());
-    }
-    let is_held_open = |host: &HostState| {
-        host.answers_port_test == Some(true) && host.encryption.is_some_and(|keys| keys.keepalive_s > 0)
-    };
-    to.host.as_ref().is_some_and(is_held_open) && way().is_some_and(|way| way.is_port_open == Some(false))
+    let way = reports
+        .get(&from.subnet)
+        .and_then(|report| probe_of(report.as_ref().ok()?, to)?.way)
+        .unwrap_or_default();
+    let has_no_ports = [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip);
+    let is_held_open =
+        |host: &HostState| host.answers_port_test == Some(true) && host.has_wireguard_keepalives();
+    let is_closed = way.is_port_open == Some(false) && to.host.as_ref().is_some_and(is_held_open);
+    (has_no_ports || is_closed) && way.is_open_when_idle.is_none()
 }
 
 fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {

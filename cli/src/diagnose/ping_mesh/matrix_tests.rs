@@ -66,32 +66,43 @@ fn a_path_that_only_the_other_side_can_begin_is_broken() {
     assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 lets in only answers"));
     let is_complete = |second, is_open| encrypted_pair(second, is_open, true).is_complete();
     assert!(is_complete(wireguard(25, Some(true)), Some(false)), "keepalives hold it open");
-    assert!(!is_complete(wireguard(600, Some(true)), Some(false)), "too few of them");
     assert!(is_complete(wireguard(0, None), Some(false)), "an earlier release does not answer");
     assert!(is_complete(wireguard(0, Some(true)), None), "it has got the request late");
 }
 
 #[test]
 fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
-    let mesh = |is_open_when_idle| {
-        let host = HostState { is_ip_in_ip: true, ..HostState::default() };
+    let mesh = |host: &HostState, is_port_open, is_open_when_idle| {
         let back = PathDetails { heard: 3, is_open_when_idle: Some(true), ..PathDetails::default() };
-        let first = PathDetails { is_open_when_idle, ..back };
-        let reports = [reported(1, 2, host.clone(), first), reported(2, 1, host, back)];
+        let first = PathDetails { is_port_open, is_open_when_idle, ..back };
+        let reports = [reported(1, 2, host.clone(), first), reported(2, 1, host.clone(), back)];
         Mesh::new(&[lease(1), lease(2)], &reports.into())
     };
-    assert!(mesh(Some(true)).is_complete() && mesh(Some(true)).notes().is_empty());
-    assert!(
-        mesh(None).notes()[0].starts_with("not seen yet whether a firewall lets packets in at 192.168.31.2 ")
-    );
-    let mut shown = Vec::new();
-    crate::diagnose::ping_mesh::show::text(&mut shown, &mesh(None), "/").unwrap();
-    assert!(shown.ends_with(b"2 of 2 paths, but 1 not tested when idle\n"));
-    let closed = mesh(Some(false));
-    assert!(!closed.is_complete() && closed.notes().is_empty());
-    assert!(closed.problems()[0].contains("let IP protocol 4 in at the firewall of 192.168.31.2"));
-    let held_open = encrypted_pair(wireguard(25, Some(true)), Some(false), true).notes();
-    assert!(held_open[1].contains("only answers at 192.168.31.2: not tested whether the keepalives"));
+    let shown = |mesh: Mesh| {
+        let mut shown = Vec::new();
+        crate::diagnose::ping_mesh::show::text(&mut shown, &mesh, "/").unwrap();
+        String::from_utf8(shown).unwrap()
+    };
+    let (ipip, wireguard) =
+        (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
+    for (host, is_port_open, cure) in [
+        (&ipip, None, "let IP protocol 4 in at the firewall of 192.168.31.2"),
+        (&wireguard, Some(false), "in spite of keepalives; open it in the firewall before 192.168.31.2"),
+    ] {
+        let [open, unseen, closed] =
+            [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));
+        assert!(
+            open.ends_with("complete: 2 hosts, 2 of 2 paths\n") && !open.contains("not seen yet"),
+            "{open}"
+        );
+        assert!(
+            unseen.contains("not seen yet whether keepalives hold the way to 192.168.31.2 open"),
+            "{unseen}"
+        );
+        assert!(unseen.ends_with("2 of 2 paths, but 1 not tested when idle\n"), "{unseen}");
+        assert!(closed.contains(cure) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
+    }
+    assert!(mesh(&wireguard, Some(true), Some(false)).is_complete(), "the port has been opened since");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay::mesh::HostState;
 
 use super::{
-    matrix::{Mesh, MeshNode, PathResult},
+    matrix::{Mesh, MeshNode},
     words::{NOT_ENCRYPTED, UNTIL_SEEN_S, some},
 };
 
@@ -85,25 +85,15 @@ impl Mesh {
 
     /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
     fn unseen_when_idle(&self) -> Vec<String> {
-        let is_told = |(from, to): &&(usize, usize)| {
-            matches!(self.paths[*from][*to], Some(PathResult::Reached { .. } | PathResult::NoReport))
-        };
-        let ends: BTreeSet<usize> = self.unseen_when_idle.iter().filter(is_told).map(|(_, to)| *to).collect();
+        let ends: BTreeSet<usize> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
         if ends.is_empty() {
             return Vec::new();
         }
         let names = some(&ends.iter().map(|to| self.nodes[*to].name.as_str()).collect::<Vec<_>>());
-        vec![if self.nodes.iter().any(|node| node.host.as_ref().is_some_and(|host| host.is_ip_in_ip)) {
-            format!(
-                "not seen yet whether a firewall lets packets in at {names} when the path has been idle: with ipip, ask again after \
-                 {UNTIL_SEEN_S} s without probes; paths from flanneld or earlier releases stay untested"
-            )
-        } else {
-            format!(
-                "the tunnel's port lets in only answers at {names}: not tested whether the keepalives from there come often enough to hold \
-                 it open"
-            )
-        }]
+        vec![format!(
+            "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without probes; \
+             paths from flanneld or earlier releases stay untested"
+        )]
     }
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.

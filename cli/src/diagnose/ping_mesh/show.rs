@@ -10,7 +10,7 @@ use std::{
 
 use overlay::{
     mesh::{HostState, Rtt},
-    types::Subnet,
+    types::{Subnet, Wrapping},
 };
 use serde::Serialize;
 
@@ -135,7 +135,9 @@ fn cell(path: Option<&PathResult>) -> String {
         }
         Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
         Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
-        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { port: 0 }, .. }) => "replies only".to_owned(),
+        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp }, .. }) => {
+            "replies only".to_owned()
+        }
         Some(PathResult::Cut { fault: PathFault::OnlyAnswers { .. }, .. }) => "port closed".to_owned(),
         Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),

@@ -8,9 +8,6 @@ use overlay::{
     types::{Routing, Wrapping},
 };
 
-/// Keepalives must come more often than this, in seconds: NAT may forget an idle flow then (RFC 4787, section 4.3), and Linux does.
-const FORGOTTEN_S: u16 = 120;
-
 /// What does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathFault {
@@ -22,8 +19,8 @@ pub(super) enum PathFault {
     Vnis { here: u32, there: u32 },
     /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
     Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
-    /// Probes pass only because the other host sends too: its port does not let in what this one begins. The port of IP in IP is 0.
-    OnlyAnswers { port: u16 },
+    /// Probes pass only because the other host sends too: it does not let in these packets when this one begins.
+    OnlyAnswers { wrapping: Wrapping },
     /// A router is between the hosts, and the backend has no tunnel.
     OtherLan,
     /// Packets are lost that the operator is to route. `is_in_lan`: no router is between the hosts.
@@ -128,13 +125,14 @@ impl<'a> PathSide<'a> {
 /// The first fault on the way of `probe`, which `from` has sent; `to` is the other side, if it has reported.
 pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
     let found = fault_of_probes(probe, from, to);
-    let holds_open =
-        |to: PathSide<'_>| to.host.encryption.is_some_and(|it| (1..FORGOTTEN_S).contains(&it.keepalive_s));
-    let is_closed = to.is_some_and(|to| from.is_port_open(to) == Some(false) && !holds_open(to))
-        || from.way.is_open_when_idle == Some(false) && probe.received > 0;
+    let is_closed = match to.and_then(|to| from.is_port_open(to)) {
+        Some(true) => false,
+        Some(false) if !to.is_some_and(|to| to.host.has_wireguard_keepalives()) => true,
+        _ => from.way.is_open_when_idle == Some(false) && probe.received > 0,
+    };
     // The port comes before everything that is seen through the tunnel.
     if is_closed && found.is_none_or(|fault| fault.is_behind_tunnel() || fault == PathFault::Tunnel) {
-        return Some(PathFault::OnlyAnswers { port: from.host.port });
+        return Some(PathFault::OnlyAnswers { wrapping: from.host.wrapping() });
     }
     found
 }

@@ -1,7 +1,7 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
 use overlay::{
-    mesh::{Unprobed, keepalive},
+    mesh::{HostState, Unprobed, keepalive},
     runtimes::Runtime,
     types::Wrapping,
 };
@@ -18,8 +18,8 @@ use crate::common::output::{self, quoted};
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
-/// How long it takes with IP in IP until each of two hosts has sent two keepalives after a silence.
-pub(super) const UNTIL_SEEN_S: u64 = 4 * keepalive::TURN.as_secs();
+/// How long it takes at most until each of two hosts has sent two keepalives after a silence.
+pub(super) const UNTIL_SEEN_S: u64 = 4 * keepalive::IPIP_TURN.as_secs();
 
 /// The first few names, and how many more there are.
 pub(super) fn some(names: &[&str]) -> String {
@@ -126,16 +126,17 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             from.name, to.name
         ),
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
-        PathFault::OnlyAnswers { port: 0 } => format!(
+        PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => format!(
             "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
              at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s",
             to.name
         ),
-        PathFault::OnlyAnswers { port } => {
-            let host = &to.name;
+        PathFault::OnlyAnswers { wrapping } => {
+            let (host, port) = (&to.name, wrapping.port());
+            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) { ", in spite of keepalives" } else { "" };
             let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
             format!(
-                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{}",
+                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{in_vain}{}",
                 if to.has_found_a_fault() { "" } else { &cure }
             )
         }

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
@@ -30,6 +31,7 @@ use super::{Backend, BackendError, BothFamilies, DataPath, HostSetup, Place, ope
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::PeerSnapshot;
 use crate::datapath::status::{PeerReport, Report, Source};
+use crate::mesh::keepalive;
 use crate::net::netlink::Netlink;
 use crate::net::wireguard::{self, DeviceChange};
 use crate::plan::{Change, KindSpec, LinkSpec};
@@ -172,6 +174,11 @@ impl Backend for WireGuard {
 
     fn is_one_flow(&self) -> bool {
         true
+    }
+
+    /// WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
+    fn keepalive_turn(&self) -> Option<Duration> {
+        (self.keepalive_s > 0).then_some(keepalive::WIREGUARD_TURN)
     }
 
     fn takes_all(&self) -> bool {
