@@ -1,8 +1,8 @@
 //! Finds short names that lead to another container than their users will expect. Pure.
 //!
-//! In the network `weft`, the DNS of Docker or podman answers before overlayd, unless the asker has mounted our `resolv.conf`. It knows only its own host, and takes the name of a
-//! Compose service for that of the container, whichever project asks. overlayd knows the asker's project, but its services only while
-//! a host that has them is up.
+//! In the network `weft`, the DNS of Docker or podman answers before overlayd, unless the asker has mounted our `resolv.conf`. It
+//! knows only its own host, and takes the name of a Compose service for that of the container, whichever project asks. overlayd knows
+//! the asker's project, but its services only while a host that has them is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -19,8 +19,9 @@ use super::failure::{
 use super::plugin::Plugin;
 use super::reach::{self, flags_in_container, in_container};
 use super::reservations::Reservations;
+use super::result::{Expected, chain, convert, own_part};
 use super::state::{Attachment, State, is_name};
-use super::version::{Expected, WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC, chain, convert, own_part};
+use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.

@@ -12,6 +12,7 @@ mod failure;
 mod plugin;
 mod reach;
 mod reservations;
+mod result;
 mod state;
 mod version;
 

@@ -8,8 +8,9 @@ use std::process::{Command, Stdio};
 use serde_json::{Map, Value, json};
 
 use super::failure::{Failure, INCOMPATIBLE, INVALID, IO, UNREADABLE};
+use super::result::convert;
 use super::state::Attachment;
-use super::version::{WITH_LISTS, common, convert};
+use super::version::{WITH_LISTS, common};
 
 /// A delegated plugin with its configuration.
 pub(super) struct Plugin {

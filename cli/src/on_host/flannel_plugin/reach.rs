@@ -12,7 +12,7 @@ use overlay::net::sysctl;
 use overlay::types::Subnet;
 use overlay::wire::env::{VERSION_FILE, beside};
 
-use super::version::Expected;
+use super::result::Expected;
 
 /// Does something in the network namespace of this call's container. `None` if that is gone, or is the host's own.
 pub(super) fn in_container<T: Send>(act: impl FnOnce() -> T + Send) -> Option<T> {

@@ -1,0 +1,111 @@
+//! Converts, joins and divides the results of plugins. No I/O.
+
+use std::net::IpAddr;
+
+use overlay::types::Subnet;
+use serde_json::{Value, json};
+
+use super::version::WITHOUT_FAMILY;
+
+/// A result of version 0.3.0 or later in another of these versions.
+pub(super) fn convert(mut result: Value, version: &str) -> Value {
+    let Some(fields) = result.as_object_mut() else { return result };
+    fields.insert("cniVersion".to_owned(), json!(version));
+    for ip in items(&mut result, "ips").filter_map(Value::as_object_mut) {
+        if version >= WITHOUT_FAMILY {
+            ip.remove("version");
+        } else {
+            let family = if ip.get("address").is_some_and(is_ipv6) { "6" } else { "4" };
+            ip.insert("version".to_owned(), json!(family));
+        }
+    }
+    result
+}
+
+/// The result of the plugins before this one in the list, with what `added` has made.
+pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
+    let before = list(previous, "interfaces").len() as u64;
+    for index in items(&mut added, "ips").filter_map(|ip| ip.get_mut("interface")) {
+        if let Some(number) = index.as_u64() {
+            *index = json!(number + before);
+        }
+    }
+    let Some(mut all) = previous.as_object().cloned() else { return added };
+    for key in ["interfaces", "ips", "routes"] {
+        all.insert(key.to_owned(), json!([list(previous, key), list(&added, key)].concat()));
+    }
+    if added["dns"].as_object().is_some_and(|dns| !dns.is_empty()) {
+        all.insert("dns".to_owned(), added["dns"].clone());
+    }
+    Value::Object(all)
+}
+
+/// What `CHECK` must find in a container.
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Their destinations.
+    pub(super) routes: Vec<Subnet>,
+}
+
+/// Divides the result of a whole list for `CHECK`. The standard plugins take all of it for their own, and expect its routes in the table
+/// `main`, although other plugins add interfaces and move routes. So they get only the devices that make up `interface`. The rest is what
+/// belongs to `subnets`.
+pub(super) fn own_part(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
+    let own = |text: &Value| {
+        let address: IpAddr = text.as_str()?.split('/').next()?.parse().ok()?;
+        Some((address, *subnets.iter().find(|subnet| subnet.contains(address))?))
+    };
+    let (addresses, mut routes): (_, Vec<_>) =
+        list(result, "ips").iter().filter_map(|ip| own(&ip["address"])).unzip();
+    let listed =
+        list(result, "routes").iter().filter(|route| route.get("gw").is_none_or(|gw| own(gw).is_some()));
+    routes.extend(listed.filter_map(|route| route["dst"].as_str()?.parse::<Subnet>().ok()));
+    // A plugin lists the host's devices before the container's.
+    let is_inside = |one: &Value| one["sandbox"].as_str().is_some_and(|path| !path.is_empty());
+    let is_own =
+        |group: &&[Value]| group.last().is_some_and(|last| is_inside(last) && last["name"] == interface);
+    let devices = list(result, "interfaces").split_inclusive(is_inside).find(is_own).unwrap_or_default();
+    (json!({"interfaces": devices}), Expected { addresses, routes })
+}
+
+fn is_ipv6(address: &Value) -> bool {
+    address.as_str().is_some_and(|address| address.contains(':'))
+}
+
+fn list<'a>(result: &'a Value, key: &str) -> &'a [Value] {
+    result[key].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn items<'a>(result: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    result.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_name_their_family_before_version_1() {
+        let old = json!({"cniVersion": "0.4.0", "ips": [
+            {"version": "4", "address": "10.5.1.2/24"}, {"version": "6", "address": "fd00::2/64"},
+        ]});
+        let new =
+            json!({"cniVersion": "1.1.0", "ips": [{"address": "10.5.1.2/24"}, {"address": "fd00::2/64"}]});
+        assert_eq!(convert(old.clone(), "1.1.0"), new);
+        assert_eq!(convert(new, "0.4.0"), old);
+        for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
+            chain(&odd, own_part(&convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
+        }
+    }
+
+    #[test]
+    fn what_earlier_plugins_have_made_stays_in_the_result() {
+        let result = |name: &str, address: &str| json!({"interfaces": [{"name": name}], "ips": [{"address": address, "interface": 0}], "dns": {}});
+        let expected = json!({
+            "interfaces": [{"name": "lo"}, {"name": "eth0"}], "routes": [], "dns": {},
+            "ips": [{"address": "127.0.0.1/8", "interface": 0}, {"address": "10.5.1.2/24", "interface": 1}],
+        });
+        assert_eq!(chain(&result("lo", "127.0.0.1/8"), result("eth0", "10.5.1.2/24")), expected);
+    }
+}
