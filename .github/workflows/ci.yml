@@ -17,8 +17,8 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # .ci/run ends itself after an hour.
-    timeout-minutes: 70
+    # .ci/run ends itself after 90 minutes.
+    timeout-minutes: 100
     # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
     container:
       image: rust:1.95-bookworm
