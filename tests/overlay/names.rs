@@ -287,3 +287,23 @@ fn a_taken_port_is_reported_and_taken_when_it_is_free() -> Result<()> {
     other.kill9()?;
     a.wait_for("db", &[a.address(2)])
 }
+
+#[test]
+fn a_daemon_that_cannot_start_leaves_the_port_to_its_stand_in() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let mut a = NamedNode::new(&overlay, A)?;
+    a.run(&[("db", 2)])?;
+    a.wait_for("db", &[a.address(2)])?;
+    a.node.stop()?;
+    let failed =
+        a.node.start_with(&["-names", "-etcd-cafile=/missing.pem"]).expect_err("there is no such file");
+    ensure!(format!("{failed:#}").contains("/missing.pem"), "{failed:#}");
+
+    let mut stand_in = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
+    stand_in.args(["-names", "-names-only"]);
+    stand_in.arg("-subnet-file").arg(overlay.file(&format!("{}/subnet.env", HOSTS[A])));
+    stand_in.arg("-containers-file").arg(overlay.file(&format!("list-{A}.env")));
+    let _stand_in = Process::spawn("names-only", stand_in, &overlay.file("names-only.log"))?;
+    a.wait_for("db", &[a.address(2)])
+}

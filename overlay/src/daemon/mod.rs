@@ -91,7 +91,7 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
         source.leave(&config, why).await;
     }
     if let Some(names) = names {
-        names.stop().await;
+        names.stop(outcome.is_err()).await;
     }
     if outcome.is_ok() {
         info!("Exiting cleanly...");
@@ -108,7 +108,7 @@ pub async fn answer_names(config: &Config) -> Result<(), DaemonError> {
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
     if let Some(names) = Names::start(config, &mut Vec::new()) {
         stop.wait().await;
-        names.stop().await;
+        names.stop(false).await;
     }
     Ok(())
 }

@@ -119,10 +119,15 @@ impl Listener {
 
     fn explain(&self, address: SocketAddr, error: &io::Error) -> String {
         let why = match error.kind() {
-            io::ErrorKind::AddrInUse => format!(
-                "{} has that port: make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it",
-                port_holder::find(address, self.transport)
-            ),
+            io::ErrorKind::AddrInUse => match port_holder::find(address, self.transport).as_str() {
+                // What `-names-only` finds after the daemon was killed.
+                unit @ "overlayd.service" => {
+                    format!("{unit} keeps that port, and the queries, for its next start")
+                }
+                holder => format!(
+                    "{holder} has that port: make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it"
+                ),
+            },
             io::ErrorKind::PermissionDenied => {
                 "overlayd may not open that port: give it CAP_NET_BIND_SERVICE".to_owned()
             }
@@ -132,6 +137,13 @@ impl Listener {
             "containers get no DNS answers from overlayd at {address} ({}), because {why}",
             protocol(self.transport)
         )
+    }
+}
+
+/// Has the service manager close the sockets that it keeps.
+pub(super) fn free_port() {
+    for transport in [Transport::Udp, Transport::Tcp] {
+        service_manager::close(kept_name(transport));
     }
 }
 

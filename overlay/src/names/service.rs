@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::listener::Listener;
+use super::listener::{self, Listener};
 use super::message::Transport;
 use super::resolvers::Resolvers;
 use super::saved::{self, Saver};
@@ -139,9 +139,13 @@ impl Names {
         }
     }
 
-    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start.
-    pub(crate) async fn stop(mut self) {
+    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start. After a failure that
+    /// start may fail too, again and again, so the port is left to `-names-only`.
+    pub(crate) async fn stop(mut self, has_failed: bool) {
         self.tasks.shutdown().await;
+        if has_failed {
+            listener::free_port();
+        }
     }
 }
 
