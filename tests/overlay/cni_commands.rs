@@ -142,6 +142,12 @@ fn del_enters_only_the_namespace_of_a_container_that_is_still_there() -> Result<
     ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
     // A path with the number of a process can come to mean another namespace.
     host.ok("DEL", ("gone", &other, "eth0"), &config)?;
+    // After a reboot it will.
+    let rebooted = Namespace::new("rebooted")?;
+    host.ok("ADD", ("rebooted", &rebooted, "eth0"), &config)?;
+    host.date_before_boot("rebooted")?;
+    host.ok("DEL", ("rebooted", &other, "eth0"), &config)?;
+    ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
     other.ip("link show eth0").map(drop)
 }
 
@@ -208,10 +214,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
         if name.starts_with("old-") || name == "leaked" {
             fs::remove_file(kept)?;
         } else if name == "rebooted" {
-            let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
-            ensure!(record["bootId"].is_string(), "{record}");
-            record["bootId"] = json!("an earlier one");
-            fs::write(kept, record.to_string())?;
+            host.date_before_boot(name)?;
         }
         pods.push(ns);
     }
@@ -293,6 +296,15 @@ impl Host {
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         names.sort();
         names
+    }
+
+    /// Makes the record of a container in the first network one of an earlier boot.
+    fn date_before_boot(&self, container: &str) -> Result<()> {
+        let kept = self.path(&format!("data/_networks/net1/{container}:eth0"));
+        let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
+        ensure!(record["bootId"].is_string(), "{record}");
+        record["bootId"] = json!("an earlier one");
+        Ok(fs::write(kept, record.to_string())?)
     }
 
     /// The addresses that `host-local` has given out.

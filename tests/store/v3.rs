@@ -562,6 +562,16 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_downgrade_is_refused_with_the_way_back() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let request = post("/v3/maintenance/downgrade", r#"{"action":"ENABLE","version":"3.4"}"#);
+    let refused = cluster.members[0].endpoint().send(&request)?;
+    ensure!(refused.status == 501 && refused.text().contains("restore a backup"), "{}", refused.text());
+    Ok(())
+}
+
 /// kubeadm wants 3.5.24 or later. From such a version an API server concludes that a progress request is answered with the current
 /// revision, after all events up to it, and also on a watch that has had no event.
 #[test]

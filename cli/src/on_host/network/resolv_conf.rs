@@ -58,11 +58,15 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
-/// Also the directory that Docker may have made in its place.
 pub(super) fn remove() -> Result<()> {
-    match fs::remove_dir(RESOLV_CONF).or_else(|_| fs::remove_file(RESOLV_CONF)) {
+    remove_at(Path::new(RESOLV_CONF)).context(RESOLV_CONF)
+}
+
+/// Also the directory that Docker may have made in the file's place.
+fn remove_at(path: &Path) -> io::Result<()> {
+    match fs::remove_dir(path).or_else(|_| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.context(RESOLV_CONF),
+        removed => removed,
     }
 }
 
@@ -92,5 +96,18 @@ mod tests {
         fs::hard_link(&path, &mounted).unwrap();
         overwrite(&path, "second\n").unwrap();
         assert_eq!(fs::read_to_string(&mounted).unwrap(), "second\n");
+    }
+
+    #[test]
+    fn the_file_is_removed_and_so_is_a_directory_in_its_place() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, directory, missing] =
+            ["file", "directory", "missing"].map(|name| folder.path().join(name));
+        overwrite(&file, "text\n").unwrap();
+        fs::create_dir(&directory).unwrap();
+        for path in [file, directory, missing] {
+            remove_at(&path).unwrap();
+            assert!(!path.exists());
+        }
     }
 }
