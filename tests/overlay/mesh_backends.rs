@@ -121,20 +121,33 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
     follow(&mut pair, &text)?;
     complete(&pair)?;
 
-    // A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
-    for (seconds, words) in [("12", "complete: 2 hosts, 2 of 2 paths\n"), ("3", "in spite of keepalives")] {
-        for name in ["udp_timeout", "udp_timeout_stream"] {
-            fabric.outside.sysctl(&format!("net/netfilter/nf_conntrack_{name}"), seconds)?;
-        }
+    let forget_after = |seconds| {
+        ["udp_timeout", "udp_timeout_stream"].into_iter().try_for_each(|name| {
+            fabric.outside.sysctl(&format!("net/netfilter/nf_conntrack_{name}"), seconds)
+        })
+    };
+    let when_idle = |pair: &ContainerPair<'_>, seconds, words: &str| {
         wait_for("the verdict on an idle path", 3 * SOON, || {
             // Probes open the way, so only a silence can show anything.
-            std::thread::sleep(Duration::from_secs(30));
+            std::thread::sleep(Duration::from_secs(seconds));
             let out = pair.cli(&["ping-mesh"])?;
-            ensure!(out.stdout.contains(words) && !out.stdout.contains("KeepaliveInterval"), "{out}");
-            Ok(())
-        })?;
+            ensure!(out.stdout.contains(words), "{out}");
+            Ok(out.stdout)
+        })
+    };
+    // A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
+    forget_after("12")?;
+    when_idle(&pair, 30, "complete: 2 hosts, 2 of 2 paths\n")?;
+    forget_after("5")?;
+    when_idle(&pair, 30, "in spite of keepalives")?;
+    // While containers hold the way open, keepalives are answered, which shows nothing.
+    for _ in 0..30 {
+        ping(&pair.boxes[1].ns, pair.boxes[0].address, 56)?;
+        std::thread::sleep(Duration::from_secs(1));
     }
-    Ok(())
+    let text = broken(&pair, &["in spite of keepalives", r#""PersistentKeepaliveInterval":3"#])?;
+    follow(&mut pair, &text)?;
+    when_idle(&pair, 12, "complete: 2 hosts, 2 of 2 paths\n").map(drop)
 }
 
 #[test]

@@ -38,6 +38,11 @@ impl Sessions {
         })
     }
 
+    /// What it has sent to each host, and received from it.
+    pub(super) fn bytes(&self) -> impl Iterator<Item = (Subnet, [u64; 2])> {
+        self.0.iter().map(|(subnet, peer)| (*subnet, [peer.sent_bytes, peer.received_bytes]))
+    }
+
     /// The family of the packets in which it sends to that host. One device may carry both families.
     pub(super) fn underlay(&self, subnet: Subnet) -> Option<Family> {
         Some(Family::of(self.0.get(&subnet)?.endpoint?.ip()))

@@ -1,40 +1,54 @@
 //! Sends the [keepalives](crate::mesh::keepalive).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::encryption::Sessions;
 use super::{Prober, echoes};
-use crate::mesh::keepalive::ID;
+use crate::mesh::keepalive::{ID, STEP};
 use crate::mesh::{ProbeRequest, VERSION};
 use crate::system::mutex::lock;
 
-/// Two echoes, so that a single lost packet does not count.
+/// Three echoes, so that a lossy network is not taken for a firewall.
 const KEEPALIVE: ProbeRequest = ProbeRequest {
     version: VERSION,
-    count: 2,
-    interval_ms: 200,
+    count: 3,
+    interval_ms: 100,
     timeout_ms: 2000,
     only: None,
     containers: false,
 };
-const STEP: Duration = Duration::from_millis(500);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
 pub async fn send_keepalives(prober: Arc<Prober>) {
     let Some(keepalives) = &prober.keepalives else { return };
     let mut targets = prober.context.targets.clone();
     targets.mark_changed();
+    // A silent peer must not delay the turns of the others.
+    let mut rounds = JoinSet::new();
     while let Ok(has_changed) = targets.has_changed() {
-        if has_changed {
-            let peers = targets.borrow_and_update();
-            lock(keepalives).set_peers(peers.as_deref().unwrap_or_default(), Instant::now());
-        }
-        let due = lock(keepalives).take_due(Instant::now());
+        let (sessions, now) = (Sessions::read(&prober.me), Instant::now());
+        let mut due = {
+            let mut keepalives = lock(keepalives);
+            if has_changed {
+                keepalives.set_peers(targets.borrow_and_update().as_deref().unwrap_or_default(), now);
+            }
+            while let Some(results) = rounds.try_join_next() {
+                let results: Vec<_> = results.unwrap_or_default();
+                keepalives.finish(&results, now);
+            }
+            for (subnet, bytes) in sessions.bytes() {
+                keepalives.count(subnet.base(), bytes, now);
+            }
+            keepalives.take_due(now)
+        };
+        due.retain(|peer| prober.tests_tunnel_to(peer, &sessions));
         if !due.is_empty() {
-            let results = echoes(&prober.me, ID, &KEEPALIVE, &due).await;
-            lock(keepalives).finish(&results, Instant::now());
+            let prober = Arc::clone(&prober);
+            rounds.spawn(async move { echoes(&prober.me, ID, &KEEPALIVE, &due).await });
         }
         sleep(STEP).await;
     }

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use rand::seq::IteratorRandom as _;
 use tokio::sync::Mutex;
 
+use super::encryption::Sessions;
 use super::port_test::Listeners;
 use super::stand_in::{Place, StandIns};
 use super::{Identity, ProbeContext};
 use crate::datapath::status::Source;
 use crate::mesh::ProbeTarget;
 use crate::mesh::keepalive::Keepalives;
+use crate::types::Family;
 
 /// Peers that are asked for answers.
 const PEERS: usize = 3;
@@ -38,6 +40,12 @@ impl Prober {
         let examining = Mutex::default();
         let keepalives = context.keepalive_turn.map(|turn| Keepalives::new(turn).into());
         Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives }
+    }
+
+    /// Whether the tunnel reaches the peer by this prober's family. One device may carry both, and two tests of one flow would disturb each other.
+    pub(super) fn tests_tunnel_to(&self, peer: &ProbeTarget, sessions: &Sessions) -> bool {
+        let family = Family::of(self.context.address);
+        Family::of(peer.public_ip) == family && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
     }
 
     /// The other hosts, as far as they are known.

@@ -17,7 +17,7 @@ use super::underlay;
 use crate::mesh::frames::StandInAddress;
 use crate::mesh::{Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed};
 use crate::system::mutex::lock;
-use crate::types::{Family, Routing, Subnet, Wrapping};
+use crate::types::{Routing, Subnet, Wrapping};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
 const CROSSING: Duration = Duration::from_millis(1300);
@@ -211,12 +211,8 @@ impl Prober {
             return Ports::default();
         }
         let tunnel = SocketAddr::new(self.context.address, self.me.wrapping.port());
-        let (me, family) = (Tester { id, base: self.me.subnet.base(), tunnel }, Family::of(tunnel.ip()));
-        // The prober of the other family tests those that the tunnel reaches by that.
-        let tested = peers.iter().filter(|peer| {
-            Family::of(peer.public_ip) == family
-                && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
-        });
+        let me = Tester { id, base: self.me.subnet.base(), tunnel };
+        let tested = peers.iter().filter(|peer| self.tests_tunnel_to(peer, sessions));
         let mut hosts: BTreeMap<IpAddr, IpAddr> =
             tested.map(|peer| (peer.subnet.base(), peer.public_ip)).collect();
         let all = peers.iter().map(|peer| peer.subnet.base()).collect();

@@ -1,6 +1,11 @@
 //! The network config in the store, and the cures that change it. Pure.
 
-use overlay::{netconf::NetworkConfig, types::Family, wire::config_keys::may_hold_secret};
+use overlay::{
+    mesh::keepalive::{SHORTEST_INTERVAL_S, wireguard_turn},
+    netconf::NetworkConfig,
+    types::Family,
+    wire::config_keys::may_hold_secret,
+};
 use serde_json::{Map, Value, json};
 
 use crate::common::output::MAX_TEXT;
@@ -58,12 +63,19 @@ impl StoredConfig {
         )
     }
 
-    /// What keeps WireGuard's way to a host open whose port is closed.
-    pub(super) fn keepalive(&self) -> String {
-        format!(
-            "where a port cannot be opened, keepalives hold the way open: restart overlayd on every host after you {}",
-            self.set(&[("PersistentKeepaliveInterval", KEEPALIVE_S.into())])
-        )
+    /// What keeps WireGuard's way to a host open whose port is closed; `None` if keepalives cannot come more often.
+    pub(super) fn keepalive(&self) -> Option<String> {
+        let (what, seconds) = match self.parsed.backend.keepalive_turn() {
+            None => ("keepalives hold", KEEPALIVE_S),
+            turn if turn > wireguard_turn(SHORTEST_INTERVAL_S) => {
+                ("more frequent keepalives may hold", SHORTEST_INTERVAL_S)
+            }
+            Some(_) => return None,
+        };
+        Some(format!(
+            "where a port cannot be opened, {what} the way open: restart overlayd on every host after you {}",
+            self.set(&[("PersistentKeepaliveInterval", seconds.into())])
+        ))
     }
 
     /// How to set these keys of `Backend`: a command, unless that would show a secret or be too long.

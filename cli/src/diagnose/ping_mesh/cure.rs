@@ -4,6 +4,8 @@
 //! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
 //! of the values in it. A network, port or protocol must be one that the network config names.
 
+use std::time::Duration;
+
 use overlay::{
     mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
     netconf::NetworkConfig,
@@ -36,6 +38,7 @@ pub(crate) struct Needs {
     wrappings: Vec<Wrapping>,
     pub(crate) is_encrypted: bool,
     pub(crate) is_one_flow: bool,
+    pub(super) keepalive_turn: Option<Duration>,
     /// Whether the subnets are the podCIDRs of Kubernetes, where some cures are others.
     pub(crate) is_kubernetes: bool,
 }
@@ -48,6 +51,7 @@ impl Needs {
             wrappings: config.networks().map(|network| backend.wrapping(network.family())).collect(),
             is_encrypted: backend.is_encrypted(),
             is_one_flow: backend.is_one_flow(),
+            keepalive_turn: backend.keepalive_turn(),
             is_kubernetes: false,
         }
     }

@@ -7,8 +7,10 @@ use overlay::{
     wire::lease::{Ipv6Half, LeaseValue},
 };
 use proptest::prelude::*;
+use serde_json::json;
 
 use super::*;
+use crate::diagnose::ping_mesh::config::StoredConfig;
 use crate::diagnose::ping_mesh::fixtures::{host, ip, lease, probe, report, subnet};
 
 /// The report of a host whose probes have all been answered.
@@ -87,7 +89,7 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
         (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
     for (host, is_port_open, cure) in [
         (&ipip, None, "let IP protocol 4 in at the firewall of 192.168.31.2"),
-        (&wireguard, Some(false), "in spite of keepalives; open it in the firewall before 192.168.31.2"),
+        (&wireguard, Some(false), "when the path was last idle; open it in the firewall before 192.168.31.2"),
     ] {
         let [open, unseen, closed] =
             [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));
@@ -103,6 +105,46 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
         assert!(closed.contains(cure) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
     }
     assert!(mesh(&wireguard, Some(true), Some(false)).is_complete(), "the port has been opened since");
+}
+
+#[test]
+fn a_closed_port_gets_the_next_step_with_keepalives() {
+    let advice = |wanted: u16, running: [u16; 2]| {
+        let [first, second] = running.map(|seconds| wireguard(seconds, Some(true)));
+        let back = PathDetails { heard: 3, ..PathDetails::default() };
+        let closed = PathDetails { is_port_open: Some(false), is_open_when_idle: Some(false), ..back };
+        let reports = [reported(1, 2, first, closed), reported(2, 1, second, back)];
+        let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
+        let backend = json!({"Type": "wireguard", "PersistentKeepaliveInterval": wanted});
+        let config =
+            StoredConfig::in_file(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string())
+                .unwrap();
+        mesh.needs = Needs::of(&config.parsed);
+        mesh.add_cures(&config);
+        let mut lines = [mesh.problems(), mesh.notes()].concat();
+        lines.retain(|line| line.contains("KeepaliveInterval"));
+        lines.join("\n")
+    };
+    for (wanted, running, words) in [
+        (0, [0, 0], "Interval to 25 in"),
+        (25, [25, 0], "than 192.168.31.2; to apply it"),
+        (25, [0, 25], "than 192.168.31.1; to apply it"),
+        (25, [25, 25], "Interval to 3 in"),
+        (3, [3, 25], "than 192.168.31.2; to apply it"),
+    ] {
+        let advice = advice(wanted, running);
+        assert!(advice.contains(words) && advice.lines().count() == 1, "{advice}");
+    }
+    assert_eq!(advice(3, [3, 3]), "");
+}
+
+#[test]
+fn a_stopped_overlayd_is_not_blamed_for_its_release() {
+    let reports = [reported(1, 2, wireguard(0, Some(true)), PathDetails::default())];
+    let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
+    assert!(mesh.notes().concat().contains("CAP_NET_RAW"), "it may be flanneld");
+    mesh.nodes[1].hostname = Some("web2".to_owned());
+    assert!(!mesh.notes().concat().contains("CAP_NET_RAW"));
 }
 
 #[test]

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::mesh::HostState;
+use overlay::mesh::{HostState, keepalive::UNTIL_SEEN_S};
 
 use super::{
     matrix::{Mesh, MeshNode},
-    words::{NOT_ENCRYPTED, UNTIL_SEEN_S, some},
+    words::{NOT_ENCRYPTED, some},
 };
 
 impl Mesh {
@@ -15,6 +15,7 @@ impl Mesh {
         [
             self.encryption(),
             self.untested_ports(),
+            self.other_keepalives(),
             self.unseen_when_idle(),
             self.unprobed(),
             self.small_bridges(),
@@ -72,7 +73,7 @@ impl Mesh {
                 Some(answers) => !answers,
                 None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
             };
-            node.host.as_ref().is_none_or(needs_test)
+            !node.has_lost_overlayd() && node.host.as_ref().is_none_or(needs_test)
         };
         let line = |names| {
             format!(
@@ -83,6 +84,15 @@ impl Mesh {
         self.names(is_untested).map(line).into_iter().collect()
     }
 
+    fn other_keepalives(&self) -> Vec<String> {
+        let line = |names| {
+            format!(
+                "the network config has another PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
+            )
+        };
+        self.names(|node| node.has_other_keepalives(&self.needs)).map(line).into_iter().collect()
+    }
+
     /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
     fn unseen_when_idle(&self) -> Vec<String> {
         let ends: BTreeSet<usize> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
@@ -90,8 +100,9 @@ impl Mesh {
             return Vec::new();
         }
         let names = some(&ends.iter().map(|to| self.nodes[*to].name.as_str()).collect::<Vec<_>>());
+        let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
         vec![format!(
-            "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without probes; \
+            "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without {traffic}; \
              paths from flanneld or earlier releases stay untested"
         )]
     }

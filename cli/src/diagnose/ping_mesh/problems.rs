@@ -110,14 +110,14 @@ impl Mesh {
             pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| wanted(fault, to)))
         };
         let is_far = has(|fault, _| fault == PathFault::OtherLan);
-        let is_closed = has(|fault, to| {
-            let has_none = to.host.as_ref().is_none_or(|host| !host.has_wireguard_keepalives());
-            matches!(fault, PathFault::OnlyAnswers { .. }) && has_none && !to.has_found_a_fault()
-        });
+        let is_closed =
+            has(|fault, to| matches!(fault, PathFault::OnlyAnswers { .. }) && !to.has_found_a_fault());
+        // What the config asks for comes first, and a note says where to restart.
+        let is_applied = !self.nodes.iter().any(|node| node.has_other_keepalives(&self.needs));
         let cures = [
             config.shorter_packets(&self.longest()),
             is_far.then(|| config.tunnel()),
-            (is_closed && self.needs.is_encrypted).then(|| config.keepalive()),
+            config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
         ];
         self.cures = cures.into_iter().flatten().collect();
     }

@@ -1,7 +1,10 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
 use overlay::{
-    mesh::{HostState, Unprobed, keepalive},
+    mesh::{
+        HostState, Unprobed,
+        keepalive::{UNTIL_SEEN_S, wireguard_turn},
+    },
     runtimes::Runtime,
     types::Wrapping,
 };
@@ -17,9 +20,6 @@ use crate::common::output::{self, quoted};
 /// What is said wherever "encrypted" is.
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
-
-/// How long it takes at most until each of two hosts has sent two keepalives after a silence.
-pub(super) const UNTIL_SEEN_S: u64 = 4 * keepalive::IPIP_TURN.as_secs();
 
 /// The first few names, and how many more there are.
 pub(super) fn some(names: &[&str]) -> String {
@@ -83,6 +83,16 @@ impl MeshNode {
         self.no_report.is_some() && self.hostname.is_some()
     }
 
+    /// Whether its WireGuard sends keepalives at other times than the network config asks for.
+    pub(super) fn has_other_keepalives(&self, needs: &Needs) -> bool {
+        // Earlier releases take no part in the port test, and do not report the interval.
+        let keys = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
+        needs.is_encrypted
+            && keys.is_some_and(|keys| {
+                keys.peers > 0 && wireguard_turn(keys.keepalive_s) != needs.keepalive_turn
+            })
+    }
+
     /// Why no container's packets were probed at this node, if that is no fault.
     pub(super) fn unprobed(&self, is_kubernetes: bool) -> Option<String> {
         let Some(host) = &self.host else {
@@ -128,12 +138,12 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
         PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => format!(
             "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
-             at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s",
+             at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s without probes",
             to.name
         ),
         PathFault::OnlyAnswers { wrapping } => {
             let (host, port) = (&to.name, wrapping.port());
-            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) { ", in spite of keepalives" } else { "" };
+            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) { ", in spite of keepalives, as seen when the path was last idle" } else { "" };
             let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
             format!(
                 "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{in_vain}{}",

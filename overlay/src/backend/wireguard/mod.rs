@@ -178,7 +178,7 @@ impl Backend for WireGuard {
 
     /// WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
     fn keepalive_turn(&self) -> Option<Duration> {
-        (self.keepalive_s > 0).then_some(keepalive::WIREGUARD_TURN)
+        keepalive::wireguard_turn(self.keepalive_s)
     }
 
     fn takes_all(&self) -> bool {
