@@ -6,10 +6,19 @@
 use std::process::ExitCode;
 
 use overlay::config::{self, Command, Config};
-use overlay::daemon;
 use overlay::daemon::log::Log;
+use overlay::{daemon, names};
 
 fn main() -> ExitCode {
+    let code = obey();
+    if code != ExitCode::SUCCESS {
+        names::free_port();
+    }
+    code
+}
+
+/// Does what the flags and variables ask for.
+fn obey() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (config, is_names_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
         Ok(Command::Run(config)) => (*config, false),

@@ -295,15 +295,19 @@ fn a_daemon_that_cannot_start_leaves_the_port_to_its_stand_in() -> Result<()> {
     let mut a = NamedNode::new(&overlay, A)?;
     a.run(&[("db", 2)])?;
     a.wait_for("db", &[a.address(2)])?;
-    a.node.stop()?;
-    let failed =
-        a.node.start_with(&["-names", "-etcd-cafile=/missing.pem"]).expect_err("there is no such file");
-    ensure!(format!("{failed:#}").contains("/missing.pem"), "{failed:#}");
+    for (wrong, word) in [("-etcd-cafile=/missing.pem", "/missing.pem"), ("-ip-masq=perhaps", "perhaps")] {
+        a.node.stop()?;
+        let failed = a.node.start_with(&["-names", wrong]).expect_err("the flag is wrong");
+        ensure!(format!("{failed:#}").contains(word), "{failed:#}");
 
-    let mut stand_in = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
-    stand_in.args(["-names", "-names-only"]);
-    stand_in.arg("-subnet-file").arg(overlay.file(&format!("{}/subnet.env", HOSTS[A])));
-    stand_in.arg("-containers-file").arg(overlay.file(&format!("list-{A}.env")));
-    let _stand_in = Process::spawn("names-only", stand_in, &overlay.file("names-only.log"))?;
-    a.wait_for("db", &[a.address(2)])
+        let mut stand_in = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
+        stand_in.args(["-names", "-names-only"]).env("FLANNELD_IP_MASQ", "perhaps");
+        stand_in.arg("-subnet-file").arg(overlay.file(&format!("{}/subnet.env", HOSTS[A])));
+        stand_in.arg("-containers-file").arg(overlay.file(&format!("list-{A}.env")));
+        let mut stand_in = Process::spawn("names-only", stand_in, &overlay.file("names-only.log"))?;
+        a.wait_for("db", &[a.address(2)])?;
+        stand_in.kill9()?;
+        a.node.start_with(&["-names"])?;
+    }
+    Ok(())
 }

@@ -37,6 +37,24 @@ use crate::wire::env::beside;
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
 pub const ENV_PREFIX: &str = "FLANNELD";
 
+/// The flags that run only a part of the daemon, each with the flags whose variables it reads.
+const SMALL_JOBS: [(&str, &[&str]); 2] = [
+    ("filter-only", &["subnet-file", "saved-subnet-file"]),
+    (
+        "names-only",
+        &[
+            "subnet-file",
+            "saved-subnet-file",
+            "names",
+            "names-upstream",
+            "names-resolv-conf",
+            "containers-file",
+            "log-level",
+            "log-format",
+        ],
+    ),
+];
+
 /// Everything the daemon needs to know from its command line and environment.
 #[derive(Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -170,6 +188,15 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
         .copied()
         .chain(REFUSED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
         .collect();
+    // Their units share the daemon's variables. A mistake in one that they do not use must not leave a host without filter or names.
+    let needs = flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
+        SMALL_JOBS.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
+    });
+    let is_used = |variable: &str| {
+        needs.is_empty()
+            || known.iter().any(|flag| needs.contains(&flag.name) && flag.variable(ENV_PREFIX) == variable)
+    };
+    let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
     let parsed = match flags::parse(&known, ENV_PREFIX, args, env) {
         Err(FlagError::Help) => return Ok(Command::Help),
         other => other?,

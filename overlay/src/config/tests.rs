@@ -22,6 +22,21 @@ fn error(line: &str) -> String {
 }
 
 #[test]
+fn a_mistake_in_the_daemons_variables_stops_neither_the_filter_nor_the_names() {
+    for wrong in
+        [("FLANNELD_IP_MASQ", "yes"), ("FLANNELD_ETCD_ENDPOINTS", "web1"), ("FLANNELD_KUBE_SUBNET_MGR", "1")]
+    {
+        let env = [wrong, ("FLANNELD_NAMES", "true"), ("FLANNELD_SAVED_SUBNET_FILE", "/saved/")];
+        let is_saved = |config: &Config| config.kept("json").starts_with("/saved");
+        assert!(run("", &env).is_err());
+        assert!(matches!(run("-filter-only", &env), Ok(Command::SetFilter(config)) if is_saved(&config)));
+        assert!(
+            matches!(run("-names-only", &env), Ok(Command::AnswerNames(config)) if is_saved(&config) && config.names.is_some())
+        );
+    }
+}
+
+#[test]
 fn the_defaults_are_flannelds() {
     let c = config("", &[]);
     assert_eq!(c.endpoints, ["http://127.0.0.1:4001", "http://127.0.0.1:2379"]);

@@ -55,7 +55,7 @@ use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
 use crate::datapath::kernel::left;
 use crate::mesh::node_report::{ENDED, STOPPED};
-use crate::names::Names;
+use crate::names::{Names, Role};
 use crate::system::service_manager::tell;
 use crate::telemetry::recent_warnings;
 
@@ -73,7 +73,7 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
         Vec::new()
     });
     let waiting = Waiting::inherited(&mut files);
-    let names = Names::start(&config, &mut files);
+    let names = Names::start(&config, Role::Daemon, &mut files);
     drop(files);
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
     let outcome = tokio::select! {
@@ -91,7 +91,7 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
         source.leave(&config, why).await;
     }
     if let Some(names) = names {
-        names.stop(outcome.is_err()).await;
+        names.stop().await;
     }
     if outcome.is_ok() {
         info!("Exiting cleanly...");
@@ -106,9 +106,9 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
 /// When the signals cannot be caught.
 pub async fn answer_names(config: &Config) -> Result<(), DaemonError> {
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
-    if let Some(names) = Names::start(config, &mut Vec::new()) {
+    if let Some(names) = Names::start(config, Role::StandIn, &mut Vec::new()) {
         stop.wait().await;
-        names.stop(false).await;
+        names.stop().await;
     }
     Ok(())
 }

@@ -18,10 +18,19 @@ use crate::telemetry::repeated_warning::Troubles;
 
 const BACKLOG: i32 = 128;
 
+/// Which process answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Daemon,
+    /// `-names-only`. It advises nothing about a port that is taken, because a daemon that was killed keeps it for its next start.
+    StandIn,
+}
+
 /// The socket of one transport.
 #[derive(Debug)]
 pub(super) struct Listener {
     transport: Transport,
+    role: Role,
     /// That of the process before this one.
     inherited: Option<Socket>,
     /// Whether the service manager may have one.
@@ -35,12 +44,13 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Takes its socket from the service manager's `files`, if it is among them.
-    pub(super) fn new(transport: Transport, files: &mut Vec<(OwnedFd, String)>) -> Self {
+    pub(super) fn new(transport: Transport, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Self {
         let ours = files.extract_if(.., |(_, name)| name == kept_name(transport));
         let inherited = ours.map(|(file, _)| Socket::from(file)).last();
         let is_kept = inherited.is_some();
         Self {
             transport,
+            role,
             inherited,
             is_kept,
             address: None,
@@ -119,15 +129,11 @@ impl Listener {
 
     fn explain(&self, address: SocketAddr, error: &io::Error) -> String {
         let why = match error.kind() {
-            io::ErrorKind::AddrInUse => match port_holder::find(address, self.transport).as_str() {
-                // What `-names-only` finds after the daemon was killed.
-                unit @ "overlayd.service" => {
-                    format!("{unit} keeps that port, and the queries, for its next start")
-                }
-                holder => format!(
-                    "{holder} has that port: make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it"
-                ),
-            },
+            io::ErrorKind::AddrInUse => {
+                let cure = ": make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it";
+                let cure = if self.role == Role::Daemon { cure } else { "" };
+                format!("{} has that port{cure}", port_holder::find(address, self.transport))
+            }
             io::ErrorKind::PermissionDenied => {
                 "overlayd may not open that port: give it CAP_NET_BIND_SERVICE".to_owned()
             }
@@ -140,8 +146,9 @@ impl Listener {
     }
 }
 
-/// Has the service manager close the sockets that it keeps.
-pub(super) fn free_port() {
+/// Has the service manager close the sockets that it keeps, if there is one. After a failure the next starts may fail too, again and
+/// again, and `-names-only` needs the port meanwhile.
+pub fn free_port() {
     for transport in [Transport::Udp, Transport::Tcp] {
         service_manager::close(kept_name(transport));
     }

@@ -35,6 +35,8 @@ pub mod table;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
 
+pub(crate) use self::listener::Role;
+pub use self::listener::free_port;
 pub use self::records::HostContainers;
 pub(crate) use self::service::Names;
 pub use self::store::{Publisher, follow, read};

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::listener::{self, Listener};
+use super::listener::{Listener, Role};
 use super::message::Transport;
 use super::resolvers::Resolvers;
 use super::saved::{self, Saver};
@@ -65,8 +65,9 @@ pub(crate) struct Names {
 
 impl Names {
     /// Begins to answer if the config asks for it. Takes its sockets from the service manager's `files`, or has it close them.
-    pub(crate) fn start(config: &Config, files: &mut Vec<(OwnedFd, String)>) -> Option<Self> {
-        let mut listeners = [Transport::Udp, Transport::Tcp].map(|transport| Listener::new(transport, files));
+    pub(crate) fn start(config: &Config, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Option<Self> {
+        let mut listeners =
+            [Transport::Udp, Transport::Tcp].map(|transport| Listener::new(transport, role, files));
         let Some(options) = config.names.clone() else {
             listeners.iter_mut().for_each(Listener::close);
             return None;
@@ -139,13 +140,9 @@ impl Names {
         }
     }
 
-    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start. After a failure that
-    /// start may fail too, again and again, so the port is left to `-names-only`.
-    pub(crate) async fn stop(mut self, has_failed: bool) {
+    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start.
+    pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
-        if has_failed {
-            listener::free_port();
-        }
     }
 }
 
