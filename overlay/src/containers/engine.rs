@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Compose, Container, Health, Name, Network, RESOLV_CONF, Runtime, Text};
+use super::{Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text};
 
 /// The newest version of the API that this module was written for: that of Docker 29.0.
 const NEWEST: ApiVersion = ApiVersion(1, 52);
@@ -118,14 +119,20 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
         ("running", _) => Health::Unchecked,
         _ => return Ok(None),
     };
-    let labels = config.and_then(|config| config.labels).unwrap_or_default();
-    let (name, compose) = (name.trim_start_matches('/'), compose(&labels));
+    let Config { hostname, labels } = config.unwrap_or_default();
+    let (name, compose) = (name.trim_start_matches('/'), compose(&labels.unwrap_or_default()));
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
     // podman shows the other container's networks and aliases.
     let mode = host_config.and_then(|config| config.network_mode).unwrap_or_default();
     let endpoints = network_settings.and_then(|all| all.networks).filter(|_| !mode.starts_with("container:"));
+    let endpoints = endpoints.unwrap_or_default();
+    let has_address = endpoints.values().any(|endpoint| endpoint.addresses().next().is_some());
+    let local = LocalNames {
+        hostname: hostname.filter(|it| has_address && it != id.short()).and_then(|it| it.parse().ok()),
+        links: endpoints.values().flat_map(Endpoint::links).collect(),
+    };
     let mut networks: Vec<Network> =
-        endpoints.into_iter().flatten().map(|(name, endpoint)| endpoint.network(&name, &automatic)).collect();
+        endpoints.into_iter().map(|(name, endpoint)| endpoint.network(&name, &automatic)).collect();
     if networks.is_empty() && matches!(mode.as_str(), "host" | "none") {
         networks.push(Network { name: Text::lossy(&mode), addresses: Vec::new(), aliases: Vec::new() });
     }
@@ -133,7 +140,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let asks_overlayd = mounts.iter().flatten().any(is_ours);
     let (id, name) = (Text::lossy(id.short()), Some(Text::lossy(name)));
     Ok(Some(Running {
-        container: Container { id, runtime, name, compose, health, asks_overlayd, networks },
+        container: Container { id, runtime, name, compose, health, asks_overlayd, local, networks },
         pid: state.pid,
     }))
 }
@@ -192,9 +199,10 @@ struct HealthCheck {
     status: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Config {
+    hostname: Option<String>,
     labels: Option<BTreeMap<String, String>>,
 }
 
@@ -218,19 +226,29 @@ struct Endpoint {
     ipv6: Option<String>,
     #[serde(rename = "Aliases")]
     aliases: Option<Vec<String>>,
+    #[serde(rename = "Links")]
+    links: Option<Vec<String>>,
 }
 
 impl Endpoint {
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.ipv4.iter().chain(&self.ipv6).filter_map(|address| address.parse().ok())
+    }
+
+    /// Each is `CONTAINER:ALIAS` or `/CONTAINER:/OWNER/ALIAS`.
+    fn links(&self) -> impl Iterator<Item = (Name, Name)> {
+        let name = |path: &str| path.rsplit('/').next()?.parse::<Name>().ok();
+        let links = self.links.iter().flatten().filter_map(|link| link.split_once(':'));
+        links
+            .filter_map(move |(container, alias)| name(alias).zip(name(container)))
+            .filter(|(alias, container)| alias != container)
+    }
+
     fn network(self, name: &str, automatic: &[&str]) -> Network {
         let chosen = self.aliases.iter().flatten().filter(|alias| !automatic.contains(&alias.as_str()));
         Network {
             name: Text::lossy(name),
-            addresses: self
-                .ipv4
-                .iter()
-                .chain(&self.ipv6)
-                .filter_map(|address| address.parse().ok())
-                .collect(),
+            addresses: self.addresses().collect(),
             aliases: chosen.filter_map(|alias| alias.parse::<Name>().ok()).collect(),
         }
     }

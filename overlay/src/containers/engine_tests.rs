@@ -115,6 +115,23 @@ fn only_a_replica_has_the_name_of_its_service() {
 }
 
 #[test]
+fn a_host_name_and_links_are_taken_where_they_were_given() {
+    let local = |answer: &[u8]| {
+        json!(inspected(answer, Runtime::Docker).unwrap().map(|it| it.container.local).unwrap_or_default())
+    };
+    for answer in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5].into_iter().flat_map(|it| answers(it, "inspect"))
+    {
+        assert_eq!(local(answer), json!({}));
+    }
+    let given = changed(|answer| {
+        answer["Config"]["Hostname"] = json!("Rabbit1");
+        answer["NetworkSettings"]["Networks"]["weft"]["Links"] =
+            json!(["a:b", "/c:/web/d", "e", "f:f", "g:$(h)", ":"]);
+    });
+    assert_eq!(local(&given), json!({"hostname": "rabbit1", "links": [["b", "a"], ["d", "c"]]}));
+}
+
+#[test]
 fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
     for hostile in ["$(reboot)\u{1b}[2J", "../../config", "a\nb", "*", "", &"x".repeat(100_000)] {
         let answer = changed(|answer| {

@@ -34,6 +34,8 @@ pub const MOST_NETWORKS: usize = 16;
 pub const MOST_ADDRESSES: usize = 4;
 /// Aliases of one container in one network.
 pub const MOST_ALIASES: usize = 32;
+/// Links of one container. Compose makes three for each linked replica.
+pub const MOST_LINKS: usize = 128;
 /// Services in the list of one host.
 pub const MOST_SERVICES: usize = 500;
 /// The size of a list as text.
@@ -70,9 +72,23 @@ pub struct Container {
     /// Whether it has mounted [`RESOLV_CONF`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub asks_overlayd: bool,
+    /// What else the runtime's own DNS server knows of it.
+    #[serde(flatten)]
+    pub local: LocalNames,
     /// Includes networks outside the overlay. Empty for a container that shares another's network namespace.
     #[serde(default)]
     pub networks: Vec<Network>,
+}
+
+/// Names that count only on the container's host. overlayd answers them for containers that do not ask their runtime.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LocalNames {
+    /// Its host name, unless that is its ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<Name>,
+    /// Its own aliases for other containers, each with that container's name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub links: BTreeSet<(Name, Name)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -228,8 +244,9 @@ impl Container {
     }
 
     /// # Errors
-    /// When it has too many networks, addresses or aliases.
+    /// When it has too many links, networks, addresses or aliases.
     pub fn check_limits(&self) -> Result<(), InvalidList> {
+        at_most(self.local.links.len(), MOST_LINKS, "links for a container")?;
         at_most(self.networks.len(), MOST_NETWORKS, "networks for a container")?;
         self.networks.iter().try_for_each(|network| {
             at_most(network.addresses.len(), MOST_ADDRESSES, "addresses for a container in a network")?;
@@ -238,6 +255,7 @@ impl Container {
     }
 
     fn cut_to_limits(&mut self) {
+        self.local.links = std::mem::take(&mut self.local.links).into_iter().take(MOST_LINKS).collect();
         self.networks.sort();
         self.networks.truncate(MOST_NETWORKS);
         for network in &mut self.networks {

@@ -44,7 +44,12 @@ pub use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
 pub const ZONE: &str = "weft.internal";
-/// Before the host's search domains, it lets `db` win over `db.corp.example`. With the zone there, a container called `example.com` would win too.
+/// Before the host's search domains, it lets a project's `db` win over `db.corp.example`. With the zone there, a container called `example.com` would win too.
 pub const SEARCH_DOMAIN: &str = "weft-short.internal";
 /// The variable in `subnet.env` with the address at which overlayd answers, if it does.
 pub const ENV_VARIABLE: &str = "WEFT_DNS";
+
+/// What `name` has before `domain`.
+fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    name.strip_suffix(domain)?.strip_suffix('.')
+}

@@ -15,8 +15,8 @@ impl PrivateNames {
     /// Adds a container's names in each of these networks, and returns the networks.
     pub(super) fn add(&mut self, outside: &Container) -> BTreeSet<NetworkId> {
         let without_aliases = Container { networks: Vec::new(), ..outside.clone() };
-        let names: Vec<Name> =
-            without_aliases.names_and_id().into_keys().chain(outside.bare_service()).collect();
+        let others = outside.bare_service().into_iter().chain(outside.local.hostname.clone());
+        let names: Vec<Name> = without_aliases.names_and_id().into_keys().chain(others).collect();
         let mut networks = BTreeSet::new();
         for network in &outside.networks {
             let id = (outside.runtime, network.name.clone());

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::below;
 use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
 use crate::containers::{Compose, Container, Name, NameKind, Text};
@@ -30,6 +31,8 @@ pub struct Table {
     ids: BTreeMap<IpAddr, Text>,
     local: Index,
     private: PrivateNames,
+    /// The addresses in the overlay of those that were given a host name.
+    hostnames: BTreeMap<Name, Vec<IpAddr>>,
     /// The Compose services that this host knows of, whether they run or not.
     local_services: BTreeSet<Name>,
     /// All that the store has, this host's too.
@@ -48,8 +51,10 @@ pub struct Table {
 #[derive(Debug)]
 struct LocalClient {
     compose: Option<Compose>,
-    is_in_overlay: bool,
     asks_overlayd: bool,
+    links: BTreeSet<(Name, Name)>,
+    /// Its networks in the overlay.
+    joined: BTreeSet<NetworkId>,
     /// Its networks outside the overlay.
     private: BTreeSet<NetworkId>,
     /// The services of its project that have lost a container while it ran.
@@ -61,8 +66,22 @@ struct LocalClient {
 pub struct Found {
     /// Sorted, and at least one.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is a name such as `db.shop`, or one of a private network, which hides a name of the outside.
+    /// Whether it is a name such as `db.shop`, or one that the runtime would have answered, which hides a name of the outside.
     pub is_service: bool,
+}
+
+impl LocalClient {
+    fn project(&self) -> Option<&Text> {
+        self.compose.as_ref().map(|compose| &compose.project)
+    }
+}
+
+impl Found {
+    /// For a name that hides one of the outside; `None` without addresses.
+    fn hiding(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
+        let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
+        (!addresses.is_empty()).then_some(Self { addresses, is_service: true })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -132,15 +151,22 @@ impl Table {
         (self.own, self.local, self.private) = (subnets.to_vec(), Index::default(), PrivateNames::default());
         let mut before = std::mem::take(&mut self.clients);
         self.ids.clear();
+        self.hostnames.clear();
         for container in containers {
             self.local.add(container.id.as_str(), container, subnets);
             let outside = container.within(|address| !self.is_own(address));
             let private = outside.map(|outside| self.private.add(&outside));
+            let inside = container.within(|address| self.is_own(address));
+            if let Some((inside, hostname)) = inside.as_ref().zip(container.local.hostname.clone()) {
+                self.hostnames.entry(hostname).or_default().extend(inside.addresses());
+            }
+            let joined = inside.into_iter().flat_map(|inside| inside.networks);
             let client = LocalClient {
+                joined: joined.map(|network| (container.runtime, network.name)).collect(),
+                links: container.local.links.clone(),
                 asks_overlayd: container.asks_overlayd,
                 private: private.unwrap_or_default(),
                 compose: container.compose.clone(),
-                is_in_overlay: container.addresses().any(|address| self.is_own(address)),
                 former_services: before
                     .remove(&container.id)
                     .map(|it| it.former_services)
@@ -163,7 +189,7 @@ impl Table {
     fn remember(&mut self, gone: &Compose) {
         let Some(service) = gone.service_name() else { return };
         for client in self.clients.values_mut() {
-            let is_in_project = client.compose.as_ref().is_some_and(|own| own.project == gone.project);
+            let is_in_project = client.project() == Some(&gone.project);
             if is_in_project && client.former_services.len() < MOST_FORMER_SERVICES {
                 client.former_services.insert(service.clone());
             }
@@ -234,7 +260,7 @@ impl Table {
 
     /// Whether this is the host, or a container with an address in the overlay.
     fn is_in_overlay(&self, client: IpAddr) -> bool {
-        self.is_own(client) || self.client(client).is_some_and(|client| client.is_in_overlay)
+        self.is_own(client) || self.client(client).is_some_and(|client| !client.joined.is_empty())
     }
 
     fn client(&self, address: IpAddr) -> Option<&LocalClient> {
@@ -256,25 +282,64 @@ impl Table {
         if in_project.is_some() || is_service { in_project } else { self.find(name) }
     }
 
-    /// What `name` means without the zone. Then a neighbour in a private network comes before the strangers in the overlay.
+    /// What `name` means without the zone. A container that asks overlayd alone also gets what its runtime would have answered: its links,
+    /// and `NAME.NETWORK`.
     pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
+        let Some(own) = self.client(client).filter(|own| own.asks_overlayd) else {
+            return self.lookup_near(name, client);
+        };
+        let linked = own.links.iter().filter(|(alias, _)| alias.as_str() == name);
+        let linked = linked.filter_map(|(_, container)| self.lookup_near(container.as_str(), client));
+        let before = |(_, network): &NetworkId| below(name, &network.as_str().to_ascii_lowercase());
+        let in_network = || {
+            let joined = own.joined.iter().filter_map(|network| self.lookup(before(network)?, client));
+            let private = own.private.iter().filter_map(|network| {
+                Some(self.private.find(before(network)?, &BTreeSet::from([network.clone()])))
+            });
+            Found::hiding(joined.flat_map(|found| found.addresses).chain(private.flatten()))
+        };
+        Found::hiding(linked.flat_map(|found| found.addresses))
+            .or_else(|| self.lookup_near(name, client))
+            .or_else(in_network)
+    }
+
+    /// After the project's services, a neighbour in a private network and the host names of the project come before the strangers in the
+    /// overlay.
+    fn lookup_near(&self, name: &str, client: IpAddr) -> Option<Found> {
         // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
         let is_in_overlay = self.is_in_overlay(client);
         let found = self.lookup(name, client).filter(|_| is_in_overlay);
         if found.as_ref().is_some_and(|found| found.is_service) {
             return found;
         }
-        let known = self.client(client).filter(|client| is_in_overlay || client.asks_overlayd);
-        let addresses: Vec<IpAddr> =
-            known.into_iter().flat_map(|client| self.private.find(name, &client.private)).collect();
-        if addresses.is_empty() { found } else { Some(Found { addresses, is_service: true }) }
+        let Some(own) = self.client(client).filter(|own| is_in_overlay || own.asks_overlayd) else {
+            return found;
+        };
+        let named = self.hostnames.get(name).into_iter().flatten().copied().filter(|address| {
+            own.asks_overlayd
+                && self.are_neighbours(client, *address)
+                && self.client(*address).is_some_and(|other| other.project() == own.project())
+        });
+        Found::hiding(self.private.find(name, &own.private)).or_else(|| Found::hiding(named)).or(found)
+    }
+
+    /// Whether two containers of this host are in one network of the overlay.
+    pub fn are_neighbours(&self, one: IpAddr, other: IpAddr) -> bool {
+        self.client(one)
+            .zip(self.client(other))
+            .is_some_and(|(one, other)| !one.joined.is_disjoint(&other.joined))
+    }
+
+    /// Whether this is neither the host nor a container in its list.
+    pub fn is_unknown(&self, client: IpAddr) -> bool {
+        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
+        !is_host && !self.ids.contains_key(&client)
     }
 
     /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
     /// or by an address in the overlay beside the one that it asks from.
     pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
-        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
-        if is_host || self.ids.contains_key(&client) {
+        if !self.is_unknown(client) {
             return false;
         }
         if !self.is_own(client) && self.find(name).is_some() || self.private.has(name) {

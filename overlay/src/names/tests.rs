@@ -15,7 +15,7 @@ use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;
 use super::table::Table;
-use crate::containers::{Container, Health, List};
+use crate::containers::{Container, Health, List, Text};
 use crate::wire::lease::LeaseName;
 
 const HOST: &str = "10.1.1.1";
@@ -143,6 +143,57 @@ fn a_container_that_asks_overlayd_alone_finds_those_of_its_private_network() {
     for client in ["10.1.1.132", "172.19.0.9"] {
         assert!(is_early(&query("cache.weft-short.internal", TYPE::A), ip(client), &table));
     }
+}
+
+#[test]
+fn a_container_that_asks_overlayd_alone_keeps_the_names_that_it_had() {
+    let with = |container, local| Container {
+        asks_overlayd: true,
+        local: serde_json::from_value(local).unwrap(),
+        ..container
+    };
+    let mut on_docker0 = container("git", &["10.1.1.2"]);
+    on_docker0.networks[0].name = Text::lossy("bridge");
+    let mut web = with(replica("shop", "web", 1, "10.1.1.130"), json!({"links": [["orders", "shop-db-1"]]}));
+    let mut db = with(replica("shop", "db", 1, "10.1.1.131"), json!({"hostname": "pg1"}));
+    for (container, address) in [(&mut web, "172.19.0.2"), (&mut db, "172.19.0.3")] {
+        container
+            .networks
+            .push(serde_json::from_value(json!({"name": "Back", "addresses": [address]})).unwrap());
+    }
+    let local = [
+        web,
+        db,
+        with(replica("shop", "mq", 1, "10.1.1.132"), json!({"hostname": "rabbit"})),
+        with(replica("blog", "mq", 1, "10.1.1.133"), json!({"hostname": "rabbit"})),
+        container("cache", &["10.1.1.134"]),
+        on_docker0,
+    ];
+    let remote = vec![
+        container("wiki", &["10.1.2.2"]),
+        container("orders", &["10.1.2.3"]),
+        container("rabbit", &["10.1.2.4"]),
+    ];
+    let table = table(&local, vec![(2, remote)]);
+    for (name, wanted) in [
+        ("orders.weft-short.internal", "172.19.0.3"),
+        ("pg1.weft-short.internal", "172.19.0.3"),
+        ("rabbit.weft-short.internal", "10.1.1.132"),
+        ("mq.weft", "10.1.1.132"),
+        ("db.back", "172.19.0.3"),
+        ("mq.back", "forwarded: NameError"),
+        ("cache.weft-short.internal", "10.1.1.134"),
+        // The host's search domains come before these two.
+        ("wiki.weft-short.internal", "NameError"),
+        ("git.weft-short.internal", "NameError"),
+        ("wiki", "10.1.2.2"),
+        ("git", "10.1.1.2"),
+    ] {
+        assert_eq!(a(&table, "10.1.1.130", name), wanted, "{name}");
+    }
+    assert_eq!(a(&table, "10.1.1.133", "orders"), "10.1.2.3");
+    assert_eq!(a(&table, "10.1.1.2", "rabbit"), "10.1.2.4");
+    assert!(is_early(&query("link.weft-short.internal", TYPE::A), ip("10.1.1.140"), &table));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use overlay::containers::file::Writer;
-use overlay::containers::{Container, Health, List, Network, Runtime, Text};
+use overlay::containers::{Container, Health, List, LocalNames, Network, Runtime, Text};
 use overlay::names::client::DnsClient;
 
 use super::DemoCluster;
@@ -22,6 +22,7 @@ impl DemoCluster {
                 compose: None,
                 health: Health::Unchecked,
                 asks_overlayd: false,
+                local: LocalNames::default(),
                 networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],
             };
             let file = self.paths.containers(&node.host);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use overlay::containers::engine::FullId;
-use overlay::containers::{Container, Health, Network, Runtime, Text};
+use overlay::containers::{Container, Health, LocalNames, Network, Runtime, Text};
 use overlay::names::ENV_VARIABLE;
 use overlay::wire::env::variables;
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         compose: None,
         health: Health::Unchecked,
         asks_overlayd: false,
+        local: LocalNames::default(),
         networks,
     }
 }

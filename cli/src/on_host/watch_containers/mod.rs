@@ -131,7 +131,7 @@ fn merge(parts: &Parts) -> List {
 
 #[cfg(test)]
 mod tests {
-    use overlay::containers::{Health, Text};
+    use overlay::containers::{Health, LocalNames, Text};
 
     use super::*;
 
@@ -144,6 +144,7 @@ mod tests {
             compose: None,
             health: Health::Unchecked,
             asks_overlayd: false,
+            local: LocalNames::default(),
             networks: vec![],
         };
         let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });
