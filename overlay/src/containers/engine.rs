@@ -128,11 +128,16 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let endpoints = endpoints.unwrap_or_default();
     let has_address = endpoints.values().any(|endpoint| endpoint.addresses().next().is_some());
     let local = LocalNames {
-        hostname: hostname.filter(|it| has_address && it != id.short()).and_then(|it| it.parse().ok()),
+        hostname: hostname
+            .as_ref()
+            .filter(|it| has_address && *it != id.short())
+            .and_then(|it| it.parse().ok()),
         links: endpoints.values().flat_map(Endpoint::links).collect(),
     };
-    let mut networks: Vec<Network> =
-        endpoints.into_iter().map(|(name, endpoint)| endpoint.network(&name, &automatic)).collect();
+    let mut networks: Vec<Network> = endpoints
+        .into_iter()
+        .map(|(name, endpoint)| endpoint.network(&name, &automatic, id.short(), hostname.as_deref()))
+        .collect();
     if networks.is_empty() && matches!(mode.as_str(), "host" | "none") {
         networks.push(Network { name: Text::lossy(&mode), addresses: Vec::new(), aliases: Vec::new() });
     }
@@ -244,8 +249,13 @@ impl Endpoint {
             .filter(|(alias, container)| alias != container)
     }
 
-    fn network(self, name: &str, automatic: &[&str]) -> Network {
-        let chosen = self.aliases.iter().flatten().filter(|alias| !automatic.contains(&alias.as_str()));
+    /// Older runtimes append the ID and then the host name to the aliases that were given.
+    fn network(self, name: &str, automatic: &[&str], id: &str, hostname: Option<&str>) -> Network {
+        let aliases = self.aliases.as_deref().unwrap_or_default();
+        let (given, added) =
+            aliases.split_at(aliases.iter().position(|alias| alias == id).unwrap_or(aliases.len()));
+        let added = added.iter().filter(|alias| Some(alias.as_str()) != hostname);
+        let chosen = given.iter().chain(added).filter(|alias| !automatic.contains(&alias.as_str()));
         Network {
             name: Text::lossy(name),
             addresses: self.addresses().collect(),

@@ -132,6 +132,19 @@ fn a_host_name_and_links_are_taken_where_they_were_given() {
 }
 
 #[test]
+fn a_host_name_is_an_alias_only_if_it_was_given_as_one() {
+    for (place, is_alias) in [(0, true), (2, false)] {
+        let answer = changed(|answer| {
+            let mut aliases = vec!["db", &answer["Id"].as_str().unwrap()[..12]];
+            aliases.insert(place, "pg");
+            answer["NetworkSettings"]["Networks"]["weft"]["Aliases"] = json!(aliases);
+            answer["Config"]["Hostname"] = json!("pg");
+        });
+        assert_eq!(summary(&answer).contains(" pg "), is_alias);
+    }
+}
+
+#[test]
 fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
     for hostile in ["$(reboot)\u{1b}[2J", "../../config", "a\nb", "*", "", &"x".repeat(100_000)] {
         let answer = changed(|answer| {

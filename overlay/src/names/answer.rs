@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | in the zone | its addresses | NXDOMAIN |
 //! | one word, or a Compose service such as `db.shop` | its addresses | forwarded |
-//! | in the search domain: a service, or one word for a container in the client's network on this host | its addresses | NXDOMAIN |
+//! | in the search domain: a service, or a container in the client's network on this host | its addresses | NXDOMAIN |
 //! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
 //! | a reversed address | its container's name | forwarded |
 //!
@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use simple_dns::{RCODE, TYPE};
 
 use super::message::{Query, code};
-use super::table::{Found, Table};
+use super::table::Table;
 use super::{SEARCH_DOMAIN, ZONE, below};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,9 +73,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     let short = |name| table.lookup_short(name, client);
     if let Some(name) = below(name, SEARCH_DOMAIN) {
         // Any other name is the outside's first, and the client goes on to ask for it.
-        let is_near =
-            |found: &Found| found.addresses.iter().any(|address| table.are_neighbours(client, *address));
-        let found = short(name).filter(|found| found.is_service || !name.contains('.') && is_near(found));
+        let found = short(name).filter(|found| found.is_service);
         let unknown = || query.reply_with_code(RCODE::NameError);
         return Decision::Reply(
             found.map_or_else(unknown, |found| query.reply_with_addresses(&found.addresses)),
@@ -112,6 +110,9 @@ pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
         // Any word may be one of its links.
         return !name.contains('.') && table.is_unknown(client)
             || !table.is_own(client) && table.depends_on_unknown_client(name, client);
+    }
+    if table.is_in_network(&query.name) && table.is_unknown(client) {
+        return true;
     }
     let in_zone = below(&query.name, ZONE);
     let name = in_zone.unwrap_or(&query.name);

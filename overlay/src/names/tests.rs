@@ -167,6 +167,7 @@ fn a_container_that_asks_overlayd_alone_keeps_the_names_that_it_had() {
         with(replica("shop", "mq", 1, "10.1.1.132"), json!({"hostname": "rabbit"})),
         with(replica("blog", "mq", 1, "10.1.1.133"), json!({"hostname": "rabbit"})),
         container("cache", &["10.1.1.134"]),
+        container("api.example.com", &["10.1.1.135"]),
         on_docker0,
     ];
     let remote = vec![
@@ -180,6 +181,9 @@ fn a_container_that_asks_overlayd_alone_keeps_the_names_that_it_had() {
         ("pg1.weft-short.internal", "172.19.0.3"),
         ("rabbit.weft-short.internal", "10.1.1.132"),
         ("mq.weft", "10.1.1.132"),
+        ("rabbit.weft", "10.1.1.132"),
+        ("orders.back", "172.19.0.3"),
+        ("api.example.com", "10.1.1.135"),
         ("db.back", "172.19.0.3"),
         ("mq.back", "forwarded: NameError"),
         ("cache.weft-short.internal", "10.1.1.134"),
@@ -193,7 +197,9 @@ fn a_container_that_asks_overlayd_alone_keeps_the_names_that_it_had() {
     }
     assert_eq!(a(&table, "10.1.1.133", "orders"), "10.1.2.3");
     assert_eq!(a(&table, "10.1.1.2", "rabbit"), "10.1.2.4");
-    assert!(is_early(&query("link.weft-short.internal", TYPE::A), ip("10.1.1.140"), &table));
+    for name in ["link.weft-short.internal", "mq.weft"] {
+        assert!(is_early(&query(name, TYPE::A), ip("10.1.1.140"), &table));
+    }
 }
 
 #[test]

@@ -3,12 +3,12 @@
 //! This host's containers come from its own list, so they have names while the store is away. The others come from the store's records,
 //! and count only with addresses in their host's subnets, and only while that host is a peer.
 
+mod lookup;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Bound;
 use std::sync::Arc;
 
-use super::below;
 use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
 use crate::containers::{Compose, Container, Name, NameKind, Text};
@@ -31,6 +31,8 @@ pub struct Table {
     ids: BTreeMap<IpAddr, Text>,
     local: Index,
     private: PrivateNames,
+    /// The names of their networks, in lower case.
+    networks: BTreeSet<String>,
     /// The addresses in the overlay of those that were given a host name.
     hostnames: BTreeMap<Name, Vec<IpAddr>>,
     /// The Compose services that this host knows of, whether they run or not.
@@ -73,14 +75,6 @@ pub struct Found {
 impl LocalClient {
     fn project(&self) -> Option<&Text> {
         self.compose.as_ref().map(|compose| &compose.project)
-    }
-}
-
-impl Found {
-    /// For a name that hides one of the outside; `None` without addresses.
-    fn hiding(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
-        let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
-        (!addresses.is_empty()).then_some(Self { addresses, is_service: true })
     }
 }
 
@@ -152,6 +146,9 @@ impl Table {
         let mut before = std::mem::take(&mut self.clients);
         self.ids.clear();
         self.hostnames.clear();
+        let networks =
+            containers.iter().flat_map(|container| &container.networks).filter(|it| !it.addresses.is_empty());
+        self.networks = networks.map(|network| network.name.as_str().to_ascii_lowercase()).collect();
         for container in containers {
             self.local.add(container.id.as_str(), container, subnets);
             let outside = container.within(|address| !self.is_own(address));
@@ -256,103 +253,6 @@ impl Table {
     /// Whether this is an address of this host's subnets.
     pub fn is_own(&self, address: IpAddr) -> bool {
         self.own.iter().any(|subnet| subnet.contains(address))
-    }
-
-    /// Whether this is the host, or a container with an address in the overlay.
-    fn is_in_overlay(&self, client: IpAddr) -> bool {
-        self.is_own(client) || self.client(client).is_some_and(|client| !client.joined.is_empty())
-    }
-
-    fn client(&self, address: IpAddr) -> Option<&LocalClient> {
-        self.clients.get(self.ids.get(&address)?)
-    }
-
-    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
-    /// that service does not run it means nothing, lest the client log in to another application's database.
-    pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
-        let client = self.client(client);
-        let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
-            return self.find(name);
-        };
-        let service = format!("{name}.{project}");
-        let is_service = self.local_services.contains(service.as_str())
-            || self.remote_services.contains_key(service.as_str())
-            || client.is_some_and(|client| client.former_services.contains(service.as_str()));
-        let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
-        if in_project.is_some() || is_service { in_project } else { self.find(name) }
-    }
-
-    /// What `name` means without the zone. A container that asks overlayd alone also gets what its runtime would have answered: its links,
-    /// and `NAME.NETWORK`.
-    pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
-        let Some(own) = self.client(client).filter(|own| own.asks_overlayd) else {
-            return self.lookup_near(name, client);
-        };
-        let linked = own.links.iter().filter(|(alias, _)| alias.as_str() == name);
-        let linked = linked.filter_map(|(_, container)| self.lookup_near(container.as_str(), client));
-        let before = |(_, network): &NetworkId| below(name, &network.as_str().to_ascii_lowercase());
-        let in_network = || {
-            let joined = own.joined.iter().filter_map(|network| self.lookup(before(network)?, client));
-            let private = own.private.iter().filter_map(|network| {
-                Some(self.private.find(before(network)?, &BTreeSet::from([network.clone()])))
-            });
-            Found::hiding(joined.flat_map(|found| found.addresses).chain(private.flatten()))
-        };
-        Found::hiding(linked.flat_map(|found| found.addresses))
-            .or_else(|| self.lookup_near(name, client))
-            .or_else(in_network)
-    }
-
-    /// After the project's services, a neighbour in a private network and the host names of the project come before the strangers in the
-    /// overlay.
-    fn lookup_near(&self, name: &str, client: IpAddr) -> Option<Found> {
-        // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
-        let is_in_overlay = self.is_in_overlay(client);
-        let found = self.lookup(name, client).filter(|_| is_in_overlay);
-        if found.as_ref().is_some_and(|found| found.is_service) {
-            return found;
-        }
-        let Some(own) = self.client(client).filter(|own| is_in_overlay || own.asks_overlayd) else {
-            return found;
-        };
-        let named = self.hostnames.get(name).into_iter().flatten().copied().filter(|address| {
-            own.asks_overlayd
-                && self.are_neighbours(client, *address)
-                && self.client(*address).is_some_and(|other| other.project() == own.project())
-        });
-        Found::hiding(self.private.find(name, &own.private)).or_else(|| Found::hiding(named)).or(found)
-    }
-
-    /// Whether two containers of this host are in one network of the overlay.
-    pub fn are_neighbours(&self, one: IpAddr, other: IpAddr) -> bool {
-        self.client(one)
-            .zip(self.client(other))
-            .is_some_and(|(one, other)| !one.joined.is_disjoint(&other.joined))
-    }
-
-    /// Whether this is neither the host nor a container in its list.
-    pub fn is_unknown(&self, client: IpAddr) -> bool {
-        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
-        !is_host && !self.ids.contains_key(&client)
-    }
-
-    /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
-    /// or by an address in the overlay beside the one that it asks from.
-    pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
-        if !self.is_unknown(client) {
-            return false;
-        }
-        if !self.is_own(client) && self.find(name).is_some() || self.private.has(name) {
-            return true;
-        }
-        // The slash follows the dot.
-        let (from, to) = (format!("{name}."), format!("{name}/"));
-        let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
-        let longer =
-            [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
-        longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
-            || self.local_services.range::<str, _>(range).next().is_some()
-            || self.remote_services.range::<str, _>(range).next().is_some()
     }
 
     /// The name of the container with this address.

@@ -1,0 +1,130 @@
+//! What a name means to the container that asks: its project, networks and links decide. No I/O.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::ops::Bound;
+
+use super::{Found, LocalClient, Table};
+use crate::names::below;
+use crate::names::private::NetworkId;
+
+impl Found {
+    /// For a name that hides one of the outside; `None` without addresses.
+    fn hiding(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
+        let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
+        (!addresses.is_empty()).then_some(Self { addresses, is_service: true })
+    }
+}
+
+impl Table {
+    /// Whether this is the host, or a container with an address in the overlay.
+    fn is_in_overlay(&self, client: IpAddr) -> bool {
+        self.is_own(client) || self.client(client).is_some_and(|client| !client.joined.is_empty())
+    }
+
+    fn client(&self, address: IpAddr) -> Option<&LocalClient> {
+        self.clients.get(self.ids.get(&address)?)
+    }
+
+    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
+    /// that service does not run it means nothing, lest the client log in to another application's database.
+    pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
+        let client = self.client(client);
+        let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
+            return self.find(name);
+        };
+        let service = format!("{name}.{project}");
+        let is_service = self.local_services.contains(service.as_str())
+            || self.remote_services.contains_key(service.as_str())
+            || client.is_some_and(|client| client.former_services.contains(service.as_str()));
+        let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
+        if in_project.is_some() || is_service { in_project } else { self.find(name) }
+    }
+
+    /// What `name` means without the zone. After the project's services, a neighbour in a private network comes before the strangers in
+    /// the overlay.
+    pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
+        match self.client(client).filter(|own| own.asks_overlayd) {
+            Some(own) => self.lookup_for_runtime(name, client, own),
+            None => self.lookup_near(name, client),
+        }
+    }
+
+    fn lookup_near(&self, name: &str, client: IpAddr) -> Option<Found> {
+        // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
+        let is_in_overlay = self.is_in_overlay(client);
+        let found = self.lookup(name, client).filter(|_| is_in_overlay);
+        if found.as_ref().is_some_and(|found| found.is_service) {
+            return found;
+        }
+        let own = self.client(client).filter(|own| is_in_overlay || own.asks_overlayd);
+        own.and_then(|own| Found::hiding(self.private.find(name, &own.private))).or(found)
+    }
+
+    /// The same for a container that asks overlayd alone. It also gets what its runtime would have answered: its links, its project's host
+    /// names, and `NAME.NETWORK`. As there, a container in one of its networks on this host hides a name of the outside.
+    fn lookup_for_runtime(&self, name: &str, client: IpAddr, own: &LocalClient) -> Option<Found> {
+        let neighbour = |address| self.client(address).filter(|other| !other.joined.is_disjoint(&own.joined));
+        let linked = |name: &str| {
+            let links = own.links.iter().filter(|(alias, _)| alias.as_str() == name);
+            let found = links.filter_map(|(_, container)| self.lookup_near(container.as_str(), client));
+            Found::hiding(found.flat_map(|found| found.addresses))
+        };
+        let by_hostname = |name: &str| {
+            let all = self.hostnames.get(name).into_iter().flatten().copied();
+            Found::hiding(
+                all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == own.project())),
+            )
+        };
+        let in_network = |network: &NetworkId| {
+            let name = below(name, &network.1.as_str().to_ascii_lowercase())?;
+            let found = if own.joined.contains(network) {
+                by_hostname(name).or_else(|| Found::hiding(self.lookup(name, client)?.addresses))
+            } else {
+                Found::hiding(self.private.find(name, &BTreeSet::from([network.clone()])))
+            };
+            linked(name).or(found)
+        };
+        let mut other = self.lookup_near(name, client);
+        let service = other.take_if(|found| found.is_service);
+        let other = other.map(|found| Found {
+            is_service: found.addresses.iter().any(|address| neighbour(*address).is_some()),
+            ..found
+        });
+        linked(name)
+            .or(service)
+            .or_else(|| by_hostname(name))
+            .or(other)
+            .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
+    }
+
+    /// Whether this is neither the host nor a container in its list.
+    pub fn is_unknown(&self, client: IpAddr) -> bool {
+        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
+        !is_host && !self.ids.contains_key(&client)
+    }
+
+    /// Whether `name` is `NAME.NETWORK` for a network of this host's containers.
+    pub fn is_in_network(&self, name: &str) -> bool {
+        name.rsplit_once('.').is_some_and(|(_, network)| self.networks.contains(network))
+    }
+
+    /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
+    /// or by an address in the overlay beside the one that it asks from.
+    pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
+        if !self.is_unknown(client) {
+            return false;
+        }
+        if !self.is_own(client) && self.find(name).is_some() || self.private.has(name) {
+            return true;
+        }
+        // The slash follows the dot.
+        let (from, to) = (format!("{name}."), format!("{name}/"));
+        let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
+        let longer =
+            [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
+        longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
+            || self.local_services.range::<str, _>(range).next().is_some()
+            || self.remote_services.range::<str, _>(range).next().is_some()
+    }
+}
