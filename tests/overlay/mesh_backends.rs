@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::nodes::CONFIG_KEY;
 use weft_tests::scene::SOON;
@@ -111,8 +111,13 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
             chain in {{ type filter hook input priority 0; ip daddr {TRANSLATED} drop; }}
         }}\n"
     ))?;
+    fabric.hosts.iter().try_for_each(|host| host.ns.sysctl("net/ipv6/conf/all/forwarding", "1"))?;
+    // One tunnel carries both families, and their keepalives must not disturb each other.
+    let config = json!({
+        "Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "wireguard", "Mode": "ipv4"},
+    });
     let mut pair =
-        ContainerPair::start(&fabric, &config("wireguard"), &[&format!("-public-ip={TRANSLATED}")])?;
+        ContainerPair::start(&fabric, &config.to_string(), &[&format!("-public-ip={TRANSLATED}")])?;
     let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} lets in only answers");
     let words = [closed.as_str(), r#""PersistentKeepaliveInterval":25"#, "1 of 2 paths\n"];
     broken(&pair, &words)?;

@@ -144,9 +144,14 @@ impl Start<'_> {
         let (updates, received) = mpsc::channel(UPDATES);
         tasks.spawn(leases.watch(updates));
 
-        let mut probers = Vec::new();
+        let mut probers: Vec<Arc<Prober>> = Vec::new();
         for (me, context) in identities.iter().zip(probed) {
-            let prober = Arc::new(Prober::new(me.clone(), context, Arc::clone(&source)));
+            let prober = Arc::new(Prober::new(
+                me.clone(),
+                context,
+                Arc::clone(&source),
+                probers.first().map(Arc::as_ref),
+            ));
             tasks.spawn(probe::respond(Arc::clone(&prober)));
             tasks.spawn(probe::watch(Arc::clone(&prober)));
             tasks.spawn(probe::send_keepalives(Arc::clone(&prober)));

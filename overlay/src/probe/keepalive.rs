@@ -12,11 +12,11 @@ use crate::mesh::keepalive::{ID, STEP};
 use crate::mesh::{ProbeRequest, VERSION};
 use crate::system::mutex::lock;
 
-/// Three echoes, so that a lossy network is not taken for a firewall.
+/// Five echoes, so that a lossy network is not taken for a firewall.
 const KEEPALIVE: ProbeRequest = ProbeRequest {
     version: VERSION,
-    count: 3,
-    interval_ms: 100,
+    count: 5,
+    interval_ms: 50,
     timeout_ms: 2000,
     only: None,
     containers: false,

@@ -31,21 +31,28 @@ pub struct Prober {
     pub(super) examining: Mutex<()>,
     /// `None` if the backend needs none.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
+    /// Whether the prober of the other family has the same tunnel, and tests it.
+    is_second: bool,
 }
 
 impl Prober {
-    pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>) -> Self {
+    /// `first` is the prober of the other family, if there is one already.
+    pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>, first: Option<&Self>) -> Self {
+        let is_second = first
+            .is_some_and(|first| first.me.device == me.device && first.context.address == context.address);
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
         let first_stand_ins = StandIns::at(Place::First);
         let examining = Mutex::default();
         let keepalives = context.keepalive_turn.map(|turn| Keepalives::new(turn).into());
-        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives }
+        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives, is_second }
     }
 
-    /// Whether the tunnel reaches the peer by this prober's family. One device may carry both, and two tests of one flow would disturb each other.
+    /// Whether this prober tests the tunnel to the peer. One device may carry both, and two tests of one flow would disturb each other.
     pub(super) fn tests_tunnel_to(&self, peer: &ProbeTarget, sessions: &Sessions) -> bool {
         let family = Family::of(self.context.address);
-        Family::of(peer.public_ip) == family && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
+        !self.is_second
+            && Family::of(peer.public_ip) == family
+            && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
     }
 
     /// The other hosts, as far as they are known.

@@ -89,7 +89,7 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
         (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
     for (host, is_port_open, cure) in [
         (&ipip, None, "let IP protocol 4 in at the firewall of 192.168.31.2"),
-        (&wireguard, Some(false), "when the path was last idle; open it in the firewall before 192.168.31.2"),
+        (&wireguard, Some(false), "90 s without traffic); open it in the firewall before 192.168.31.2"),
     ] {
         let [open, unseen, closed] =
             [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));

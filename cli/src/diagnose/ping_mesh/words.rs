@@ -143,7 +143,11 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         ),
         PathFault::OnlyAnswers { wrapping } => {
             let (host, port) = (&to.name, wrapping.port());
-            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) { ", in spite of keepalives, as seen when the path was last idle" } else { "" };
+            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) {
+                format!(", in spite of keepalives (a new test takes {UNTIL_SEEN_S} s without traffic)")
+            } else {
+                String::new()
+            };
             let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
             format!(
                 "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{in_vain}{}",
