@@ -35,27 +35,13 @@
 
 pub mod backend;
 pub mod config;
-pub mod containers;
 pub mod daemon;
-mod diagnosis;
-pub mod exchange;
-pub mod health;
-pub mod kube;
-pub mod lease;
-pub mod masq;
-pub mod mesh;
+pub mod diagnosis;
+pub mod filter;
+pub mod host;
+pub mod leases;
 pub mod names;
-pub mod net;
-pub mod netconf;
-pub mod plan;
-pub mod probe;
-pub mod registry;
-pub mod runtimes;
-pub mod shortcut;
-pub mod status_socket;
-mod system;
-mod telemetry;
-pub mod underlay;
+pub(crate) mod problem;
 pub mod wire;
 
 // Crates of their own, so that only the data path is compiled as one unit.

@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use overlay::config::{self, Command, Config};
-use overlay::daemon::log::Log;
+use overlay::diagnosis::log::Log;
 use overlay::{daemon, names};
 
 fn main() -> ExitCode {

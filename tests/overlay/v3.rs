@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::config::EtcdApi;
-use overlay::registry::{self, Condition, Keys, is_gap};
+use overlay::leases::registry::{self, Condition, Keys, is_gap};
 use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
 use store_client::{ClientError, Config};
 use weft_tests::cluster::{Cluster, Server};

@@ -10,17 +10,17 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::datapath::kernel::socket::SocketError;
-use crate::datapath::kernel::tap::{self, TapError};
-use crate::net::netlink::{Netlink, NetlinkError};
-use crate::net::sysctl;
-use crate::plan::{
+use super::plan::{
     Change, Desired, KindSpec, KindState, LinkSpec, LinkState, Observed, additions, incompatibility, plan,
 };
-use crate::telemetry::repeated_warning::should_log;
-use crate::telemetry::stats;
+use crate::datapath::kernel::socket::SocketError;
+use crate::datapath::kernel::tap::{self, TapError};
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::sysctl;
+use crate::host::underlay::iface::External;
+use crate::problem::repeated_warning::should_log;
+use crate::problem::stats;
 use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
-use crate::underlay::iface::External;
 
 /// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing
 /// the device up or replacing it made the kernel drop what hung on it.
@@ -340,7 +340,7 @@ fn of_vxlan(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
 }
 
 /// Opens a device or port; retries for a moment while another process has it.
-pub(super) async fn retry_while_taken<T, E>(
+pub(crate) async fn retry_while_taken<T, E>(
     open: impl Fn() -> Result<T, E>,
     is_taken: impl Fn(&E) -> bool,
 ) -> Result<T, E> {

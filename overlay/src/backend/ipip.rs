@@ -7,11 +7,11 @@ use futures_util::future::BoxFuture;
 use serde_json::{Map, Value};
 
 use super::device::inner_mtu;
+use super::plan::KindSpec;
 use super::routed::{RouteMode, Routed};
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, no_ipv6, vxlan};
-use crate::mesh::keepalive;
-use crate::plan::KindSpec;
+use crate::diagnosis::rounds::keepalive;
 use crate::types::{Family, Vni, Wrapping};
 use crate::wire::gojson;
 

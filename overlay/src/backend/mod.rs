@@ -11,14 +11,15 @@
 //! | `udp` | in UDP, through this process |
 //!
 //! `routed` manages direct routes that bypass a tunnel. `device` creates and repairs a tunnel's device, with the changes
-//! that [`crate::plan`] computes. [`claim`] keeps two networks on one host from using the same VNI.
+//! that [`plan`] computes. [`claim`] keeps two networks on one host from using the same VNI.
 
-pub mod claim;
-mod device;
+pub(crate) mod device;
 mod host_gw;
 mod ipip;
 mod options;
+pub mod plan;
 mod routed;
+pub mod shortcut;
 mod status;
 mod tunnel;
 mod udp;
@@ -37,15 +38,15 @@ use serde_json::{Map, Value};
 pub use self::device::DeviceError;
 pub use self::options::DatapathOptions;
 pub use self::routed::remove_devices;
+use self::shortcut::Reach;
 pub use self::status::DualStack;
 use self::vxlan::Vxlan;
 pub use self::vxlan::VxlanConfig;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::datapath::status::Source;
-use crate::net::netlink::Netlink;
-use crate::shortcut::Reach;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::underlay::iface::External;
 use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Routing, Subnet, TypeError, Vni, Wrapping};
-use crate::underlay::iface::External;
 use crate::wire::config_keys::likely_backend;
 use crate::wire::gojson;
 
@@ -69,7 +70,7 @@ pub trait Backend: fmt::Debug + Send + Sync {
         false
     }
 
-    /// After how long a silence two hosts exchange [keepalives](crate::mesh::keepalive); `None` if they need none.
+    /// After how long a silence two hosts exchange [keepalives](crate::diagnosis::rounds::keepalive); `None` if they need none.
     fn keepalive_turn(&self) -> Option<Duration> {
         None
     }

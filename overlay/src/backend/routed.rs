@@ -11,18 +11,18 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tracing::info;
 
-use super::claim::of_other_networks;
+use super::plan::Route;
+use super::shortcut::Reach;
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
 use crate::datapath::status::Source;
-use crate::net::netlink::Netlink;
-use crate::net::own_routes::OwnRoute;
-use crate::plan::Route;
-use crate::shortcut::Reach;
-use crate::telemetry::repeated_warning::Troubles;
+use crate::host::claim::of_other_networks;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::own_routes::OwnRoute;
+use crate::host::underlay::iface::External;
+use crate::host::underlay::networks::is_overlay_device;
+use crate::problem::repeated_warning::Troubles;
 use crate::types::{Mtu, Peer, Subnet, Vni};
-use crate::underlay::iface::External;
-use crate::underlay::networks::is_overlay_device;
 
 /// How packets reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use super::plan::LinkSpec;
 use crate::datapath::capture::Capture;
 use crate::datapath::status::{Kind, Report, Source};
-use crate::plan::LinkSpec;
-use crate::system::mutex::lock;
+use crate::host::system::mutex::lock;
 use crate::types::{Mtu, Subnet, Vni};
 
 /// The part of the report that every data path has.

@@ -20,15 +20,15 @@ use tokio::task::JoinSet;
 use tracing::{debug, info};
 
 use super::device::{inner_mtu, retry_while_taken};
+use super::plan::KindSpec;
 use super::routed::{RouteMode, Routed};
+use super::shortcut::Reach;
 use super::tunnel::Tunnel;
 use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, Place, no_ipv6, vxlan};
 use crate::datapath::kernel::tap;
 use crate::datapath::packet::checksum::Sum;
 use crate::datapath::status::Source;
-use crate::net::sysctl;
-use crate::plan::KindSpec;
-use crate::shortcut::Reach;
+use crate::host::kernel::sysctl;
 use crate::types::{Family, Mtu, Peer, Subnet, Vni, Wrapping, ipv4};
 use crate::wire::gojson;
 
@@ -288,7 +288,7 @@ impl DataPath for UdpDataPath {
                 let desired = self.tunnel.device.desired.clone();
                 (self.tunnel, self.tasks) = start(&self.place, self.port, self.mtu, &self.table).await?;
                 self.tunnel.device.desired =
-                    crate::plan::Desired { link: self.tunnel.device.desired.link.clone(), ..desired };
+                    super::plan::Desired { link: self.tunnel.device.desired.link.clone(), ..desired };
                 made = 1;
             }
             Ok(made + self.tunnel.sync_new(peers, new).await?)

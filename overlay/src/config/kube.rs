@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use flags::Parsed;
 
 use super::{FLAGS, UsageError, text, value};
-use crate::kube::{Prefix, in_cluster_url};
+use crate::leases::kube::{Prefix, in_cluster_url};
 
 /// The flags that mean something only with `-kube-subnet-mgr`.
 const ONLY_WITH_IT: [&str; 4] =

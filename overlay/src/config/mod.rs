@@ -22,6 +22,7 @@ mod help;
 mod known;
 mod kube;
 mod names;
+pub mod network;
 
 pub use help::usage;
 pub use known::FLAGS;
@@ -30,8 +31,8 @@ pub use kube::{KubeOptions, NodeName};
 pub use names::NamesOptions;
 
 use crate::backend::DatapathOptions;
+use crate::host::underlay::iface::{InterfaceChoice, public_ip_flag};
 use crate::types::Family;
-use crate::underlay::iface::{InterfaceChoice, public_ip_flag};
 use crate::wire::env::beside;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
@@ -65,7 +66,7 @@ pub struct Config {
     pub tls: TlsFiles,
     /// Basic authentication at the store.
     pub login: Option<Login>,
-    /// Key prefix, without a trailing slash. [`crate::registry::find`] says where it is in which keyspace.
+    /// Key prefix, without a trailing slash. [`crate::leases::registry::find`] says where it is in which keyspace.
     pub prefix: String,
     /// Which etcd API to use.
     pub etcd_api: EtcdApi,

@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use store_client::ClientError;
 
 use crate::backend::DeviceError;
-use crate::backend::claim::VniTaken;
-use crate::daemon::duplicate::DuplicateError;
-use crate::kube::AccessError;
-use crate::kube::own_node::NoSubnet;
-use crate::lease::{LeaseError, Loss};
-use crate::net::netlink::NetlinkError;
-use crate::registry::RegistryError;
-use crate::status_socket::server::StatusError;
+use crate::diagnosis::status_socket::server::StatusError;
+use crate::host::claim::VniTaken;
+use crate::host::kernel::netlink::NetlinkError;
+use crate::host::underlay::endpoint::Endpoint;
+use crate::host::underlay::iface::InterfaceError;
+use crate::host::underlay::networks::Reached;
+use crate::leases::kube::AccessError;
+use crate::leases::kube::own_node::NoSubnet;
+use crate::leases::lease::{LeaseError, Loss};
+use crate::leases::registry::RegistryError;
+use crate::leases::source::duplicate::DuplicateError;
 use crate::types::{Family, Subnet};
-use crate::underlay::endpoint::Endpoint;
-use crate::underlay::iface::InterfaceError;
-use crate::underlay::networks::Reached;
 
 /// Why the daemon stopped; all of these are exit code 1.
 #[derive(Debug, thiserror::Error)]
@@ -107,8 +107,8 @@ impl DaemonError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kube::own_node::foreign_address;
-    use crate::kube::{Prefix, annotations};
+    use crate::leases::kube::own_node::foreign_address;
+    use crate::leases::kube::{Prefix, annotations};
 
     #[test]
     fn a_wrong_public_address_is_blamed_on_what_has_given_it() {

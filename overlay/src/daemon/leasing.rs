@@ -3,19 +3,19 @@
 use tracing::info;
 
 use super::DaemonError;
-use super::host_watch::HostWatch;
 use super::second_stack::{Ipv6Host, SecondStack};
-use super::source::Upkeep;
 use super::start::{Resumed, Start};
-use crate::backend::claim::VniClaim;
 use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
-use crate::daemon::duplicate::Claim;
-use crate::lease::KeeperSettings;
-use crate::status_socket::server::StatusServer;
-use crate::system::file::Directory;
+use crate::diagnosis::status_socket::server::StatusServer;
+use crate::host::claim::VniClaim;
+use crate::host::system::file::Directory;
+use crate::host::underlay::endpoint::Endpoint;
+use crate::host::underlay::networks::HostNetworks;
+use crate::host::watch::HostWatch;
+use crate::leases::lease::KeeperSettings;
+use crate::leases::source::Upkeep;
+use crate::leases::source::duplicate::Claim;
 use crate::types::{Family, HostId, VtepMac};
-use crate::underlay::endpoint::Endpoint;
-use crate::underlay::networks::HostNetworks;
 use crate::wire::env::Previous;
 use crate::wire::lease::{LeaseName, LeaseValue};
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use crate::backend::{DeviceError, remove_devices};
-use crate::masq::FirewallConfig;
-use crate::masq::basis::Basis;
-use crate::net::firewall::{Firewall, FirewallError, tunnel_only};
-use crate::net::netlink::Netlink;
+use crate::filter::firewall::{Firewall, FirewallError, tunnel_only};
+use crate::filter::rules::FirewallConfig;
+use crate::filter::rules::basis::Basis;
+use crate::host::kernel::netlink::Netlink;
 use crate::types::{DeviceName, Family, Vni};
 use crate::wire::env::Previous;
 

@@ -9,12 +9,12 @@ use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use super::DaemonError;
-use super::saved_subnet::Saver;
-use super::source::Upkeep;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
-use crate::lease::events::LeaseEvent;
-use crate::registry::Update;
-use crate::system::service_manager::tell;
+use crate::host::saved_subnet::Saver;
+use crate::host::system::service_manager::tell;
+use crate::leases::lease::events::LeaseEvent;
+use crate::leases::registry::Update;
+use crate::leases::source::Upkeep;
 use crate::wire::lease::{Lease, LeaseName};
 
 /// How long to wait after a device changes, so that a burst of changes is repaired at once.

@@ -18,26 +18,15 @@
 //! written (flannel logs a warning and leaves the container runtime without a subnet). Readiness is announced after the
 //! peers are programmed.
 
-mod cni;
-pub mod duplicate;
 mod error;
-mod host_watch;
-mod last_report;
 mod leasing;
 pub mod leftovers;
-pub mod log;
 mod main_loop;
-mod network_config;
-mod peer_log;
-mod reporter;
-mod saved_subnet;
 mod second_stack;
 mod serving;
 mod setting_up;
-mod source;
 mod stack;
 mod start;
-mod tunnel_filter;
 
 use std::time::Duration;
 
@@ -48,16 +37,17 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 pub use self::error::DaemonError;
-use self::network_config::read_config;
 use self::start::start;
-pub use self::tunnel_filter::set_saved_filter;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
 use crate::datapath::kernel::left;
-use crate::mesh::node_report::{ENDED, STOPPED};
+pub use crate::filter::tunnel_filter::set_saved_filter;
+use crate::host::saved_subnet;
+use crate::host::system::service_manager::tell;
+use crate::leases::source;
 use crate::names::{Names, Role};
-use crate::system::service_manager::tell;
-use crate::telemetry::recent_warnings;
+use crate::problem::recent_warnings;
+use crate::wire::mesh::node_report::{ENDED, STOPPED};
 
 /// Before a start that may fail as the last one has.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -3,17 +3,17 @@
 use std::net::IpAddr;
 
 use super::DaemonError;
-use super::host_watch::HostWatch;
-use super::source::Leases;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{Backend, DataPath, HostSetup, Place};
 use crate::config::Config;
-use crate::lease::Ipv6Settings;
-use crate::lease::alloc::Range;
-use crate::net::netlink::Netlink;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::underlay::endpoint::Endpoint;
+use crate::host::underlay::networks::HostNetworks;
+use crate::host::watch::HostWatch;
+use crate::leases::lease::Ipv6Settings;
+use crate::leases::lease::alloc::Range;
+use crate::leases::source::Leases;
 use crate::types::{Family, HostId, Subnet, VtepMac};
-use crate::underlay::endpoint::Endpoint;
-use crate::underlay::networks::HostNetworks;
 use crate::wire::env::Previous;
 use crate::wire::lease::{Ipv6Half, LeaseValue};
 

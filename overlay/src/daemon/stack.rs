@@ -7,18 +7,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{debug, info};
 
-use super::host_watch::HostWatch;
-use super::source::Upkeep;
-use super::{DaemonError, peer_log};
+use super::DaemonError;
 use crate::backend::DataPath;
-use crate::lease::peers::{Skipped, ThisHost};
-use crate::lease::table::{LeaseTable, VerdictChange};
-use crate::masq::basis::BasisChoice;
-use crate::mesh::ProbeTarget;
-use crate::telemetry::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
-use crate::telemetry::stats;
+use crate::filter::rules::basis::BasisChoice;
+use crate::host::watch::HostWatch;
+use crate::leases::lease::peers::{Skipped, ThisHost};
+use crate::leases::lease::table::{LeaseTable, VerdictChange};
+use crate::leases::peer_log;
+use crate::leases::source::Upkeep;
+use crate::problem::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
+use crate::problem::stats;
 use crate::types::{Family, Peer, Subnet};
 use crate::wire::lease::{Lease, LeaseName};
+use crate::wire::mesh::ProbeTarget;
 
 /// How often the kernel's state is reconciled with the leases.
 const RECONCILE: Duration = Duration::from_secs(10);

@@ -1,17 +1,11 @@
-//! Explains why probes were lost, from the kernel's traces and counters. No I/O: [`crate::probe`] sends the probes and
-//! collects the data.
-//!
-//! | file | says |
-//! |---|---|
-//! | [`drops`] | which probes ended at which rule, from a trace |
-//! | [`rule`] | what such a rule does, and the command that lets the packets through |
-//! | [`legacy`] | which rule of `iptables-legacy` has dropped something |
-//! | [`interface`] | what to do where another host is reached by another interface than overlayd's |
-//! | [`counters`] | what else the kernel has counted: a full table of connections, a way back that leads elsewhere |
+//! Diagnosis.
 
-pub(crate) mod counters;
-pub(crate) mod drops;
-pub(crate) mod interface;
-pub(crate) mod legacy;
-pub(crate) mod rule;
-pub(crate) mod trace;
+pub mod exchange;
+pub(crate) mod explain;
+pub mod health;
+pub(crate) mod last_report;
+pub mod log;
+pub mod probe;
+pub(crate) mod reporter;
+pub mod rounds;
+pub mod status_socket;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use crate::net::netlink::Netlink;
-use crate::system::mutex::lock;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::system::mutex::lock;
 use crate::types::Subnet;
 
 /// The least time between two readings of the host's interfaces, however many strangers ask.

@@ -13,8 +13,8 @@ use tracing::info;
 use super::message::Transport;
 use super::port_holder;
 use super::server::Server;
-use crate::system::service_manager;
-use crate::telemetry::repeated_warning::Troubles;
+use crate::host::system::service_manager;
+use crate::problem::repeated_warning::Troubles;
 
 const BACKLOG: i32 = 128;
 

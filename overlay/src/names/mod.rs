@@ -19,6 +19,7 @@
 mod admission;
 pub mod answer;
 pub mod client;
+pub mod containers;
 mod forward;
 mod listener;
 pub mod message;

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
+use super::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 

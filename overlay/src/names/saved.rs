@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use super::records::Records;
 use super::table::Table;
-use crate::system::file;
-use crate::telemetry::repeated_warning::Troubles;
+use crate::host::system::file;
+use crate::problem::repeated_warning::Troubles;
 use crate::types::Subnet;
 
 /// The least time between two writes.

@@ -21,7 +21,7 @@ use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
 use super::resolvers::Resolvers;
 use super::table::Table;
-use crate::telemetry::repeated_warning::log_warn;
+use crate::problem::repeated_warning::log_warn;
 
 /// How many queries may wait for the host's name servers or for the list: in all, and of one client.
 const WAITING: (usize, usize) = (256, 128);

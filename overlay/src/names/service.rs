@@ -18,6 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
+use super::containers::List;
+use super::containers::file::{Follower, NoList};
 use super::listener::{Listener, Role};
 use super::message::Transport;
 use super::resolvers::Resolvers;
@@ -27,15 +29,13 @@ use super::store::{Publisher, follow};
 use super::table::Table;
 use super::{PORT, records, server_address};
 use crate::config::{Config, NamesOptions};
-use crate::containers::List;
-use crate::containers::file::{Follower, NoList};
-use crate::mesh::ProbeTarget;
-use crate::net::sysctl;
-use crate::system::file;
-use crate::telemetry::repeated_warning::{Troubles, log_only};
+use crate::host::kernel::sysctl;
+use crate::host::system::file;
+use crate::problem::repeated_warning::{Troubles, log_only};
 use crate::types::{Family, Subnet};
 use crate::wire::env::Previous;
 use crate::wire::lease::LeaseName;
+use crate::wire::mesh::ProbeTarget;
 
 /// How often the files are checked, with one system call each.
 const POLL: Duration = Duration::from_millis(100);

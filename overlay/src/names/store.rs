@@ -20,7 +20,7 @@ use tracing::{debug, info};
 
 use super::records::{self, Change, HostContainers, Records};
 use super::table::Table;
-use crate::telemetry::repeated_warning::Troubles;
+use crate::problem::repeated_warning::Troubles;
 use crate::wire::lease::LeaseName;
 
 /// How long a host's records outlive its last renewal. The store does not count the time in which it has no leader.

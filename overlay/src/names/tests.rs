@@ -11,11 +11,11 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 use super::admission::Quota;
 use super::answer::{Decision, decide, is_early};
+use super::containers::{Container, Health, List, Text};
 use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;
 use super::table::Table;
-use crate::containers::{Container, Health, List, Text};
 use crate::wire::lease::LeaseName;
 
 const HOST: &str = "10.1.1.1";

@@ -181,7 +181,7 @@ pub(crate) fn likely_backend(given: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netconf::NetworkConfig;
+    use crate::config::network::NetworkConfig;
 
     const PSK: &str = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=";
 

@@ -11,6 +11,7 @@ pub(crate) mod gojson;
 pub mod handover;
 pub mod lease;
 pub mod lease_key;
+pub mod mesh;
 pub mod refusal;
 pub mod saved_subnet;
 pub mod shell;

@@ -9,7 +9,7 @@
 use overlay::backend::DataPath;
 use overlay::backend::vxlan::VxlanConfig;
 use overlay::backend::vxlan::kernel::KernelVxlan;
-use overlay::net::netlink::Netlink;
+use overlay::host::kernel::netlink::Netlink;
 use overlay::types::Vni;
 
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};

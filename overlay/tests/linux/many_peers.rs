@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay::backend::DataPath;
+use overlay::backend::plan::PLAIN_ROUTES;
 use overlay::backend::vxlan::VxlanConfig;
 use overlay::backend::vxlan::kernel::KernelVxlan;
-use overlay::net::netlink::Netlink;
-use overlay::plan::PLAIN_ROUTES;
+use overlay::host::kernel::netlink::Netlink;
 use overlay::types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
 
 use crate::namespace::{external, in_own_namespace, peers, sh};

@@ -10,10 +10,9 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 use overlay::backend::DataPath;
-use overlay::net::netlink::Netlink;
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::underlay::iface::{self, External, InterfaceChoice};
 use overlay::types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
-use overlay::underlay::iface::InterfaceChoice;
-use overlay::underlay::iface::{self, External};
 
 /// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.
 pub(crate) fn in_own_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Send + 'static) {

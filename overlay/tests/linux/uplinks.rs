@@ -1,8 +1,8 @@
 //! What the kernel says of a host's uplinks, and what they keep when the host begins to forward IPv6.
 
-use overlay::net::netlink::Netlink;
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::underlay::endpoint::{EndpointFlags, choose};
 use overlay::types::Family;
-use overlay::underlay::endpoint::{EndpointFlags, choose};
 
 use crate::namespace::{in_own_namespace, sh};
 

@@ -8,21 +8,20 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use overlay::config;
-use overlay::containers::{Container, List, Runtime, engine};
+use overlay::config::network::NetworkConfig;
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
-use overlay::kube::{Access, Families, NodeEvent, Prefix, WatchLine, annotations};
-use overlay::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
+use overlay::leases::kube::{Access, Families, NodeEvent, Prefix, WatchLine, annotations};
 use overlay::names::answer::{Decision, decide};
+use overlay::names::containers::{Container, List, Runtime, engine};
 use overlay::names::message::{Query, Transport};
 use overlay::names::records;
 use overlay::names::table::Table;
-use overlay::netconf::NetworkConfig;
-use overlay::types::vxlan;
-use overlay::types::{Mtu, Subnet, Vni};
+use overlay::types::{Mtu, Subnet, Vni, vxlan};
 use overlay::wire::env::{Previous, SubnetEnv, variables};
 use overlay::wire::handover::Handover;
 use overlay::wire::lease::{self, LeaseValue};
+use overlay::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
 
 /// The readers, in the order of the first byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [
@@ -84,7 +83,7 @@ fn network_config(data: &[u8]) {
     assert!(range.len > config.network.len() && range.len <= 30);
     let mut taken: Vec<Subnet> = Vec::new();
     for random in [0, 7, u64::MAX] {
-        let Some(subnet) = overlay::lease::alloc::choose(&range, &taken, random) else { break };
+        let Some(subnet) = overlay::leases::lease::alloc::choose(&range, &taken, random) else { break };
         assert!(
             range.fits(subnet)
                 && config.network.contains(subnet.base())

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay::runtimes::RUNTIME_BRIDGES;
-use overlay::underlay::networks::is_overlay_device;
+use overlay::host::runtimes::RUNTIME_BRIDGES;
+use overlay::host::underlay::networks::is_overlay_device;
 use pki::identity::HostIdentity;
 
 use super::steps::Cluster;

@@ -2,7 +2,8 @@
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::{netconf::NetworkConfig, types::Subnet};
+use overlay::config::network::NetworkConfig;
+use overlay::types::Subnet;
 
 use super::{session::Session, survey};
 use crate::{

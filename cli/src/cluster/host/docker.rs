@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay::{net::netlink::Netlink, types::Subnet, wire::env::variables};
+use overlay::host::kernel::netlink::Netlink;
+use overlay::types::Subnet;
+use overlay::wire::env::variables;
 use serde_json::Value;
 
 use crate::{

@@ -13,15 +13,14 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use nix::sys::statvfs::statvfs;
-use overlay::{
-    net::{netlink::Netlink, sysctl, wireguard},
-    plan::KindState,
-    runtimes::RUNTIME_BRIDGES,
-    types::{Family, Subnet},
-    underlay::endpoint::{EndpointFlags, choose},
-    underlay::networks::{Reached, ReachedBy, is_overlay_device},
-    wire::saved_subnet::SavedSubnet,
-};
+use overlay::backend::plan::KindState;
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::kernel::{sysctl, wireguard};
+use overlay::host::runtimes::RUNTIME_BRIDGES;
+use overlay::host::underlay::endpoint::{EndpointFlags, choose};
+use overlay::host::underlay::networks::{Reached, ReachedBy, is_overlay_device};
+use overlay::types::{Family, Subnet};
+use overlay::wire::saved_subnet::SavedSubnet;
 
 use super::{
     docker, names,

@@ -27,11 +27,9 @@ use nix::{
     fcntl::{Flock, FlockArg},
     unistd::geteuid,
 };
-use overlay::{
-    daemon::leftovers,
-    net::netlink::Netlink,
-    types::{Family, Vni},
-};
+use overlay::daemon::leftovers;
+use overlay::host::kernel::netlink::Netlink;
+use overlay::types::{Family, Vni};
 use pki::{
     issue,
     key::{KeySpec, PrivateKey},

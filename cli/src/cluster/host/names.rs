@@ -3,7 +3,9 @@
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{containers, net::netlink::Netlink, runtimes::slices::PODMAN_BRIDGE};
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::runtimes::slices::PODMAN_BRIDGE;
+use overlay::names::containers;
 use tokio::net::UdpSocket;
 
 use super::{docker, system};

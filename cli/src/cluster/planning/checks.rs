@@ -2,7 +2,8 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use overlay::{netconf::NetworkConfig, types::Subnet};
+use overlay::config::network::NetworkConfig;
+use overlay::types::Subnet;
 
 use super::{dockerd, finding::Finding, inspected::InspectedHost, names, tunnel};
 use crate::{

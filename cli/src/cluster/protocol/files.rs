@@ -5,10 +5,8 @@
 use std::{io, net::Ipv4Addr, path::Path};
 
 use aws_lc_rs::digest;
-use overlay::{
-    netconf::NetworkConfig,
-    types::{Subnet, TypeError},
-};
+use overlay::config::network::NetworkConfig;
+use overlay::types::{Subnet, TypeError};
 
 use crate::hosts::Host;
 pub(crate) use crate::hosts::client_url;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::datapath::status::{Report, ShortcutReport};
-use overlay::status_socket::client::Client;
+use overlay::diagnosis::status_socket::client::Client;
 use tokio::runtime::Runtime;
 
 use super::DemoCluster;

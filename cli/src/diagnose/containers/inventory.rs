@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay::containers::{Container, List};
 use overlay::names::HostContainers;
+use overlay::names::containers::{Container, List};
 use overlay::types::Subnet;
 use overlay::wire::lease::Lease;
 

@@ -14,12 +14,10 @@ use std::{io::Write, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use overlay::{
-    config::EtcdApi,
-    names,
-    registry::{self, Registry},
-    wire::lease::Lease,
-};
+use overlay::config::EtcdApi;
+use overlay::leases::registry::{self, Registry};
+use overlay::names;
+use overlay::wire::lease::Lease;
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::containers::{Container, Name, RESOLV_CONF};
 use overlay::names::ZONE;
+use overlay::names::containers::{Container, Name, RESOLV_CONF};
 
 use super::inventory::{Entry, Host, is_in};
 use crate::diagnose::section::several;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use overlay::datapath::recording::Limits;
 use overlay::datapath::status::DEFAULT_SOCKET;
-use overlay::status_socket::client::Client;
+use overlay::diagnosis::status_socket::client::Client;
 use store_client::Printable;
 
 use crate::common::exit::Exit;

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use overlay::status_socket::client::Client;
-use overlay::status_socket::server::LONGEST_PAUSE;
+use overlay::diagnosis::status_socket::client::Client;
+use overlay::diagnosis::status_socket::server::LONGEST_PAUSE;
 use serde_json::json;
 
 use super::number::span;

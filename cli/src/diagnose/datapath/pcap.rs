@@ -9,7 +9,7 @@ use std::path::Path;
 
 use overlay::datapath::pcapng::Scanner;
 use overlay::datapath::recording::Limits;
-use overlay::status_socket::client::{CaptureStream, Client};
+use overlay::diagnosis::status_socket::client::{CaptureStream, Client};
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

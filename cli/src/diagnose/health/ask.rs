@@ -1,16 +1,14 @@
-//! Asks every overlayd for a report through the store. [`overlay::mesh::node_report`] defines request and report.
+//! Asks every overlayd for a report through the store. [`overlay::wire::mesh::node_report`] defines request and report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use overlay::{
-    mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
-    registry::{Condition, Keys},
-    types::Subnet,
-    wire::lease::Lease,
-};
+use overlay::leases::registry::{Condition, Keys};
+use overlay::types::Subnet;
+use overlay::wire::lease::Lease;
+use overlay::wire::mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key};
 use store_client::ClientError;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use overlay::mesh::Encryption;
+use overlay::wire::mesh::Encryption;
 use serde::Serialize;
 
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;

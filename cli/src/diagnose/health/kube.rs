@@ -5,7 +5,9 @@ use std::{
     io::{self, Write},
 };
 
-use overlay::{mesh::node_report::NodeReport, types::Subnet, wire::config_keys::unknown_keys};
+use overlay::types::Subnet;
+use overlay::wire::config_keys::unknown_keys;
+use overlay::wire::mesh::node_report::NodeReport;
 use serde::Serialize;
 
 use super::{

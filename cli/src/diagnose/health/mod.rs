@@ -25,7 +25,7 @@ use std::{
 
 use ::overlay::{
     config::EtcdApi,
-    registry::{self, Keys},
+    leases::registry::{self, Keys},
 };
 use clap::Args;
 use futures_util::future::join_all;

@@ -8,13 +8,11 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use overlay::{
-    mesh::node_report::{NodeReport, request_key},
-    runtimes::Runtime,
-    runtimes::slices::DOCKER_BRIDGE,
-    types::Subnet,
-    wire::lease::{Lease, TTL_S},
-};
+use overlay::host::runtimes::Runtime;
+use overlay::host::runtimes::slices::DOCKER_BRIDGE;
+use overlay::types::Subnet;
+use overlay::wire::lease::{Lease, TTL_S};
+use overlay::wire::mesh::node_report::{NodeReport, request_key};
 use serde::Serialize;
 use store_client::ClientError;
 

@@ -1,11 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of nodes.
 
-use overlay::{
-    mesh::node_report::{STOPPED, Warning},
-    runtimes::slices::Containers,
-    wire::lease::LeaseValue,
-};
+use overlay::host::runtimes::slices::Containers;
+use overlay::wire::lease::LeaseValue;
+use overlay::wire::mesh::node_report::{STOPPED, Warning};
 use time::macros::datetime;
 
 use super::*;

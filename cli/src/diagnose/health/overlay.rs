@@ -10,20 +10,14 @@ use std::{
     time::Duration,
 };
 
-use overlay::{
-    lease::{
-        events,
-        peers::{Judgement, Skipped},
-    },
-    netconf::NetworkConfig,
-    registry::Keys,
-    types::{Subnet, VtepMac},
-    wire::{
-        config_keys::unknown_keys,
-        lease::{Lease, VXLAN, lease_key, leases_dir},
-        refusal::{self, Refusal, refusals_dir},
-    },
-};
+use overlay::config::network::NetworkConfig;
+use overlay::leases::lease::events;
+use overlay::leases::lease::peers::{Judgement, Skipped};
+use overlay::leases::registry::Keys;
+use overlay::types::{Subnet, VtepMac};
+use overlay::wire::config_keys::unknown_keys;
+use overlay::wire::lease::{Lease, VXLAN, lease_key, leases_dir};
+use overlay::wire::refusal::{self, Refusal, refusals_dir};
 use serde::Serialize;
 use store_client::{ClientError, Node, Response};
 

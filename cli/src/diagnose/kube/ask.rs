@@ -3,12 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use overlay::{
-    exchange::kube::{ANNOTATION, Answer, NodeRequest, PORT},
-    kube::{ApiError, escape},
-    mesh::{self, ProbeRequest},
-    types::Subnet,
-};
+use overlay::diagnosis::exchange::kube::{ANNOTATION, Answer, NodeRequest, PORT};
+use overlay::leases::kube::{ApiError, escape};
+use overlay::types::Subnet;
+use overlay::wire::mesh::{self, ProbeRequest};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};
 

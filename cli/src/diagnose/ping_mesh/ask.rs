@@ -2,13 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay::{
-    mesh::node_report::{NodeReport, reports_dir},
-    mesh::{self, ProbeReport, ProbeRequest},
-    registry::{Condition, Keys},
-    types::Subnet,
-    wire::lease::{Lease, parse_subnet_key},
-};
+use overlay::leases::registry::{Condition, Keys};
+use overlay::types::Subnet;
+use overlay::wire::lease::{Lease, parse_subnet_key};
+use overlay::wire::mesh::node_report::{NodeReport, reports_dir};
+use overlay::wire::mesh::{self, ProbeReport, ProbeRequest};
 use store_client::{ClientError, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 

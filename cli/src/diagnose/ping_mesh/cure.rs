@@ -6,12 +6,10 @@
 
 use std::time::Duration;
 
-use overlay::{
-    mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
-    netconf::NetworkConfig,
-    runtimes::RUNTIME_BRIDGES,
-    types::{Subnet, Wrapping},
-};
+use overlay::config::network::NetworkConfig;
+use overlay::host::runtimes::RUNTIME_BRIDGES;
+use overlay::types::{Subnet, Wrapping};
+use overlay::wire::mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose};
 
 use crate::common::output::quoted;
 

@@ -3,11 +3,9 @@
 
 use std::net::IpAddr;
 
-use overlay::{
-    mesh::{Probe, ProbeReport, Rtt},
-    types::{Subnet, VtepMac},
-    wire::lease::{Lease, LeaseValue},
-};
+use overlay::types::{Subnet, VtepMac};
+use overlay::wire::lease::{Lease, LeaseValue};
+use overlay::wire::mesh::{Probe, ProbeReport, Rtt};
 
 use crate::hosts::Host;
 

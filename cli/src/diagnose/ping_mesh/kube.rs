@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use overlay::mesh::ProbeRequest;
+use overlay::wire::mesh::ProbeRequest;
 
 use super::{
     MeshError, PingMeshArgs, Reports,

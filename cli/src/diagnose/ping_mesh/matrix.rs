@@ -6,12 +6,10 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::{
-    mesh::node_report::{ENDED, NodeReport},
-    mesh::{HostState, Probe, ProbeReport, Rtt, Unprobed},
-    types::{Family, Subnet},
-    wire::lease::Lease,
-};
+use overlay::types::{Family, Subnet};
+use overlay::wire::lease::Lease;
+use overlay::wire::mesh::node_report::{ENDED, NodeReport};
+use overlay::wire::mesh::{HostState, Probe, ProbeReport, Rtt, Unprobed};
 
 use crate::{common::output, diagnose::host_names::HostNames, hosts::Host};
 

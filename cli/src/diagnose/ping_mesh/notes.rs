@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::mesh::{HostState, keepalive::UNTIL_SEEN_S};
+use overlay::diagnosis::rounds::keepalive::UNTIL_SEEN_S;
+use overlay::wire::mesh::HostState;
 
 use super::{
     matrix::{Mesh, MeshNode},

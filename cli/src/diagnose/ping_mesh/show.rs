@@ -8,10 +8,8 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::{
-    mesh::{HostState, Rtt},
-    types::{Subnet, Wrapping},
-};
+use overlay::types::{Subnet, Wrapping};
+use overlay::wire::mesh::{HostState, Rtt};
 use serde::Serialize;
 
 use super::{

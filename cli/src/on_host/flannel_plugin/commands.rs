@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
 
-use overlay::net::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
-use overlay::net::netlink::{Netlink, NetlinkError};
+use overlay::host::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+use overlay::host::kernel::netlink::{Netlink, NetlinkError};
 use overlay::wire::cni::WAIT_FOR;
 use serde_json::{Value, json};
 

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use overlay::containers::engine::FullId;
-use overlay::containers::{Container, Health, LocalNames, Network, Runtime, Text};
 use overlay::names::ENV_VARIABLE;
+use overlay::names::containers::engine::FullId;
+use overlay::names::containers::{Container, Health, LocalNames, Network, Runtime, Text};
 use overlay::wire::env::variables;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

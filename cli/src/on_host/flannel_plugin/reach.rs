@@ -7,8 +7,8 @@ use std::{env, fs, io, thread};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sched::{CloneFlags, setns};
-use overlay::net::netlink::{Netlink, NetlinkError};
-use overlay::net::sysctl;
+use overlay::host::kernel::netlink::{Netlink, NetlinkError};
+use overlay::host::kernel::sysctl;
 use overlay::types::Subnet;
 use overlay::wire::env::{VERSION_FILE, beside};
 

@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
-use overlay::{
-    runtimes::slices::{NAMED_BRIDGE, Slice},
-    types::{Subnet, number},
-};
+use overlay::host::runtimes::slices::{NAMED_BRIDGE, Slice};
+use overlay::types::{Subnet, number};
 use serde::{Deserialize, Serialize};
 
 use super::{NAME, settings::Layout};

@@ -3,11 +3,8 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Result;
-use overlay::{
-    net::netlink::Netlink,
-    runtimes::slices::DOCKER_BRIDGE,
-    runtimes::slices::{DNS_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
-};
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
 use super::{docker, podman, read_layout, resolv_conf, settings::Layout};
 use crate::common::output::{say, with_causes};

@@ -23,7 +23,8 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use nix::unistd::geteuid;
-use overlay::{net::netlink::Netlink, runtimes::slices::Slice};
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::runtimes::slices::Slice;
 
 use self::settings::{Layout, Settings};
 use crate::common::{

@@ -6,11 +6,9 @@
 use std::{fmt::Write as _, fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{
-    net::netlink::Netlink,
-    runtimes::Runtime,
-    runtimes::slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice},
-};
+use overlay::host::kernel::netlink::Netlink;
+use overlay::host::runtimes::Runtime;
+use overlay::host::runtimes::slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice};
 use serde_json::{Value, json};
 
 use super::{NAME, settings::Layout};

@@ -7,8 +7,9 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::containers::RESOLV_CONF;
-use overlay::names::{SEARCH_DOMAIN, resolvers::Resolvers};
+use overlay::names::SEARCH_DOMAIN;
+use overlay::names::containers::RESOLV_CONF;
+use overlay::names::resolvers::Resolvers;
 
 /// The `host`'s options and search domains, after our own, with overlayd as the only server.
 fn render(host: &[u8], server: IpAddr) -> String {

@@ -3,11 +3,9 @@
 use std::{fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail};
-use overlay::{
-    runtimes::slices::{Runtimes, Slice, Slices},
-    types::{Family, Subnet},
-    wire::env::{Previous, variables},
-};
+use overlay::host::runtimes::slices::{Runtimes, Slice, Slices};
+use overlay::types::{Family, Subnet};
+use overlay::wire::env::{Previous, variables};
 
 /// Without this file, docker0 has the whole subnet and there is no named network.
 pub(crate) const FILE: &str = "/etc/weft/network.env";

@@ -1,7 +1,7 @@
 //! `cli watch-containers`: keeps the list of this host's containers in a file, for overlayd.
 //!
 //! It is a separate process because access to a runtime's socket amounts to root. It needs no network, only reads, and passes on nothing
-//! but [`overlay::containers::List`].
+//! but [`overlay::names::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::containers::file::{DEFAULT_PATH, Writer};
-use overlay::containers::{Container, List, Name, Runtime};
+use overlay::names::containers::file::{DEFAULT_PATH, Writer};
+use overlay::names::containers::{Container, List, Name, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -131,7 +131,7 @@ fn merge(parts: &Parts) -> List {
 
 #[cfg(test)]
 mod tests {
-    use overlay::containers::{Health, LocalNames, Text};
+    use overlay::names::containers::{Health, LocalNames, Text};
 
     use super::*;
 

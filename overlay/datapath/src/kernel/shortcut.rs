@@ -1,4 +1,4 @@
-//! Loads the shortcut's BPF programs with their maps. `overlay::shortcut` attaches them.
+//! Loads the shortcut's BPF programs with their maps. `overlay::backend::shortcut` attaches them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

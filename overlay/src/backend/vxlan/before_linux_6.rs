@@ -12,12 +12,12 @@ use tracing::{debug, warn};
 
 use super::{VxlanConfig, device_name};
 use crate::backend::Place;
-use crate::net::netlink::{Netlink, NetlinkError};
-use crate::plan::KindState;
-use crate::system::file::{self, write_atomically};
-use crate::telemetry::repeated_warning::should_log;
+use crate::backend::plan::KindState;
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::system::file::{self, write_atomically};
+use crate::host::underlay::networks::is_overlay_device;
+use crate::problem::repeated_warning::should_log;
 use crate::types::Family;
-use crate::underlay::networks::is_overlay_device;
 
 /// The ending of the file in which a network notes its UDP port.
 const NOTE: &str = "port";

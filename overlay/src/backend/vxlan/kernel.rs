@@ -26,23 +26,22 @@ use tracing::{info, warn};
 use super::before_linux_6::{Facts, check_sources};
 use super::status::wrong_marks;
 use super::{DataPath, Vxlan, VxlanConfig, device_name, overhead};
-use crate::backend::DatapathOptions;
-use crate::backend::Place;
 use crate::backend::device::{Device, DeviceError, inner_mtu, retry_while_taken};
+use crate::backend::plan::{KindSpec, LinkSpec, VxlanSpec};
+use crate::backend::shortcut::Reach;
 use crate::backend::status::DeviceStatus;
+use crate::backend::{DatapathOptions, Place};
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::DropReason;
 use crate::datapath::kernel::tunnel::{PeerMap, ProgramJob, Tunnel};
 use crate::datapath::kernel::{observer, socket};
 use crate::datapath::status::{self, Engine, Kind, Report, Source};
-use crate::net::netlink::Netlink;
-use crate::plan::{KindSpec, LinkSpec, VxlanSpec};
-use crate::shortcut::Reach;
-use crate::system::mutex::lock;
-use crate::telemetry::repeated_warning::should_log;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::system::mutex::lock;
+use crate::host::underlay::iface::External;
+use crate::problem::repeated_warning::should_log;
 use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
-use crate::underlay::iface::External;
 
 /// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {

@@ -11,7 +11,6 @@
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
 
 mod before_linux_6;
-mod config;
 pub mod kernel;
 mod queues;
 mod status;
@@ -25,21 +24,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::BoxFuture;
 use tracing::{info, warn};
 
-pub use self::config::VxlanConfig;
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
+use super::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
+pub use crate::config::network::vxlan::VxlanConfig;
 use crate::datapath::kernel::tunnel::PeerMap;
-use crate::net::netlink::Netlink;
-use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
-use crate::system::file;
-use crate::system::service_manager;
-use crate::telemetry::recent_warnings::log_lasting;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::system::{file, service_manager};
+use crate::host::underlay::iface::External;
+use crate::problem::recent_warnings::log_lasting;
 use crate::types::{
     DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac, Wrapping,
 };
-use crate::underlay::iface::External;
 use crate::wire::lease::VXLAN;
 
 /// The backend, with the state that the devices of both address families share.

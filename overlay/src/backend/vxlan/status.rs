@@ -16,7 +16,7 @@ use crate::datapath::counters::{DropReason, Snapshot};
 use crate::datapath::engine::{Engine, Queue};
 use crate::datapath::packet::forwarding::{ForwardingTable, Shared};
 use crate::datapath::status::{self, Feature, Report, Source};
-use crate::system::mutex::lock;
+use crate::host::system::mutex::lock;
 
 /// The status of our own data path. It holds everything that survives a restart of the engine.
 pub(super) struct EngineStatus {

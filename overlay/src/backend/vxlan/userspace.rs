@@ -21,18 +21,18 @@ use super::waiting::Waiting;
 use super::{DataPath, VxlanConfig, device_name, overhead};
 use crate::backend::DatapathOptions;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
+use crate::backend::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::backend::status::DeviceStatus;
 use crate::datapath::engine::{Engine, EngineSettings, Queue};
 use crate::datapath::kernel::tap;
 use crate::datapath::packet::forwarding::{Entry, ForwardingTable};
 use crate::datapath::status::{self, Kind, Source};
-use crate::net::netlink::Netlink;
-use crate::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
-use crate::system::file::{self, write_atomically};
-use crate::telemetry::repeated_warning::{log_warn, should_log};
-use crate::telemetry::stats;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::system::file::{self, write_atomically};
+use crate::host::underlay::iface::External;
+use crate::problem::repeated_warning::{log_warn, should_log};
+use crate::problem::stats;
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
-use crate::underlay::iface::External;
 use crate::wire::handover::Handover;
 
 /// This host's settings for the data path.
@@ -370,7 +370,7 @@ impl DataPath for UserspaceVxlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::TapState;
+    use crate::backend::plan::TapState;
 
     #[test]
     fn what_makes_the_engine_start_anew() {

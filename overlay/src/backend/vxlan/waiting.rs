@@ -16,8 +16,8 @@ use sd_notify::NotifyState::Custom;
 use tracing::{debug, info};
 
 use crate::datapath::kernel::wait;
-use crate::system::mutex::lock;
-use crate::system::service_manager::{self, tell};
+use crate::host::system::mutex::lock;
+use crate::host::system::service_manager::{self, tell};
 
 /// The service manager's names for the files of one data path.
 #[derive(Debug, Clone, Copy)]

@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use tracing::info;
 
 use crate::backend::DeviceError;
-use crate::system::file;
+use crate::host::system::file;
 use crate::types::WireGuardKey;
 
 /// Where flannel keeps the private key unless this variable names another file.

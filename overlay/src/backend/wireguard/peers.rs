@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::WireGuard;
-use crate::net::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
+use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
 use crate::types::{HostId, Peer, Subnet, WireGuardKey};
 
 /// A session ends after so long without a new handshake.

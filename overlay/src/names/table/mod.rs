@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::containers::{Compose, Container, Name, NameKind, Text};
 use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
-use crate::containers::{Compose, Container, Name, NameKind, Text};
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 

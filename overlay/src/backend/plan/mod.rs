@@ -1,0 +1,595 @@
+//! Compares the overlay's device with what the leases ask for and lists the changes to make. No I/O: two states in, an
+//! ordered list of changes out. After all changes are applied, a second comparison finds none.
+//!
+//! Each peer gets what flannel v0.10 makes: a permanent neighbour (subnet base to VTEP MAC), a permanent FDB entry
+//! (VTEP MAC to underlay address) and an onlink route (subnet via subnet base). The route is added last, because with a
+//! route and no neighbour the kernel would send ARP requests for the gateway.
+//!
+//! The kernel compares each new route with all others that specify their next hop in the same way, so the time is quadratic:
+//! 15 ms for 1,000 routes, more than a second for 10,000. Therefore routes beyond [`PLAIN_ROUTES`] refer to a nexthop
+//! object, which `ip route` shows as `nhid`.
+//!
+//! The device is the kernel's VXLAN device, or a TAP for the user-space data path. A TAP has no FDB entries: the data path's
+//! forwarding table maps MACs to underlay addresses.
+//!
+//! Departures from flannel v0.10, which only adds entries when it sees an event: entries without a lease are removed
+//! whenever they are found. A changed MTU or MAC is restored, and so is a device that was taken down or deleted. Entries
+//! that flannel would not have made (a route via another gateway, an entry that is not permanent) belong to other programs
+//! and are left alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+
+use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, VxlanPeer, number};
+
+/// How many peer routes look exactly like flannel's. Further ones refer to a nexthop object.
+pub const PLAIN_ROUTES: usize = 1000;
+
+/// The `txqueuelen` of a TAP: the kernel's default.
+const QUEUE_LENGTH: u32 = 1000;
+
+/// The device as it should be.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkSpec {
+    /// Device name, `flannel.<VNI>`.
+    pub name: String,
+    /// What kind of device it is.
+    pub kind: KindSpec,
+    pub mtu: Mtu,
+    /// Ignored for kinds without a hardware address.
+    pub mac: VtepMac,
+}
+
+/// The kind of device wanted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KindSpec {
+    Vxlan(VxlanSpec),
+    /// A persistent multi-queue TAP, for the user-space data path.
+    Tap,
+    /// The kernel's WireGuard device, or the TUN of a user-space WireGuard.
+    WireGuard,
+    /// The kernel's device for IP in IP, with the source address of outer packets.
+    IpIp(IpAddr),
+    /// A TUN that exists as long as the process that opened it.
+    Tun,
+}
+
+impl KindSpec {
+    /// Whether it carries Ethernet frames, and needs neighbours.
+    pub fn has_mac(&self) -> bool {
+        matches!(self, Self::Vxlan(_) | Self::Tap)
+    }
+
+    /// Whether the device picks the peer for each packet itself, so that one route covers the whole network.
+    fn finds_hosts(&self) -> bool {
+        matches!(self, Self::WireGuard | Self::Tun)
+    }
+}
+
+/// The options wanted of a VXLAN device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VxlanSpec {
+    pub vni: Vni,
+    /// UDP port; `None` leaves it to the kernel.
+    pub port: Option<u16>,
+    /// Interface index of the underlay.
+    pub parent: u32,
+    /// Source address of outer packets.
+    pub local: IpAddr,
+    pub gbp: bool,
+    /// Whether the device learns FDB entries from received packets.
+    pub learning: bool,
+    /// Whether it is an `external` device, whose destinations our BPF programs set ([`crate::datapath::kernel::tunnel`]).
+    pub external: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Desired {
+    pub link: LinkSpec,
+    /// Its only address, a /32 or /128; `None` before there is a lease.
+    pub address: Option<IpAddr>,
+    /// The overlay network, to be reserved against other programs; `None` before it is known.
+    pub network: Option<Subnet>,
+    /// The peers, as [`crate::leases::lease::peers::Judgement`] yields them: no two share a VTEP address or a subnet base.
+    pub peers: BTreeMap<Subnet, VxlanPeer>,
+}
+
+/// The options of a VXLAN device as the kernel reports them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "these are the kernel's options")]
+pub struct VxlanState {
+    pub vni: u32,
+    pub port: u16,
+    /// Interface index of the underlay, 0 if none.
+    pub parent: u32,
+    /// Source address of outer packets.
+    pub local: Option<IpAddr>,
+    /// Multicast group or default remote.
+    pub group: Option<IpAddr>,
+    pub gbp: bool,
+    pub learning: bool,
+    /// Whether it is an `external` device, whose destinations come from packet metadata.
+    pub external: bool,
+    /// Whether it reports unknown destinations.
+    pub l2miss: bool,
+}
+
+/// The options of a TAP as the kernel reports them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TapState {
+    /// Whether it supports more than one queue. Fixed at creation.
+    pub multi_queue: bool,
+    /// Whether it stays when no process has it open.
+    pub persist: bool,
+    /// Whether frames carry a virtio-net header. Set by the process that opened a queue last.
+    pub vnet_hdr: bool,
+    /// How many queues processes have open.
+    pub queues: u32,
+    /// The `txqueuelen`. With 0 the device drops everything that the host sends.
+    pub queue_length: u32,
+}
+
+/// The kind of a device, with the options of those we know.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KindState {
+    Vxlan(VxlanState),
+    Tap(TapState),
+    /// IP in IP, with the source address of outer packets.
+    IpIp(Option<IpAddr>),
+    /// Any other, by its name.
+    Other(String),
+}
+
+impl KindState {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Vxlan(_) => "vxlan",
+            Self::Tap(_) => "tap",
+            Self::IpIp(_) => "ipip",
+            Self::Other(name) => name,
+        }
+    }
+}
+
+/// A device as the kernel reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkState {
+    pub index: u32,
+    pub kind: KindState,
+    /// Hardware address, if it is a unicast one.
+    pub mac: Option<VtepMac>,
+    pub mtu: u32,
+    pub up: bool,
+    /// Whether it is in promiscuous mode, as under tcpdump.
+    pub promiscuous: bool,
+}
+
+/// A route of the main table through our device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Route {
+    pub to: Subnet,
+    pub gateway: Option<IpAddr>,
+    /// Whether the next hop counts as reachable although no route leads to it.
+    pub onlink: bool,
+    /// The id of its nexthop object, if it has one.
+    pub next_hop: Option<u32>,
+    /// The type of service that packets must have to take it; 0 for any.
+    pub tos: u8,
+    pub tunnel: Option<RouteTunnel>,
+}
+
+/// The tunnel that a route names (`encap ip6`).
+///
+/// An `external` device records the path MTU in the packet's route, from which the host tells the sender. But a packet loses
+/// its route when a BPF program sets its tunnel. Oversized outer IPv4 packets are then fragmented on the way, but IPv6 ones
+/// would be dropped. So over IPv6 the route sets the tunnel instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteTunnel {
+    pub vni: u64,
+    pub from: Ipv6Addr,
+    pub to: Ipv6Addr,
+}
+
+impl RouteTunnel {
+    /// The tunnel for the route to `peer`, if that needs one.
+    fn to_peer(link: &LinkSpec, peer: &VxlanPeer) -> Option<Self> {
+        match (&link.kind, peer.public_ip) {
+            (
+                KindSpec::Vxlan(VxlanSpec { external: true, vni, local: IpAddr::V6(from), .. }),
+                IpAddr::V6(to),
+            ) => Some(Self { vni: vni.get().into(), from: *from, to }),
+            _ => None,
+        }
+    }
+}
+
+/// A type of service that matches no packet. Before Linux 6.18 routes compare only four of its bits; since then it is DSCP
+/// 63, which nobody uses.
+const OF_NO_PACKET: u8 = 63 << 2;
+
+impl Route {
+    /// The route flannel makes to a peer's subnet.
+    pub fn to_peer(to: Subnet) -> Self {
+        Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0, tunnel: None }
+    }
+
+    /// A route that no packet takes, and that reserves `network`. dockerd avoids addresses to which the host has a route of
+    /// scope "link", and the routes to peers have another scope.
+    pub fn reserving(network: Subnet) -> Self {
+        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET, tunnel: None }
+    }
+
+    /// Whether `network` can be reserved. IPv6 has no such routes, and dockerd does not pick IPv6 networks by itself.
+    pub fn can_reserve(network: Subnet) -> bool {
+        network.family() == Family::V4
+    }
+
+    /// The route to the whole `network`, for a device that picks the peer itself.
+    pub fn to_all(network: Subnet) -> Self {
+        Self { tos: 0, ..Self::reserving(network) }
+    }
+
+    /// The host route to the gateway of [`Self::to_peer`].
+    pub fn to_gateway(to: Subnet) -> Self {
+        Self::to_all(Subnet::host(to.base()))
+    }
+
+    /// Whether it is a route that [`Self::reserving`] makes.
+    pub fn is_reserving(&self) -> bool {
+        *self == Self::reserving(self.to)
+    }
+
+    /// As [`Self::to_peer`], through a nexthop object whose id is the subnet's base address.
+    pub fn by_next_hop(to: Subnet) -> Self {
+        Self { next_hop: Some(own_next_hop(to)), ..Self::to_peer(to) }
+    }
+
+    /// Whether it forwards like flannel's route to a peer.
+    pub fn is_to_peer(&self) -> bool {
+        Self { next_hop: None, tunnel: None, ..*self } == Self::to_peer(self.to)
+    }
+
+    /// Whether its nexthop object is ours, and so is removed with the route.
+    pub fn has_own_next_hop(&self) -> bool {
+        self.next_hop == Some(own_next_hop(self.to))
+    }
+}
+
+/// An IPv6 address does not fit into the id, so IPv6 routes use no nexthop objects.
+fn own_next_hop(to: Subnet) -> u32 {
+    u32::try_from(number(to.base())).unwrap_or_default()
+}
+
+/// The kernel's current state, as far as it belongs to our device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observed {
+    /// The device with our name.
+    pub link: Option<LinkState>,
+    /// Its addresses in the overlay's family, with prefix lengths. Automatic IPv6 addresses are left out.
+    pub addresses: BTreeSet<(IpAddr, u8)>,
+    /// Routes of the main table.
+    pub routes: BTreeSet<Route>,
+    /// Permanent neighbours.
+    pub neighbours: BTreeMap<IpAddr, VtepMac>,
+    /// Permanent FDB entries of the device itself. The kernel keeps one destination for each unicast address.
+    pub fdb: BTreeMap<VtepMac, IpAddr>,
+    /// The ids of the nexthop objects that we have made.
+    pub next_hops: BTreeSet<u32>,
+    /// Whether the kernel supports nexthop objects.
+    pub has_next_hops: bool,
+}
+
+impl Observed {
+    /// Records an applied change to an entry. Changes to the device itself are not recorded: it must be read again.
+    pub fn note(&mut self, change: &Change) {
+        match change {
+            Change::SetNeighbour(ip, mac) => drop(self.neighbours.insert(*ip, *mac)),
+            Change::RemoveNeighbour(ip) => drop(self.neighbours.remove(ip)),
+            Change::SetFdb(mac, ip) => drop(self.fdb.insert(*mac, *ip)),
+            Change::RemoveFdb(mac, _) => drop(self.fdb.remove(mac)),
+            Change::SetRoute(route) => {
+                if route.tunnel.is_some() {
+                    let first = Route { tunnel: None, ..*route };
+                    let replaced = self
+                        .routes
+                        .range(first..)
+                        .next()
+                        .filter(|old| old.to == route.to && old.is_to_peer());
+                    replaced.copied().map(|old| self.routes.remove(&old));
+                }
+                self.routes.insert(*route);
+                self.next_hops.extend(route.next_hop);
+            }
+            Change::RemoveRoute(route) => {
+                self.routes.remove(route);
+                route.next_hop.map(|id| self.next_hops.remove(&id));
+            }
+            Change::RemoveNextHop(id) => drop(self.next_hops.remove(id)),
+            _ => {}
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Change {
+    /// Delete the device of our name, for the reason given.
+    DeleteLink(String),
+    /// Create the device. A VXLAN device gets its MAC and MTU at once, a TAP in separate changes.
+    CreateLink,
+    SetMac(VtepMac),
+    SetMtu(Mtu),
+    /// Set the `txqueuelen`.
+    SetQueueLength(u32),
+    RemoveAddress(IpAddr, u8),
+    /// Add the address, as a /32 or /128.
+    AddAddress(IpAddr),
+    SetUp,
+    /// Remove a next hop object that no route uses.
+    RemoveNextHop(u32),
+    /// Remove a route, and its next hop object if it is one of ours.
+    RemoveRoute(Route),
+    /// Create or replace a permanent neighbour.
+    SetNeighbour(IpAddr, VtepMac),
+    /// Create or replace a permanent FDB entry.
+    SetFdb(VtepMac, IpAddr),
+    /// Create or replace the route to a peer's subnet.
+    SetRoute(Route),
+    RemoveNeighbour(IpAddr),
+    RemoveFdb(VtepMac, IpAddr),
+}
+
+impl Change {
+    /// Whether it changes the device itself, rather than its routes and entries.
+    pub fn is_to_device(&self) -> bool {
+        matches!(
+            self,
+            Self::DeleteLink(_)
+                | Self::CreateLink
+                | Self::SetMac(_)
+                | Self::SetMtu(_)
+                | Self::SetQueueLength(_)
+                | Self::RemoveAddress(..)
+                | Self::AddAddress(_)
+                | Self::SetUp
+        )
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::DeleteLink(why) => write!(f, "delete the device ({why})"),
+            Self::CreateLink => write!(f, "create the device"),
+            Self::SetMac(mac) => write!(f, "set the MAC address {mac}"),
+            Self::SetMtu(mtu) => write!(f, "set the MTU {mtu}"),
+            Self::SetQueueLength(length) => write!(f, "set the txqueuelen {length}"),
+            Self::RemoveAddress(ip, len) => write!(f, "remove the address {ip}/{len}"),
+            Self::AddAddress(ip) => write!(f, "add the address {}", Subnet::host(*ip)),
+            Self::SetUp => write!(f, "bring it up"),
+            Self::RemoveNextHop(id) => write!(f, "remove the next hop object {id}"),
+            Self::RemoveRoute(route) if route.is_reserving() => write!(f, "reserve {} no longer", route.to),
+            Self::RemoveRoute(route) => write!(f, "remove the route to {}", route.to),
+            Self::SetNeighbour(ip, mac) => write!(f, "set the neighbour {ip} at {mac}"),
+            Self::SetFdb(mac, ip) => write!(f, "set the FDB entry {mac} at {ip}"),
+            Self::SetRoute(route) if route.is_reserving() => {
+                write!(f, "reserve {}, so that dockerd takes other networks", route.to)
+            }
+            Self::SetRoute(route) => write!(f, "set the route to {}", route.to),
+            Self::RemoveNeighbour(ip) => write!(f, "remove the neighbour {ip}"),
+            Self::RemoveFdb(mac, ip) => write!(f, "remove the FDB entry {mac} at {ip}"),
+        }
+    }
+}
+
+/// Why an existing device cannot be used, in flannel's words; `None` if it can.
+///
+/// As in flannel, the port is compared only if the config sets one. Unlike in flannel, learning is compared too, because a
+/// learning device lets anybody poison the FDB. For a TAP only the options fixed at creation count; the rest are set
+/// whenever it is opened.
+pub fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<String> {
+    match (&spec.kind, &state.kind) {
+        (KindSpec::Vxlan(spec), KindState::Vxlan(state)) => vxlan_incompatibility(spec, state),
+        (KindSpec::Vxlan(_), other) => Some(differs("link type", &"vxlan", &other.name())),
+        (KindSpec::Tap, KindState::Tap(tap)) if tap.multi_queue => None,
+        (KindSpec::Tap, KindState::Tap(_)) => Some(differs("multi_queue", &true, &false)),
+        (KindSpec::Tap, other) => Some(differs("link type", &"tap", &other.name())),
+        (KindSpec::WireGuard, other) => (!matches!(other.name(), "wireguard" | "tun"))
+            .then(|| differs("link type", &"wireguard", &other.name())),
+        (KindSpec::Tun, other) => {
+            (other.name() != "tun").then(|| differs("link type", &"tun", &other.name()))
+        }
+        (KindSpec::IpIp(local), KindState::IpIp(have)) => (have != &Some(*local)).then(|| {
+            let have = have.map_or_else(|| "none".to_owned(), |ip| ip.to_string());
+            differs("local", local, &have)
+        }),
+        (KindSpec::IpIp(_), other) => Some(differs("link type", &"ipip", &other.name())),
+    }
+}
+
+fn differs(what: &str, want: &dyn std::fmt::Display, have: &dyn std::fmt::Display) -> String {
+    format!("{what}: {want} vs {have}")
+}
+
+fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String> {
+    if vxlan.external != spec.external {
+        return Some(differs("external", &spec.external, &vxlan.external));
+    }
+    // An `external` device has no VNI of its own, so flannel and other releases do not mistake it for theirs.
+    if !spec.external && vxlan.vni != spec.vni.get() {
+        return Some(differs("vni", &spec.vni, &vxlan.vni));
+    }
+    if vxlan.parent != spec.parent {
+        return Some(differs("vtep (external) interface", &spec.parent, &vxlan.parent));
+    }
+    if vxlan.local != Some(spec.local) {
+        let have = vxlan.local.map_or_else(|| "none".to_owned(), |ip| ip.to_string());
+        return Some(differs("vtep (external) IP", &spec.local, &have));
+    }
+    if let Some(group) = vxlan.group {
+        return Some(differs("group address", &"none", &group));
+    }
+    if vxlan.l2miss {
+        return Some(differs("l2miss", &false, &true));
+    }
+    if let Some(port) = spec.port.filter(|port| *port != vxlan.port) {
+        return Some(differs("port", &port, &vxlan.port));
+    }
+    if vxlan.gbp != spec.gbp {
+        return Some(differs("gbp", &spec.gbp, &vxlan.gbp));
+    }
+    if vxlan.learning != spec.learning {
+        return Some(differs("learning", &spec.learning, &vxlan.learning));
+    }
+    None
+}
+
+/// The changes that turn `observed` into `desired`, in the order in which they must be made.
+pub fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
+    let mut changes = Vec::new();
+    let bare = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
+    let incompatible = observed.link.as_ref().and_then(|link| incompatibility(&desired.link, link));
+    // Deleting the device deletes all its addresses, routes and entries.
+    let (link, observed) = match (&observed.link, incompatible) {
+        (Some(link), None) => (Some(link), observed),
+        (Some(_), Some(why)) => {
+            changes.push(Change::DeleteLink(why));
+            (None, &bare)
+        }
+        (None, _) => (None, &bare),
+    };
+    device(desired, link, observed, &mut changes);
+    entries(desired, observed, &mut changes);
+    changes
+}
+
+/// The changes that add `new` peers to a state that is otherwise correct. Stays fast with thousands of peers.
+pub fn additions(link: &LinkSpec, new: &BTreeMap<Subnet, VxlanPeer>, observed: &Observed) -> Vec<Change> {
+    let neighbours = new.iter().map(|(subnet, peer)| (subnet.base(), peer.mac));
+    let wrong = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
+    let mut changes: Vec<Change> = wrong.map(|(ip, mac)| Change::SetNeighbour(ip, mac)).collect();
+    if matches!(link.kind, KindSpec::Vxlan(_)) {
+        let fdb: BTreeMap<VtepMac, IpAddr> = new.values().map(|peer| (peer.mac, peer.public_ip)).collect();
+        let wrong = fdb.into_iter().filter(|(mac, ip)| observed.fdb.get(mac) != Some(ip));
+        changes.extend(wrong.map(|(mac, ip)| Change::SetFdb(mac, ip)));
+    }
+    let is_plain = |route: &&Route| route.is_to_peer() && route.next_hop.is_none();
+    let mut plain = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
+    changes.extend(new.iter().map(|peer| missing_route(link, peer, &mut plain, observed)));
+    changes
+}
+
+fn device(desired: &Desired, link: Option<&LinkState>, observed: &Observed, changes: &mut Vec<Change>) {
+    match link {
+        None => {
+            changes.push(Change::CreateLink);
+            if desired.link.kind == KindSpec::Tap {
+                changes.extend([Change::SetMac(desired.link.mac), Change::SetMtu(desired.link.mtu)]);
+            }
+        }
+        Some(link) => {
+            if desired.link.kind.has_mac() && link.mac != Some(desired.link.mac) {
+                changes.push(Change::SetMac(desired.link.mac));
+            }
+            if link.mtu != u32::from(desired.link.mtu.get()) {
+                changes.push(Change::SetMtu(desired.link.mtu));
+            }
+            if matches!(&link.kind, KindState::Tap(tap) if tap.queue_length == 0) {
+                changes.push(Change::SetQueueLength(QUEUE_LENGTH));
+            }
+        }
+    }
+    let Some(address) = desired.address else { return };
+    let wanted = (address, Subnet::host(address).len());
+    let stale = observed.addresses.iter().filter(|have| **have != wanted);
+    changes.extend(stale.map(|(ip, len)| Change::RemoveAddress(*ip, *len)));
+    if !observed.addresses.contains(&wanted) {
+        changes.push(Change::AddAddress(address));
+    }
+    if !link.is_some_and(|link| link.up) {
+        changes.push(Change::SetUp);
+    }
+}
+
+fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
+    let peers = &desired.peers;
+    let neighbours: BTreeMap<IpAddr, VtepMac> = peers.iter().map(|(s, p)| (s.base(), p.mac)).collect();
+    let fdb: BTreeMap<VtepMac, IpAddr> = match desired.link.kind {
+        KindSpec::Vxlan(_) => peers.values().map(|p| (p.mac, p.public_ip)).collect(),
+        _ => BTreeMap::new(),
+    };
+
+    // Unused nexthop objects remain when flanneld or an operator has replaced or removed the route.
+    let used: BTreeSet<u32> = observed.routes.iter().filter_map(|r| r.next_hop).collect();
+    changes.extend(observed.next_hops.difference(&used).map(|id| Change::RemoveNextHop(*id)));
+
+    // Routes to former peers go first, so that no packet is sent to them.
+    let (routes, stale): (Vec<&Route>, Vec<&Route>) =
+        observed.routes.iter().filter(|r| r.is_to_peer()).partition(|r| peers.contains_key(&r.to));
+    changes.extend(stale.into_iter().map(|r| Change::RemoveRoute(*r)));
+
+    let (wrong, stale_neighbours) = differences(&neighbours, &observed.neighbours);
+    changes.extend(wrong.into_iter().map(|(ip, mac)| Change::SetNeighbour(*ip, *mac)));
+    let (wrong, stale_fdb) = differences(&fdb, &observed.fdb);
+    changes.extend(wrong.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
+    let mut plain = routes.iter().filter(|r| r.next_hop.is_none()).count();
+    let routes: BTreeSet<_> = routes.into_iter().map(|r| (r.to, r.tunnel)).collect();
+    let link = &desired.link;
+    let missing =
+        peers.iter().filter(|(to, peer)| !routes.contains(&(**to, RouteTunnel::to_peer(link, peer))));
+    changes.extend(missing.map(|peer| missing_route(link, peer, &mut plain, observed)));
+
+    changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
+    changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
+
+    let finds_hosts = desired.link.kind.finds_hosts();
+    let is_useful = |network: &Subnet| finds_hosts || Route::can_reserve(*network);
+    let Some(network) = desired.network.filter(is_useful) else { return };
+    let whole = if finds_hosts { Route::to_all(network) } else { Route::reserving(network) };
+    let is_alike = |route: &&Route| route.is_reserving() || finds_hosts && **route == Route::to_all(route.to);
+    let found: Vec<&Route> = observed.routes.iter().filter(is_alike).collect();
+    if !found.contains(&&whole) {
+        changes.push(Change::SetRoute(whole));
+    }
+    changes
+        .extend(found.into_iter().filter(|route| **route != whole).map(|route| Change::RemoveRoute(*route)));
+}
+
+/// The change that adds the route to a peer. `plain` counts the routes without a nexthop object.
+fn missing_route(
+    link: &LinkSpec,
+    (to, peer): (&Subnet, &VxlanPeer),
+    plain: &mut usize,
+    observed: &Observed,
+) -> Change {
+    let tunnel = RouteTunnel::to_peer(link, peer);
+    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops || tunnel.is_some();
+    *plain += usize::from(is_plain);
+    Change::SetRoute(if is_plain { Route { tunnel, ..Route::to_peer(*to) } } else { Route::by_next_hop(*to) })
+}
+
+type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
+
+/// Returns the entries of `wanted` that are missing or different in `found`, and those of `found` that are not wanted. Walks
+/// both maps in step, because there may be thousands of entries with one change.
+fn differences<'a, K: Ord, V: PartialEq>(
+    wanted: &'a BTreeMap<K, V>,
+    found: &'a BTreeMap<K, V>,
+) -> (EntryList<'a, K, V>, EntryList<'a, K, V>) {
+    let (mut wrong, mut stale) = (Vec::new(), Vec::new());
+    let mut found = found.iter().peekable();
+    for (key, value) in wanted {
+        while let Some(other) = found.next_if(|(other, _)| *other < key) {
+            stale.push(other);
+        }
+        if found.next_if(|(other, _)| *other == key).is_none_or(|(_, found)| found != value) {
+            wrong.push((key, value));
+        }
+    }
+    stale.extend(found);
+    (wrong, stale)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

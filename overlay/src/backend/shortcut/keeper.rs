@@ -1,0 +1,226 @@
+//! Attaches and detaches the shortcut's programs as containers come and go.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_bpf::shortcut::{Addresses, Prefix, Settings};
+use overlay_bpf::vxlan::End;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+use super::Half;
+use super::places::{Facts, Hook, Places};
+use super::switch::{Findings, Switch};
+use crate::datapath::kernel::shortcut::{Program, Programs, linked};
+use crate::datapath::status::ShortcutReport;
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::notifications::WiringChanges;
+use crate::host::kernel::traffic_control::{Side, Slot};
+use crate::host::kernel::wiring::LinkInfo;
+use crate::host::kernel::{conntrack, sysctl};
+use crate::problem::repeated_warning::{log_info, log_warn};
+use crate::types::{Family, Subnet};
+
+/// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.
+const BEAT: Duration = Duration::from_millis(500);
+/// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
+/// rarely.
+const RECONCILE_SOON: Duration = Duration::from_secs(1);
+const RECONCILE_LATER: Duration = Duration::from_secs(60);
+/// How long to wait after a change, so that a burst of changes is handled at once.
+const CHANGE_DELAY: Duration = Duration::from_millis(20);
+/// The index of `lo`, which every network namespace has.
+const LOOPBACK: u32 = 1;
+
+/// An attached program, with its BPF link unless it is a tc filter.
+type Placed = (Program, Option<OwnedFd>);
+
+pub(super) struct Keeper {
+    pub(super) netlink: Netlink,
+    pub(super) slot: Slot,
+    pub(super) halves: Vec<Half>,
+    pub(super) tunnel: Option<End>,
+    pub(super) programs: Arc<Programs>,
+    pub(super) switch: Arc<Switch>,
+    pub(super) places: Places,
+    pub(super) placed: BTreeMap<(u32, Side), Placed>,
+    /// What was logged last.
+    pub(super) said: Option<(bool, String)>,
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.switch.turn_off("overlayd is ending");
+    }
+}
+
+impl Keeper {
+    pub(super) async fn run(mut self, changes: WiringChanges) {
+        loop {
+            changes.forget();
+            let is_complete = self.reconcile().await.unwrap_or_else(|error| {
+                self.places.obstacle = Some(format!("the host's devices cannot be listed: {error}"));
+                false
+            });
+            let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
+            loop {
+                self.confirm();
+                self.pass_on_resets().await;
+                if timeout(BEAT, changes.next()).await.is_ok() {
+                    sleep(CHANGE_DELAY).await;
+                    break;
+                }
+                if due <= Instant::now() || self.places.ports.keys().any(|port| self.is_watched(*port)) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Whether a foreign BPF link is attached to the device's egress. It may run after ours, and drop a packet that ours saw
+    /// pass.
+    fn is_watched(&self, device: u32) -> bool {
+        let is_ours = matches!(self.placed.get(&(device, Side::Leaving)), Some((_, Some(_))));
+        linked(device).is_some_and(|count| count > u32::from(is_ours))
+    }
+
+    /// Attaches the programs where they belong now. Returns whether nothing is left to do.
+    async fn reconcile(&mut self) -> Result<bool, NetlinkError> {
+        let devices = self.netlink.wiring().await?;
+        let ports = devices.iter().filter(|device| device.master.is_some()).map(|device| device.index);
+        let watched: BTreeSet<u32> = ports.filter(|port| self.is_watched(*port)).collect();
+        let (has_links, has_tunnel) = (linked(LOOPBACK).is_some(), self.tunnel.is_some());
+        self.places =
+            Places::of(&devices, &Facts { halves: &self.halves, has_links, has_tunnel, watched: &watched });
+        self.remove_outdated(&devices).await;
+        let (mut is_complete, before) = (!self.places.is_waiting, self.placed.len());
+        for (place, (program, hook)) in self.places.programs.clone() {
+            if self.placed.contains_key(&place) {
+                continue;
+            }
+            match self.put(place, program, hook).await {
+                Ok(link) => drop(self.placed.insert(place, (program, link))),
+                // The device has just been deleted, and the kernel will report that.
+                Err(_) if !self.netlink.has_link(place.0).await? => {}
+                Err(why) => {
+                    let device = devices.iter().find(|device| device.index == place.0);
+                    let name = device.map_or("a device", |device| &device.name);
+                    self.places.remarks.insert(format!("{name} does not take its program: {why}"));
+                    is_complete = false;
+                }
+            }
+            // With many ports this loop takes seconds, so keep up the heartbeat.
+            self.confirm();
+        }
+        if self.placed.len() > before {
+            // A container that only receives would stay unknown until the host's next ARP request for it.
+            for (ip, mac, port) in self.netlink.behind_bridges(&self.places.bridges).await? {
+                self.programs.introduce(ip, mac, port);
+            }
+        }
+        Ok(is_complete)
+    }
+
+    /// Conntrack would keep a connection for days if its reset does not follow the last packet that conntrack saw.
+    async fn pass_on_resets(&self) {
+        let programs = Arc::clone(&self.programs);
+        let passed = spawn_blocking(move || match &programs.take_resets()[..] {
+            [] => Ok(()),
+            resets => conntrack::expire_soon(resets),
+        });
+        if let Ok(Err(error)) = passed.await {
+            log_warn(&format!(
+                "connection tracking cannot be told of connections that were reset, and keeps them for days: {error}"
+            ));
+        }
+    }
+
+    /// Detaches programs that are no longer wanted, and forgets filters that another program has removed.
+    async fn remove_outdated(&mut self, devices: &[LinkInfo]) {
+        let filters = super::filters_in(devices, self.slot);
+        let wanted = &self.places.programs;
+        let stays = |(place, (program, link)): &((u32, Side), Placed)| {
+            wanted.get(place).is_some_and(|(wanted, _)| wanted == program)
+                && (link.is_some() || filters.contains(place))
+        };
+        let outdated: BTreeMap<_, _>;
+        (self.placed, outdated) = std::mem::take(&mut self.placed).into_iter().partition(stays);
+        for (device, side) in
+            filters.iter().filter(|place| !matches!(wanted.get(place), Some((_, Hook::Filter))))
+        {
+            // If that fails, the device has just gone.
+            let _ = self.netlink.remove_filter(*device, *side, self.slot).await;
+        }
+        if !outdated.is_empty() {
+            let _ = spawn_blocking(move || drop(outdated)).await;
+            self.switch.forget_ways();
+        }
+    }
+
+    async fn put(
+        &self,
+        (device, side): (u32, Side),
+        program: Program,
+        hook: Hook,
+    ) -> Result<Option<OwnedFd>, String> {
+        if hook == Hook::Filter {
+            let added = self.netlink.add_filter(device, side, self.slot, self.programs.file(program)).await;
+            return added.map(|()| None).map_err(|error| error.to_string());
+        }
+        let programs = Arc::clone(&self.programs);
+        let link = spawn_blocking(move || programs.link(program, device, side == Side::Leaving)).await;
+        link.map_err(|error| error.to_string())?.map(Some).map_err(|error| error.to_string())
+    }
+
+    /// Publishes the current findings to the programs and the status.
+    fn confirm(&mut self) {
+        let mut remarks: Vec<String> = self.places.remarks.iter().cloned().collect();
+        let tracking = sysctl::track_sampled_connections();
+        match &tracking {
+            Ok(changed) => changed
+                .iter()
+                .for_each(|setting| log_info(&format!("the shortcut needs {setting}, which is set now"))),
+            Err(why) => remarks.push(format!("TCP does not take it, because {why}")),
+        }
+        let is_placed = |port: &u32| Side::BOTH.iter().all(|side| self.placed.contains_key(&(*port, *side)));
+        let report = ShortcutReport {
+            on: self.places.obstacle.is_none(),
+            reason: self.places.obstacle.clone().unwrap_or_else(|| remarks.join("; ")),
+            ports: self
+                .places
+                .ports
+                .iter()
+                .filter(|(port, _)| is_placed(port))
+                .map(|(_, name)| name.clone())
+                .collect(),
+            shaped_ports: self.places.shaped_ports.clone(),
+            ..ShortcutReport::default()
+        };
+        let news = Some((report.on, report.reason.clone()));
+        if self.said != news {
+            let (state, link) = if report.on { ("on", ", but ") } else { ("off", ": ") };
+            let link = if report.reason.is_empty() { "" } else { link };
+            info!("the shortcut through the host is {state}{link}{}", report.reason);
+            self.said = news;
+        }
+        let settings = Settings {
+            ipv4: self.addresses(Family::V4),
+            ipv6: self.addresses(Family::V6),
+            tunnel: self.tunnel.filter(|_| self.places.skips_device).unwrap_or_default(),
+            has_tcp: tracking.is_ok().into(),
+            needs_route: self.places.needs_route.into(),
+            ..self.programs.basis
+        };
+        self.switch.confirm(&self.programs, Findings { settings, report });
+    }
+
+    fn addresses(&self, family: Family) -> Addresses {
+        let prefix = |subnet: Subnet| Prefix::new(subnet.base(), subnet.len());
+        let half = self.halves.iter().find(|half| half.network.family() == family);
+        half.map(|half| Addresses { network: prefix(half.network), own: prefix(half.own) })
+            .unwrap_or_default()
+    }
+}

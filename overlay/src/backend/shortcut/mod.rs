@@ -1,0 +1,114 @@
+//! The shortcut through the host: BPF programs observe what the host does with a flow's packet, and for a second do the same
+//! to its next packets. `docs/shortcut.md` describes it for users.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `places` | decides at which devices the programs belong |
+//! | `keeper` | puts them there while containers come and go, and passes on the resets that they have seen |
+//! | `switch` | turns them on and off, and reports |
+
+mod keeper;
+mod places;
+mod switch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use overlay_bpf::vxlan::End;
+
+use self::keeper::Keeper;
+use self::places::Places;
+use self::switch::Switch;
+use crate::datapath::kernel::shortcut::Programs;
+use crate::datapath::kernel::tunnel::PeerMap;
+use crate::datapath::status::Source;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::notifications::WiringChanges;
+use crate::host::kernel::traffic_control::{Side, Slot};
+use crate::host::kernel::wiring::LinkInfo;
+use crate::problem::recent_warnings::log_lasting;
+use crate::types::{Subnet, Vni};
+
+/// How far a data path lets the shortcut forward packets.
+#[derive(Debug, Clone)]
+pub enum Reach {
+    /// No shortcut is possible, for this reason.
+    Nowhere(&'static str),
+    /// To the device or uplink that the host's routes choose.
+    Device,
+    /// Past the VXLAN device too, straight to the uplink. Only over IPv4.
+    Uplink { end: End, peers: PeerMap },
+}
+
+/// This host's part of the network, for one address family.
+#[derive(Debug, Clone)]
+pub struct Half {
+    pub network: Subnet,
+    pub own: Subnet,
+    /// The device through which packets leave for other hosts; `uplink` is the interface below it.
+    pub device: String,
+    pub uplink: String,
+}
+
+/// Returns the data path's status extended by the shortcut's, and the future that maintains the shortcut while it is polled.
+pub fn start(
+    netlink: Netlink,
+    vni: Vni,
+    halves: Vec<Half>,
+    reach: Reach,
+    source: Arc<dyn Source>,
+) -> (Arc<dyn Source>, impl Future<Output = ()> + Send + 'static) {
+    let switch = Arc::new(Switch::new(source, "overlayd is starting"));
+    let source = Arc::clone(&switch) as Arc<dyn Source>;
+    let keeping = async move {
+        match prepare(reach).await {
+            Ok((programs, tunnel, changes)) => {
+                let (slot, places, placed) = (Slot::shortcut(vni), Places::default(), BTreeMap::new());
+                let keeper =
+                    Keeper { netlink, slot, halves, tunnel, programs, switch, places, placed, said: None };
+                keeper.run(changes).await;
+            }
+            Err(why) => {
+                log_lasting(&format!(
+                    "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
+                ));
+                switch.turn_off(&why);
+                remove(netlink, vni).await;
+            }
+        }
+    };
+    (source, keeping)
+}
+
+async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChanges), String> {
+    let (tunnel, peers) = match reach {
+        Reach::Nowhere(why) => return Err(why.to_owned()),
+        Reach::Device => (None, PeerMap::default()),
+        Reach::Uplink { end, peers } => (Some(end), peers),
+    };
+    let loaded = tokio::task::spawn_blocking(move || Programs::load(&peers)).await;
+    let programs = loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+        format!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
+    })?;
+    let changes =
+        WiringChanges::open().map_err(|error| format!("the kernel does not report new ports: {error}"))?;
+    Ok((Arc::new(programs), tunnel, changes))
+}
+
+/// Removes the filters of the previous run. They have been idle since it ended.
+pub async fn remove(netlink: Netlink, vni: Vni) {
+    let (slot, devices) = (Slot::shortcut(vni), netlink.wiring().await.unwrap_or_default());
+    for (device, side) in filters_in(&devices, slot) {
+        let _ = netlink.remove_filter(device, side, slot).await;
+    }
+}
+
+/// The devices and directions that have a filter in this slot.
+fn filters_in(devices: &[LinkInfo], slot: Slot) -> BTreeSet<(u32, Side)> {
+    let of = |device: &LinkInfo| {
+        let sides = device.filters.iter().filter(|(_, found)| *found == slot);
+        sides.map(|(side, _)| (device.index, *side)).collect::<Vec<_>>()
+    };
+    devices.iter().flat_map(of).collect()
+}

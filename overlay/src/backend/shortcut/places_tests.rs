@@ -1,0 +1,122 @@
+//! Where the programs belong, for hosts with made-up devices.
+
+use super::*;
+use crate::host::kernel::traffic_control::Slot;
+use crate::types::Vni;
+
+const UPLINK: usize = 0;
+const DEVICE: usize = 1;
+const BRIDGE: usize = 2;
+const PORT: usize = 3;
+
+const FOREIGN: Slot = Slot { priority: 49_152, handle: 1 };
+
+/// Each has its place in the list as its index.
+fn host() -> Vec<LinkInfo> {
+    let kinds = [
+        ("eth0", "device", None),
+        ("flannel.1", "vxlan", None),
+        ("docker0", "bridge", None),
+        ("veth1", "veth", Some(2)),
+        ("mesh.1", "tap", Some(2)),
+        ("br-other", "bridge", None),
+        ("veth2", "veth", Some(5)),
+    ];
+    let wired = |(index, (name, kind, master)): (u32, (&str, &str, _))| LinkInfo {
+        index,
+        name: name.to_owned(),
+        kind: kind.to_owned(),
+        is_ethernet: true,
+        master,
+        leads_elsewhere: kind == "veth",
+        has_queue: kind == "device" || kind == "tap",
+        ..LinkInfo::default()
+    };
+    let mut devices: Vec<LinkInfo> = (0..).zip(kinds).map(wired).collect();
+    devices[BRIDGE].addresses.push([172, 20, 1, 1].into());
+    devices[DEVICE].filters = Side::BOTH.map(|side| (side, Slot::TUNNEL)).to_vec();
+    devices
+}
+
+fn places(has_links: bool, watched: &[u32], change: impl FnOnce(&mut [LinkInfo])) -> Places {
+    let mut devices = host();
+    change(&mut devices);
+    let (network, own) = ("172.20.0.0/16".parse().unwrap(), "172.20.1.0/24".parse().unwrap());
+    let halves = &[Half { network, own, device: "flannel.1".to_owned(), uplink: "eth0".to_owned() }];
+    let has_tunnel = devices[DEVICE].kind == "vxlan";
+    Places::of(
+        &devices,
+        &Facts { halves, has_links, has_tunnel, watched: &watched.iter().copied().collect() },
+    )
+}
+
+fn at(places: &Places, device: usize) -> [Option<(Program, Hook)>; 2] {
+    Side::BOTH.map(|side| places.programs.get(&(device.try_into().unwrap(), side)).copied())
+}
+
+#[test]
+fn each_device_of_this_network_gets_its_programs() {
+    use {Hook::*, Program::*};
+    let found = places(true, &[], |devices| {
+        devices[PORT].filters.push((Side::Leaving, Slot::shortcut(Vni::DEFAULT)));
+    });
+    let wanted = [
+        [Some((Arriving, Link)), Some((Leaving, Link))],
+        [Some((Arriving, Filter)), Some((Leaving, Filter))],
+        [None, None],
+        [Some((FromContainer, Link)), Some((ToContainer, Link))],
+        [Some((FromContainer, Link)), Some((ToPort, Link))],
+        [None, None],
+        [None, None],
+    ];
+    assert_eq!(std::array::from_fn(|device| at(&found, device)), wanted);
+    assert!(found.skips_device && found.obstacle.is_none() && found.remarks.is_empty(), "{found:?}");
+
+    // The kernel drops what is handed to the other end of a veth in the same namespace.
+    assert_eq!(
+        at(&places(true, &[], |devices| devices[PORT].leads_elsewhere = false), PORT)[1],
+        Some((ToPort, Link))
+    );
+    let ipip = places(true, &[], |devices| {
+        (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false);
+    });
+    assert_eq!(at(&ipip, DEVICE), [Some((ArrivingBare, Link)), Some((LeavingBare, Link))]);
+    assert!(ipip.needs_route && !found.needs_route);
+    assert_eq!(at(&places(true, &[], |devices| devices[UPLINK].is_ethernet = false), UPLINK), [None, None]);
+}
+
+#[test]
+fn no_queue_and_no_filter_of_another_is_passed_over() {
+    let shapes: [fn(&mut LinkInfo); 4] = [
+        |device| device.has_queue = true,
+        |device| device.has_ingress_queue = true,
+        |device| device.filters.push((Side::Arriving, FOREIGN)),
+        |device| device.filters.push((Side::Leaving, FOREIGN)),
+    ];
+    for (shape, is_on_arrival) in shapes.into_iter().zip([false, true, true, false]) {
+        let shaped = |device: usize| places(true, &[], |devices| shape(&mut devices[device]));
+        assert_eq!(
+            (at(&shaped(PORT), PORT), shaped(PORT).shaped_ports),
+            ([None, None], vec!["veth1".to_owned()])
+        );
+        assert!(shaped(BRIDGE).obstacle.is_some_and(|why| why.starts_with("docker0 has a queue")));
+        assert!(!shaped(DEVICE).skips_device && !shaped(DEVICE).remarks.is_empty());
+        // What leaves passes the uplink's queue and filters on the shortcut, too.
+        assert_eq!(at(&shaped(UPLINK), UPLINK).map(|program| program.is_some()), [!is_on_arrival, true]);
+    }
+    assert_eq!(places(true, &[3], |_| {}).shaped_ports, ["veth1"]);
+}
+
+#[test]
+fn filters_wait_until_the_container_runs_and_stay_clear_of_an_ingress_queue() {
+    let new = places(false, &[], |_| {});
+    assert!(new.is_waiting && new.ports.values().eq(["mesh.1"]), "{new:?}");
+    let running = places(false, &[], |devices| {
+        devices[PORT].received_packets = RUNNING;
+        devices[UPLINK].has_ingress_queue = true;
+    });
+    assert!(!running.is_waiting && running.programs.values().all(|(_, hook)| *hook == Hook::Filter));
+    assert!(running.ports.values().eq(["veth1", "mesh.1"]), "{running:?}");
+    assert_eq!(at(&running, UPLINK), [None, None]);
+    assert_eq!(at(&running, PORT)[1], Some((Program::ToPort, Hook::Filter)));
+}

@@ -1,0 +1,138 @@
+//! Turns the shortcut on and off, and says which it is.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use nix::time::{ClockId, clock_gettime};
+use overlay_bpf::shortcut::Settings;
+
+use crate::datapath::capture::Capture;
+use crate::datapath::kernel::shortcut::Programs;
+use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
+use crate::host::system::mutex::lock;
+use crate::problem::repeated_warning::log_warn;
+
+/// For how long the programs go on learning after overlayd has last looked. Without it nobody would see a port being shaped.
+const TRUST: Duration = Duration::from_secs(2);
+
+/// What the keeper has found.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Findings {
+    /// Without `learns_until` and `epoch`.
+    pub(super) settings: Settings,
+    /// Without counts. `on` says whether the host allows it.
+    pub(super) report: ShortcutReport,
+}
+
+#[derive(Default)]
+struct State {
+    programs: Option<Arc<Programs>>,
+    findings: Findings,
+    /// Until when they count, by the programs' clock.
+    trusted_until: Duration,
+    paused_until: Option<Instant>,
+    /// What the programs were told last.
+    told: Settings,
+}
+
+/// A data path's status with its shortcut.
+pub(super) struct Switch {
+    inner: Arc<dyn Source>,
+    state: Mutex<State>,
+}
+
+/// The monotonic clock, as the programs read it.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
+}
+
+impl Switch {
+    /// Off, for this reason.
+    pub(super) fn new(inner: Arc<dyn Source>, reason: &str) -> Self {
+        let switch = Self { inner, state: Mutex::default() };
+        switch.turn_off(reason);
+        switch
+    }
+
+    pub(super) fn turn_off(&self, reason: &str) {
+        let mut state = lock(&self.state);
+        state.findings.report = ShortcutReport { reason: reason.to_owned(), ..ShortcutReport::default() };
+        self.tell(&mut state, false);
+    }
+
+    /// The keeper has just found this.
+    pub(super) fn confirm(&self, programs: &Arc<Programs>, findings: Findings) {
+        let mut state = lock(&self.state);
+        (state.programs, state.findings, state.trusted_until) =
+            (Some(Arc::clone(programs)), findings, now() + TRUST);
+        self.tell(&mut state, false);
+    }
+
+    /// Has all flows ask for their way again.
+    pub(super) fn forget_ways(&self) {
+        self.tell(&mut lock(&self.state), true);
+    }
+
+    /// Why it is off although the host allows it.
+    fn hindrance(&self, state: &State) -> Option<&'static str> {
+        if self.inner.capture().is_some_and(|capture| capture.is_on()) {
+            Some("packets are being captured")
+        } else if state.paused_until.is_some_and(|until| Instant::now() < until) {
+            Some("it is paused")
+        } else {
+            (state.trusted_until <= now()).then_some("overlayd is too busy to watch the host's devices")
+        }
+    }
+
+    fn tell(&self, state: &mut State, is_outdated: bool) {
+        let Some(programs) = &state.programs else { return };
+        let is_on = state.findings.report.on && self.hindrance(state).is_none();
+        let learns_until = if is_on { u64::try_from(state.trusted_until.as_nanos()).unwrap_or(0) } else { 0 };
+        let mut settings = Settings { learns_until, epoch: state.told.epoch, ..state.findings.settings };
+        if is_outdated || !is_on || (Settings { learns_until, ..state.told }) != settings {
+            settings.epoch = settings.epoch.wrapping_add(1);
+        }
+        match programs.tell(settings) {
+            Ok(()) => state.told = settings,
+            Err(error) => {
+                log_warn(&format!("the shortcut ends, because its settings cannot be written: {error}"));
+            }
+        }
+    }
+}
+
+impl Source for Switch {
+    fn report(&self) -> Report {
+        let mut report = self.inner.report();
+        let mut state = lock(&self.state);
+        // A pause or a capture may have ended just now.
+        self.tell(&mut state, false);
+        let mut shortcut = state.findings.report.clone();
+        if let Some(programs) = &state.programs {
+            report.datapath = Kind::Rust;
+            [shortcut.sent, shortcut.received] = programs.counted();
+        }
+        if let Some(hindrance) = self.hindrance(&state).filter(|_| shortcut.on) {
+            (shortcut.on, shortcut.reason) = (false, hindrance.to_owned());
+        }
+        Report { shortcut: Some(shortcut), ..report }
+    }
+
+    fn capture(&self) -> Option<Arc<Capture>> {
+        self.inner.capture()
+    }
+
+    fn capturing(&self) {
+        self.forget_ways();
+        self.inner.capturing();
+    }
+
+    fn pause_shortcut(&self, time: Duration) -> bool {
+        let mut state = lock(&self.state);
+        state.paused_until = Instant::now().checked_add(time);
+        self.tell(&mut state, false);
+        state.programs.is_some()
+    }
+}

@@ -1,0 +1,73 @@
+//! The options of the backend `vxlan` in the network config.
+
+use serde_json::{Map, Value};
+
+use crate::backend::{self, BackendError};
+use crate::types::vxlan::LINUX_PORT;
+use crate::types::{DatapathChoice, Mtu, Vni};
+use crate::wire::gojson;
+
+/// Options of the `vxlan` backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VxlanConfig {
+    /// `VNI`, 1 unless given.
+    pub vni: Vni,
+    /// `Port`, UDP; `None` (0 or absent) leaves it to the kernel, which means 8472.
+    pub port: Option<u16>,
+    /// `GBP`: the group based policy extension.
+    pub gbp: bool,
+    /// `Learning`: let the device learn from what it receives (flannel 0.12 and later).
+    pub learning: bool,
+    /// `MTU` of the external interface, where it should not be the interface's own (newer flannels).
+    pub mtu: Option<Mtu>,
+    /// `Datapath`: what carries packets on hosts without the flag `-datapath`.
+    pub datapath: Option<DatapathChoice>,
+    /// `DirectRouting`: no tunnel to hosts in the same LAN.
+    pub direct_routing: bool,
+}
+
+impl VxlanConfig {
+    /// What a config without options comes to.
+    pub const DEFAULT: Self = Self {
+        vni: Vni::DEFAULT,
+        port: None,
+        gbp: false,
+        learning: false,
+        mtu: None,
+        datapath: None,
+        direct_routing: false,
+    };
+
+    /// The UDP port that this comes to.
+    pub fn udp_port(&self) -> u16 {
+        self.port.unwrap_or(LINUX_PORT)
+    }
+
+    /// Reads them from the network config.
+    pub(crate) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let wrong =
+            |e: &dyn std::fmt::Display| BackendError::Options { backend: "VXLAN", why: e.to_string() };
+        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
+        let boolean =
+            |name| gojson::boolean(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
+
+        let vni =
+            unsigned("VNI")?.map(Vni::try_from).transpose().map_err(|e| wrong(&e))?.unwrap_or(Vni::DEFAULT);
+        let port = unsigned("Port")?
+            .map(u16::try_from)
+            .transpose()
+            .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
+        let mtu =
+            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
+        let datapath = backend::datapath(options).map_err(|e| wrong(&e))?;
+        Ok(Self {
+            vni,
+            port: port.filter(|p| *p > 0),
+            gbp: boolean("GBP")?,
+            learning: boolean("Learning")?,
+            mtu,
+            datapath,
+            direct_routing: boolean("DirectRouting")?,
+        })
+    }
+}

@@ -1,0 +1,247 @@
+//! Requests and reports in Kubernetes, within the rights of flannel's role.
+//!
+//! 1. `cli` writes a [`NodeRequest`] into the annotation [`ANNOTATION`] of one Node. Every daemon sees it, because it watches all Nodes.
+//! 2. Each daemon keeps its report in memory. In an annotation, every report would go to every daemon.
+//! 3. `cli` fetches an [`Answer`] from [`PORT`] of each Node, through the API server's proxy.
+//!
+//! The port only hands out what was asked for, and only for the request's random number. So whoever may change a Node may ask, and whoever may
+//! read Nodes may read the answers for a minute.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use http_body_util::Full;
+use hyper::Response;
+use hyper::body::Bytes;
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, mpsc};
+
+use super::Request;
+use crate::host::system::mutex::lock;
+use crate::problem::repeated_warning::RepeatedWarning;
+use crate::wire::mesh::{self, TTL_S};
+
+/// The annotation that holds the latest request.
+pub const ANNOTATION: &str = "weft/request";
+/// The TCP port at which daemons hand out their reports.
+pub const PORT: u16 = 8473;
+/// How many requests are answered at a time. The oldest gives way.
+const OPEN: usize = 8;
+/// How many are remembered. A request comes again with every change of its Node, until `cli` has removed it.
+const REMEMBERED: usize = 256;
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The value of [`ANNOTATION`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRequest {
+    /// As [`mesh::format_id`] writes it.
+    pub id: String,
+    /// A [`mesh::ProbeRequest`]. Without one a node report is wanted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probes: Option<Value>,
+}
+
+/// What a daemon answers to `GET /ID`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "lowercase")]
+pub enum Answer {
+    /// It has not seen that request, or has forgotten it.
+    Unknown,
+    Working,
+    /// With the report's JSON.
+    Done {
+        report: String,
+    },
+}
+
+/// The requests of the last minute with their answers. Pure.
+#[derive(Default)]
+struct Requests {
+    known: VecDeque<u64>,
+    open: VecDeque<OpenRequest>,
+}
+
+struct OpenRequest {
+    id: u64,
+    since: Instant,
+    /// Until the daemon has taken it.
+    waiting: Option<Request>,
+    is_for_probes: bool,
+    answer: Answer,
+}
+
+impl Requests {
+    /// Takes the value of an annotation. Returns whether it is a new request.
+    fn add(&mut self, text: &str, now: Instant) -> bool {
+        let Ok(NodeRequest { id, probes }) = serde_json::from_str(text) else { return false };
+        let Some(id) = mesh::parse_id(&id).filter(|id| !self.known.contains(id)) else { return false };
+        let is_for_probes = probes.is_some();
+        let request =
+            probes.map_or(Request::Report(id), |probes| Request::Probes { id, text: probes.to_string() });
+        self.known.push_front(id);
+        self.known.truncate(REMEMBERED);
+        self.open.push_front(OpenRequest {
+            id,
+            since: now,
+            waiting: Some(request),
+            is_for_probes,
+            answer: Answer::Working,
+        });
+        self.open.truncate(OPEN);
+        true
+    }
+
+    /// The oldest request that the daemon has not taken yet.
+    fn take(&mut self) -> Option<Request> {
+        self.open.iter_mut().rev().find_map(|open| open.waiting.take())
+    }
+
+    /// Answers the probes with this number; without one, all who wait for a node report.
+    fn finish(&mut self, probes: Option<u64>, json: &str) {
+        for open in
+            self.open.iter_mut().filter(|open| open.waiting.is_none() && open.answer == Answer::Working)
+        {
+            if probes == open.is_for_probes.then_some(open.id) {
+                open.answer = Answer::Done { report: json.to_owned() };
+            }
+        }
+    }
+
+    fn answer(&mut self, path: &str, now: Instant) -> Answer {
+        self.open.retain(|open| now.duration_since(open.since) < Duration::from_secs(TTL_S));
+        let open = self.open.iter().find(|open| Some(open.id) == mesh::parse_id(path));
+        open.map_or(Answer::Unknown, |open| open.answer.clone())
+    }
+}
+
+/// Where the watch of Nodes puts requests, and where reports wait for `cli`.
+#[derive(Clone, Default)]
+pub struct Mailbox {
+    requests: Arc<Mutex<Requests>>,
+    arrived: Arc<Notify>,
+}
+
+impl Mailbox {
+    fn requests(&self) -> MutexGuard<'_, Requests> {
+        lock(&self.requests)
+    }
+
+    /// Looks for a request among the annotations of a Node.
+    pub fn handle_annotations(&self, annotations: &BTreeMap<String, String>) {
+        if annotations.get(ANNOTATION).is_some_and(|text| self.requests().add(text, Instant::now())) {
+            self.arrived.notify_one();
+        }
+    }
+
+    pub(super) fn report(&self, json: &str) {
+        self.requests().finish(None, json);
+    }
+
+    pub(super) fn result(&self, id: u64, json: &str) {
+        self.requests().finish(Some(id), json);
+    }
+
+    /// Passes on requests and serves the port, until the task is aborted.
+    pub(super) async fn receive(&self, requests: mpsc::Sender<Request>) {
+        let passing = async {
+            loop {
+                let next = self.requests().take();
+                if let Some(request) = next {
+                    let _ = requests.send(request).await;
+                } else {
+                    self.arrived.notified().await;
+                }
+            }
+        };
+        tokio::join!(passing, self.serve());
+    }
+
+    async fn serve(&self) {
+        let mut failing = RepeatedWarning::default();
+        let listener = loop {
+            // A kernel may be without IPv6.
+            match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {
+                Ok(listener) => break listener,
+                Err(error) => failing.warn(&format!(
+                    "`cli health` and `cli ping-mesh` get no reports of this Node, because its TCP port {PORT} cannot be opened: {error}"
+                )),
+            }
+            tokio::time::sleep(RETRY).await;
+        };
+        failing.resolve();
+        let mailbox = self.clone();
+        let respond = move |path: String| {
+            let answer = mailbox.requests().answer(&path, Instant::now());
+            std::future::ready(response(&answer))
+        };
+        crate::host::system::http::serve(listener, "server of reports", respond).await;
+    }
+}
+
+/// For both families, if the address is of IPv6: the API server may know the Node by either.
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(128)?;
+    TcpListener::from_std(socket.into())
+}
+
+fn response(answer: &Answer) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(serde_json::to_vec(answer).unwrap_or_default().into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    // A connection that the API server kept would outlive this mailbox when the daemon starts anew.
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REPORT: &str = r#"{"id":"0000000000000001"}"#;
+    const PROBES: &str = r#"{"id":"0000000000000002","probes":{"count":3}}"#;
+
+    #[test]
+    fn each_request_is_taken_once_and_gets_its_own_answer_for_a_minute() {
+        let (mut requests, now) = (Requests::default(), Instant::now());
+        assert_eq!(
+            [REPORT, PROBES, REPORT, "{}", r#"{"id":"1"}"#].map(|text| requests.add(text, now)),
+            [true, true, false, false, false]
+        );
+        requests.finish(None, "made before the request was taken");
+        let probes = Request::Probes { id: 2, text: r#"{"count":3}"#.to_owned() };
+        assert_eq!([(); 3].map(|()| requests.take()), [Some(Request::Report(1)), Some(probes), None]);
+        requests.finish(None, "node");
+        let done = |report: &str| Answer::Done { report: report.to_owned() };
+        let answers = ["/0000000000000001", "/0000000000000002", "/0000000000000003", "/"]
+            .map(|path| requests.answer(path, now));
+        assert_eq!(answers, [done("node"), Answer::Working, Answer::Unknown, Answer::Unknown]);
+        requests.finish(Some(2), "mesh");
+        assert_eq!(requests.answer("/0000000000000002", now), done("mesh"));
+        let later = now + Duration::from_secs(TTL_S);
+        assert_eq!(requests.answer("/0000000000000002", later), Answer::Unknown);
+        assert!(!requests.add(PROBES, later), "an annotation that stays is no new request");
+    }
+
+    #[test]
+    fn a_flood_of_requests_takes_no_more_memory() {
+        let mut requests = Requests::default();
+        for id in 0..1000 {
+            requests.add(&format!(r#"{{"id":"{}"}}"#, mesh::format_id(id)), Instant::now());
+        }
+        assert_eq!((requests.known.len(), requests.open.len()), (REMEMBERED, OPEN));
+    }
+}

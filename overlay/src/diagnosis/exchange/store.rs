@@ -1,0 +1,140 @@
+//! Requests and reports as keys in the store. [`crate::wire::mesh`] and [`crate::wire::mesh::node_report`] name the keys.
+
+use std::time::Duration;
+
+use store_client::{ClientError, Node};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::Request;
+use crate::leases::registry::{Changes, Condition, Keys, is_gap};
+use crate::problem::repeated_warning::log_warn;
+use crate::types::Subnet;
+use crate::wire::mesh;
+use crate::wire::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
+
+const RETRY: Duration = Duration::from_secs(1);
+/// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a
+/// quorum read, which a member that hangs or is cut off cannot answer.
+const RESYNC: Duration = Duration::from_secs(30);
+
+/// The keys of one network.
+#[derive(Clone)]
+pub struct StoreKeys {
+    pub keys: Keys,
+    pub prefix: String,
+}
+
+impl StoreKeys {
+    pub(super) async fn receive(&self, received: mpsc::Sender<Request>) {
+        let (dir, for_nodes) = (mesh::requests_dir(&self.prefix), request_key(&self.prefix));
+        let mut watch = None;
+        // The kernel tracks connections since our first rules, and knows those from before only once something is sent there.
+        let mut patience = RETRY * 2;
+        loop {
+            let nodes = match requests(&self.keys, &dir, &mut watch, &mut patience).await {
+                Ok(nodes) => nodes,
+                Err(error) => {
+                    debug!("Watch mesh requests: {error}");
+                    watch = None;
+                    if !is_gap(&error) {
+                        sleep(RETRY).await;
+                    }
+                    continue;
+                }
+            };
+            for node in nodes {
+                let request = match (mesh::parse_id(&node.key), node.value) {
+                    _ if node.key == for_nodes => Request::Report(node.modified_index),
+                    (Some(id), Some(text)) => Request::Probes { id, text },
+                    _ => continue,
+                };
+                let _ = received.send(request).await;
+            }
+        }
+    }
+
+    pub(super) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
+        self.keys
+            .put(&report_key(&self.prefix, subnet), json, Some(REPORT_TTL_S), Condition::Always)
+            .await
+            .map(drop)
+    }
+
+    /// With the command that lets the role `overlay` write reports.
+    pub(super) fn cure(&self) -> String {
+        let prefix = &self.prefix;
+        let command = match self.keys {
+            Keys::V2(_) => format!("ETCDCTL_API=2 cli role grant overlay --path '{prefix}/*' --readwrite"),
+            Keys::V3(_) => format!("cli role grant-permission overlay readwrite {prefix}/ --prefix"),
+        };
+        format!("; if overlayd's role there is `overlay`, run: {command}")
+    }
+
+    pub(super) async fn started(&self, id: u64, subnet: Subnet) {
+        let (Self { keys, prefix }, name) = (self, mesh::format_id(id));
+        write_result(keys, prefix, &name, &mesh::started_key(prefix, &name, subnet), String::new()).await;
+    }
+
+    pub(super) async fn result(&self, id: u64, subnet: Subnet, json: String) {
+        let (Self { keys, prefix }, name) = (self, mesh::format_id(id));
+        write_result(keys, prefix, &name, &mesh::result_key(prefix, &name, subnet), json).await;
+    }
+}
+
+/// The next requests: all of them where there is no watch, or if none comes within `patience`; else the one that comes next.
+async fn requests(
+    keys: &Keys,
+    dir: &str,
+    watch: &mut Option<Changes>,
+    patience: &mut Duration,
+) -> Result<Vec<Node>, ClientError> {
+    let Some(changes) = watch else {
+        let (listing, second) = tokio::join!(keys.list(dir, false), timeout(RETRY, keys.get(dir)));
+        let (nodes, index) = match listing {
+            Ok(response) => (response.node.unwrap_or_default().nodes, response.etcd_index),
+            Err(ClientError::Api { code: 100, index, .. }) => (vec![], index),
+            Err(error) => return Err(error),
+        };
+        // The watch keeps one connection to itself, and reports need another. Where the host's table of connections is full, there may be
+        // no second one, so that requests are listed again and again.
+        match second {
+            Err(_) => {}
+            Ok(Err(error)) if error.is_unavailable() => sleep(RETRY).await,
+            Ok(_) => *watch = Some(keys.watch(dir, index)),
+        }
+        return Ok(nodes);
+    };
+    match timeout(std::mem::replace(patience, RESYNC), changes.next()).await {
+        Err(_) => {
+            *watch = None;
+            Ok(vec![])
+        }
+        Ok(change) => {
+            let change = change?;
+            let is_new = matches!(change.action.as_str(), "set" | "create");
+            Ok(change.node.filter(|_| is_new).into_iter().collect())
+        }
+    }
+}
+
+/// Writes a key among the results of the request called `name`.
+async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: String) {
+    // The request is deleted, and its results too: a late report would create their directory again, without a TTL.
+    let request = mesh::request_key(prefix, name);
+    let asked = keys.get(&request).await;
+    if asked.is_err_and(|error| error.is_key_not_found()) {
+        return debug!(id = name, "mesh report not written: the request is gone");
+    }
+    // Only if there is none: after a restart the daemon sees the same request again, and its first report counts.
+    match keys.put(key, value, Some(mesh::TTL_S), Condition::Absent).await {
+        Ok(_) => {}
+        Err(error) if error.api_code() == Some(105) => {
+            debug!(id = name, "mesh report exists already");
+        }
+        Err(error) => {
+            log_warn(&format!("the report for `cli ping-mesh` cannot be written to the store: {error}"));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Says in plain words what the kernel has counted while probes were lost.
+
+use std::collections::BTreeMap;
+
+use crate::wire::mesh::{Fault, UNTIL_BOOT};
+
+/// What the kernel has counted up to a moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Counts(BTreeMap<String, u64>);
+
+impl Counts {
+    /// Reads `/proc/net/netstat` and `/proc/net/snmp`: a line of names, and one of values, both with the protocol before them.
+    pub(crate) fn add_protocols(&mut self, text: &str) {
+        let lines: Vec<&str> = text.lines().collect();
+        for pair in lines.chunks_exact(2) {
+            let protocol = pair[0].split(':').next().unwrap_or_default();
+            let columns = pair[0].split(' ').zip(pair[1].split(' ')).skip(1);
+            let counts =
+                columns.filter_map(|(name, count)| Some((format!("{protocol}{name}"), count.parse().ok()?)));
+            self.0.extend(counts);
+        }
+    }
+
+    /// Reads `/proc/net/snmp6`: a name and a value in each line. The names are those of IPv4, but for a 6.
+    pub(crate) fn add_ipv6(&mut self, text: &str) {
+        let count = |line: &str| {
+            let (name, count) = line.split_once(char::is_whitespace)?;
+            Some((name.replacen('6', "", 1), count.trim().parse().ok()?))
+        };
+        self.0.extend(text.lines().filter_map(count));
+    }
+
+    /// Reads `/proc/net/stat/nf_conntrack`: a line of names, and one of hexadecimal values for each processor.
+    pub(crate) fn add_connections(&mut self, text: &str) {
+        let mut lines = text.lines().map(str::split_whitespace);
+        let place = lines.next().and_then(|mut names| names.position(|name| name == "drop"));
+        let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(place?)?, 16).ok());
+        self.0.insert("connections".to_owned(), counts.sum());
+    }
+
+    /// Reads `/proc/net/dev`: after the name of a device 8 numbers about what came in, the fourth of which counts drops, and 8 about
+    /// what was to leave.
+    pub(crate) fn add_devices(&mut self, text: &str) {
+        for (device, counts) in text.lines().filter_map(|line| line.split_once(':')) {
+            let counts: Vec<u64> = counts.split_whitespace().filter_map(|count| count.parse().ok()).collect();
+            for (way, place) in [("in", 3), ("out", 11)] {
+                let key = format!("{way} {}", device.trim());
+                self.0.extend(counts.get(place).map(|count| (key, *count)));
+            }
+        }
+    }
+
+    fn has_risen(&self, since: &Self, name: &str) -> bool {
+        self.0.get(name) > since.0.get(name)
+    }
+}
+
+/// The table of connections, if it is full.
+pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
+    (count >= most).then(|| Fault {
+        what: format!(
+            "its table of connections (conntrack) is full with {most}, so the kernel drops new ones"
+        ),
+        cure: format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", most.saturating_mul(2)),
+        ..Fault::default()
+    })
+}
+
+/// What explains lost packets, given the counters before and after, the tunnel's device and the one that its packets go through.
+pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &str) -> Option<Fault> {
+    let has_risen = |name: &str| after.has_risen(before, name);
+    let fault = |what: String, cure: &str| Some(Fault { what, cure: cure.to_owned(), ..Fault::default() });
+    if has_risen("connections") {
+        return fault(
+            "the kernel drops packets because it cannot keep track of more connections (conntrack)"
+                .to_owned(),
+            "raise net.netfilter.nf_conntrack_max",
+        );
+    }
+    if has_risen("TcpExtIPReversePathFilter") {
+        return fault(
+            "the kernel drops packets whose answers would leave through another device (rp_filter)"
+                .to_owned(),
+            &format!("set rp_filter to 2 for {tunnel} and {uplink}, or correct the routes"),
+        );
+    }
+    if has_risen("UdpInCsumErrors") {
+        return fault(
+            "packets arrive with a wrong checksum".to_owned(),
+            &format!(
+                "turn off the checksums of the network card on the hosts that send: `ethtool -K {uplink} tx off`"
+            ),
+        );
+    }
+    if has_risen("UdpRcvbufErrors") {
+        return fault("a queue for UDP packets is full".to_owned(), "raise net.core.rmem_max");
+    }
+    [tunnel, uplink].into_iter().find_map(|device| {
+        let way = ["in", "out"].into_iter().find(|way| has_risen(&format!("{way} {device}")))?;
+        fault(
+            format!("{device} drops packets on their way {way}"),
+            &format!("look at `ip -s link show {device}`"),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(filtered: u64, dropped: &str, lost: u64) -> Counts {
+        let mut counts = Counts::default();
+        counts.add_protocols(&format!(
+            "TcpExt: A IPReversePathFilter B\nTcpExt: 1 {filtered} 3\nIpExt: A\nIpExt: 1\n"
+        ));
+        counts.add_connections(&format!("entries found drop early_drop\n01 02 {dropped} 04\n01 02 00 04\n"));
+        counts.add_devices(&format!(
+            "Inter-| Receive\n face |bytes\n  eth0: 1 2 3 0 5 6 7 8 1 2 3 {lost} 5 6 7 8\n"
+        ));
+        counts
+    }
+
+    #[test]
+    fn the_counter_that_has_risen_is_put_into_words() {
+        let before = counts(1, "0a", 1);
+        let said = |after: Counts| explain(&before, &after, "flannel.1", "eth0").map(|fault| fault.what);
+        let has = |after, words: &str| said(after).is_some_and(|what| what.contains(words));
+        assert_eq!(said(before.clone()), None);
+        assert!(has(counts(2, "0a", 2), "(rp_filter)"));
+        assert!(has(counts(2, "0b", 1), "(conntrack)"));
+        assert!(has(counts(1, "0a", 2), "eth0 drops packets on their way out"));
+        let mut by_ipv6 = before.clone();
+        by_ipv6.add_ipv6("Ip6InReceives                   \t7\nUdp6InCsumErrors                \t1\n");
+        assert!(has(by_ipv6, "a wrong checksum"));
+        assert!(full_table(5, 5).is_some_and(|fault| fault.cure.ends_with("nf_conntrack_max=10")));
+        assert_eq!(full_table(4, 5), None);
+    }
+}

@@ -1,0 +1,169 @@
+//! Finds the rules at which probes have ended, among everything that the kernel has traced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
+use crate::types::{Family, Subnet, Wrapping};
+
+/// What does not get through, in the order in which a container needs it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// The tunnel's packets of other hosts.
+    Arriving,
+    /// This host's own packets of the tunnel.
+    Leaving,
+    /// Packets between containers of different hosts.
+    Containers,
+    /// The same, as far as they go to this container.
+    Container(IpAddr),
+    /// TCP between containers of different hosts, and nothing else.
+    Tcp,
+    /// Questions for hardware addresses between the host and its containers.
+    Arp,
+    /// What overlayd itself is asked through the tunnel. No container needs it.
+    Echoes,
+}
+
+/// This host, as far as its probes show it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ProbingHost {
+    /// The overlay. The host may be in another one too, whose probes are traced at the same time.
+    pub(crate) network: Subnet,
+    pub(crate) subnet: Subnet,
+    /// The kind and the family of the tunnel's own packets.
+    pub(crate) wrapping: Wrapping,
+    pub(crate) underlay: Family,
+    /// The stand-in for a container.
+    pub(crate) station: Option<IpAddr>,
+}
+
+impl ProbingHost {
+    /// What a packet belongs to; `None` if to another overlay, or to the other family of this one.
+    fn stage(&self, packet: &TracedPacket) -> Option<Stage> {
+        let Some([from, to]) = packet.ip else {
+            return (packet.family == self.subnet.family()).then_some(Stage::Arp);
+        };
+        let own = self.subnet.base();
+        let is_tunnel = match self.wrapping {
+            Wrapping::Udp(port) => packet.ports[1] == port,
+            Wrapping::IpInIp => packet.protocol == IP_IN_IP,
+            Wrapping::Bare => false,
+        };
+        if is_tunnel && packet.family == self.underlay {
+            return Some(if packet.leaves { Stage::Leaving } else { Stage::Arriving });
+        }
+        Some(match packet.protocol {
+            _ if !self.network.contains(from) => return None,
+            // Another host's container answers a probe, or its stand-in connects to this host itself. No container needs that to pass.
+            protocol if [icmp(packet.family), TCP].contains(&protocol) && [from, to].contains(&own) => {
+                return None;
+            }
+            TCP => Stage::Tcp,
+            _ if from == own || to == own => Stage::Echoes,
+            _ if self.subnet.contains(to) && self.station != Some(to) => Stage::Container(to),
+            _ => Stage::Containers,
+        })
+    }
+}
+
+/// The rules at which probes have ended, each with what it has stopped.
+pub(crate) fn drops(here: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<Stage>> {
+    let mut packets = BTreeMap::new();
+    let mut drops: BTreeMap<RuleId, BTreeSet<Stage>> = BTreeMap::new();
+    for event in events {
+        if let Some(packet) = event.packet {
+            packets.insert(event.id, packet);
+        }
+        let stage = packets.get(&event.id).filter(|_| event.is_dropped).and_then(|packet| here.stage(packet));
+        if let Some(stage) = stage {
+            drops.entry(event.rule.clone()).or_default().insert(stage);
+        }
+    }
+    for stages in drops.values_mut().filter(|stages| stages.contains(&Stage::Containers)) {
+        stages.retain(|stage| !matches!(stage, Stage::Container(_) | Stage::Tcp));
+    }
+    drops
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const STATION: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 254));
+    const CONTAINER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 2));
+    const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 6, 0));
+
+    fn event(id: u32, packet: Option<([IpAddr; 2], [u16; 2])>, chain: &str, is_dropped: bool) -> TraceEvent {
+        let packet = packet.map(|(ip, ports)| TracedPacket {
+            leaves: false,
+            family: Family::of(ip[0]),
+            ip: Some(ip),
+            ports,
+            protocol: 17,
+        });
+        let rule = RuleId { family: "ip", table: "filter".to_owned(), chain: chain.to_owned(), handle: None };
+        TraceEvent { id, packet, rule, is_dropped }
+    }
+
+    fn found(events: &[TraceEvent]) -> Vec<(String, Vec<Stage>)> {
+        let [network, subnet] = ["172.17.0.0/16", "172.17.5.0/24"].map(|text| text.parse().unwrap());
+        let here = ProbingHost {
+            network,
+            subnet,
+            wrapping: Wrapping::Udp(8472),
+            underlay: Family::V4,
+            station: Some(STATION),
+        };
+        let drops = drops(&here, events);
+        drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
+    }
+
+    #[test]
+    fn tcp_to_the_host_itself_is_not_between_containers() {
+        let tcp = |to: IpAddr| {
+            let mut event = event(1, Some(([PEER, to], [50_000, 8473])), "any", true);
+            event.packet.iter_mut().for_each(|packet| packet.protocol = TCP);
+            found(&[event]).len()
+        };
+        assert_eq!((tcp([172, 17, 5, 0].into()), tcp(STATION)), (0, 1));
+    }
+
+    #[test]
+    fn a_drop_belongs_to_the_packet_that_was_traced_before() {
+        let to_station = Some(([PEER, STATION], [8473, 50_000]));
+        let to_container = Some(([PEER, CONTAINER], [8473, 50_000]));
+        let tunnel = Some(([[10, 0, 0, 6].into(), [10, 0, 0, 5].into()], [40_000, 8472]));
+        let events = [
+            event(1, tunnel, "PREROUTING", false),
+            event(2, to_container, "PREROUTING", false),
+            event(1, None, "INPUT", true),
+            event(2, None, "own", true),
+            event(3, to_station, "FORWARD", true),
+            event(4, to_container, "FORWARD", true),
+            event(5, None, "lost its beginning", true),
+            event(
+                6,
+                Some(([[10, 9, 6, 0].into(), [10, 9, 5, 2].into()], [8473, 1])),
+                "another overlay",
+                true,
+            ),
+            event(
+                7,
+                Some((["fd99::6", "fd99::5"].map(|ip| ip.parse().unwrap()), [40_000, 8472])),
+                "IPv6",
+                true,
+            ),
+        ];
+        let expected = [
+            ("FORWARD".to_owned(), vec![Stage::Containers]),
+            ("INPUT".to_owned(), vec![Stage::Arriving]),
+            ("own".to_owned(), vec![Stage::Container(CONTAINER)]),
+        ];
+        assert_eq!(found(&events), expected);
+        assert_eq!(found(&events[..3])[0].1, [Stage::Arriving]);
+    }
+}

@@ -1,0 +1,99 @@
+//! Says what to do where probes to a host are lost, and the kernel reaches that host by another interface than the one that overlayd uses.
+
+use std::net::IpAddr;
+
+use crate::types::Subnet;
+use crate::wire::mesh::{Fault, UNTIL_BOOT};
+
+/// The interface by which the kernel reaches `peer`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OtherInterface<'a> {
+    pub(crate) peer: IpAddr,
+    pub(crate) name: &'a str,
+    /// Its own network, if the peer's address is in that.
+    pub(crate) network: Option<Subnet>,
+    /// Whether it is a bridge at which the peer has not answered, such as one of `docker compose`.
+    pub(crate) is_bridge_without_peer: bool,
+    /// The interface that overlayd uses, and the address there.
+    pub(crate) uplink: &'a str,
+    pub(crate) address: IpAddr,
+    pub(crate) is_in_uplinks_network: bool,
+    /// Whether `rp_filter` is 1 for the uplink.
+    pub(crate) is_strict: bool,
+}
+
+impl OtherInterface<'_> {
+    pub(crate) fn fault(&self) -> Fault {
+        let Self { peer, name, uplink, address, .. } = *self;
+        let (what, cure, is_guess) = match self.network {
+            Some(network) if self.is_bridge_without_peer => (
+                format!(
+                    "the host's own network {network} at {name} hides {peer}: nothing is sent there through {uplink}"
+                ),
+                format!("give {name} another network, which contains no host"),
+                false,
+            ),
+            // A loose `rp_filter` would let the peer's packets in, but ours would still take that route.
+            None if self.is_in_uplinks_network => (
+                format!("{peer} is in the LAN of {uplink}, but a route leads packets for it through {name}"),
+                format!(
+                    "take away that route, or keep the LAN out of the VPN: `ip route get {peer}` shows it"
+                ),
+                false,
+            ),
+            // The uplink is the right one, and a VPN or a second card has the route.
+            network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => (
+                format!(
+                    "the kernel drops what {peer} sends to {uplink}, because its own route to that host leads through {name} (rp_filter)"
+                ),
+                // sysctl takes a slash for the dot in a name.
+                format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.rp_filter=2", uplink.replace('.', "/")),
+                false,
+            ),
+            network => (
+                format!(
+                    "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through {name}"
+                ),
+                format!(
+                    "restart overlayd with -iface={name} (FLANNELD_IFACE={name}), or correct the route to {peer}"
+                ),
+                network.is_none(),
+            ),
+        };
+        Fault { what, cure, is_guess, ..Fault::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bridge_that_hides_the_peer_is_to_get_another_network() {
+        let card = OtherInterface {
+            peer: [10, 77, 0, 12].into(),
+            name: "eth1",
+            network: "10.77.0.0/24".parse().ok(),
+            is_bridge_without_peer: false,
+            uplink: "eth0.7",
+            address: [10, 8, 0, 6].into(),
+            is_in_uplinks_network: false,
+            is_strict: true,
+        };
+        for (found, words, is_guess) in [
+            (card, "-iface=eth1", false),
+            (OtherInterface { is_bridge_without_peer: true, ..card }, "give eth1 another network", false),
+            (OtherInterface { is_in_uplinks_network: true, ..card }, "eth0/7.rp_filter=2", false),
+            (
+                OtherInterface { network: None, is_in_uplinks_network: true, ..card },
+                "take away that route",
+                false,
+            ),
+            (OtherInterface { network: None, ..card }, "eth0/7.rp_filter=2", false),
+            (OtherInterface { network: None, is_strict: false, ..card }, "-iface=eth1", true),
+        ] {
+            let fault = found.fault();
+            assert!(fault.cure.contains(words) && fault.is_guess == is_guess, "{found:?}: {fault:?}");
+        }
+    }
+}

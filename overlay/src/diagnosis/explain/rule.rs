@@ -1,0 +1,341 @@
+//! Says what a rule does to the overlay's packets, and which command lets them through.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::drops::Stage;
+use crate::filter::rules::docker_table::DOCKER_TABLE;
+use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
+use crate::host::underlay::networks::is_overlay_device;
+use crate::types::{Family, Wrapping};
+use crate::wire::mesh::{Fault, PORT, UNTIL_BOOT};
+
+/// The cure where our own rules were turned off.
+const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
+
+/// The cure where our own filter keeps packets from going unencrypted, which nobody is to open.
+const PAST_THE_TUNNEL: &str = "take away the route that leads them past the encrypted tunnel: `ip rule` and `ip route show table all` show it";
+
+/// A rule that drops something, or the policy of a chain.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Rule {
+    /// What changes it: `iptables`, `iptables-nft`, `iptables-legacy`, one of these for IPv6, or `nft`.
+    pub(crate) program: &'static str,
+    /// The family of its table, for `nft`.
+    pub(crate) family: &'static str,
+    pub(crate) table: String,
+    pub(crate) chain: String,
+    /// Its place in the chain, from 1; 0 stands for the policy.
+    pub(crate) number: usize,
+    /// As its program prints it.
+    pub(crate) text: String,
+    /// The rules of the chain that are asked before it.
+    pub(crate) before: Vec<String>,
+    /// Where the host keeps the rules that `iptables` gets at boot.
+    pub(crate) file: Option<&'static str>,
+}
+
+/// Programs that make their rules anew again and again, so that a change has to go through them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FirewallManager {
+    Firewalld,
+    Ufw,
+}
+
+/// What there is to say of a rule that has stopped all this.
+pub(crate) fn fault(
+    rule: &Rule,
+    stages: &BTreeSet<Stage>,
+    wanted: &FirewallConfig,
+    tunnel: Wrapping,
+) -> Fault {
+    let Rule { program, family, table, chain, text, .. } = rule;
+    let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
+    let concerns_tunnel = stages.iter().all(|stage| matches!(stage, Stage::Arriving | Stage::Leaving));
+    let whose = stages.first().map_or_else(String::new, |stage| whose(*stage, stages.len() - 1));
+    let what = match (*program, table.as_str()) {
+        ("nft", _) => format!("nftables drops {whose}: `{text}` in table {family} {table}, chain {chain}"),
+        (_, "filter") => format!("{program} drops {whose}: `{chain} {text}`"),
+        _ => format!("{program} drops {whose}: `{chain} {text}` in table {table}"),
+    };
+    Fault { what, cure: cure(rule, stages, wanted, tunnel), concerns_some, is_guess: false, concerns_tunnel }
+}
+
+/// What counts of all that a rule has stopped. A rule against single containers counts if it names them, as dockerd's do: otherwise somebody
+/// wants it so, such as a network policy of Kubernetes. Without a stand-in, one that has stopped what went to all of the `tried` containers is
+/// against all. It may have stopped more, because other hosts send probes too.
+pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[IpAddr]>) -> BTreeSet<Stage> {
+    let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
+    let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
+    let names = |to: &IpAddr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
+    let counting = stages.iter().filter_map(|stage| match stage {
+        Stage::Container(to) if names(to) => Some(*stage),
+        Stage::Container(_) => is_against_all.then_some(Stage::Containers),
+        stage => Some(*stage),
+    });
+    counting.collect()
+}
+
+fn whose(stage: Stage, more: usize) -> String {
+    match stage {
+        Stage::Arriving => "what other hosts send through the tunnel".to_owned(),
+        Stage::Leaving => "what this host sends through the tunnel".to_owned(),
+        Stage::Tcp => "TCP between containers of different hosts".to_owned(),
+        Stage::Arp => "questions for containers' hardware addresses".to_owned(),
+        Stage::Containers => "packets between containers of different hosts".to_owned(),
+        Stage::Container(to) if more == 0 => format!("what other hosts' containers send to {to}"),
+        Stage::Container(to) => format!("what other hosts' containers send to {to} and {more} more"),
+        Stage::Echoes => "the probes of other hosts".to_owned(),
+    }
+}
+
+fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
+    let Rule { program, family, table, chain, number, .. } = rule;
+    let is_dockers = table == DOCKER_TABLE
+        || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
+        || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
+    if tunnel_only::is_ours(table, chain) {
+        return PAST_THE_TUNNEL.to_owned();
+    }
+    if is_dockers && !wanted.docker {
+        return WITH_DOCKER.to_owned();
+    }
+    let network = wanted.network;
+    let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
+    let wrapping = |stage: &Stage| match stage {
+        Stage::Arriving | Stage::Leaving => tunnel,
+        Stage::Echoes => Wrapping::Udp(PORT),
+        _ => Wrapping::Bare,
+    };
+    let (keeper, file) = match rule.keeper() {
+        // Its commands do not know this protocol.
+        Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Wrapping::IpInIp) => {
+            (None, Some("/etc/ufw/before.rules"))
+        }
+        keeper => (keeper, rule.file),
+    };
+    let command = |stage: &Stage| match (keeper, *program, wrapping(stage)) {
+        (Some(FirewallManager::Firewalld), _, Wrapping::Udp(port)) => {
+            format!("firewall-cmd --permanent --add-port={port}/udp")
+        }
+        (Some(FirewallManager::Firewalld), _, Wrapping::IpInIp) => {
+            "firewall-cmd --permanent --add-protocol=4".to_owned()
+        }
+        (Some(FirewallManager::Firewalld), ..) => {
+            format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
+        }
+        (Some(FirewallManager::Ufw), _, Wrapping::Udp(port)) => {
+            let way = if *stage == Stage::Leaving { "out" } else { "in" };
+            rule.ufw("", &format!("{way} {port}/udp"))
+        }
+        (Some(FirewallManager::Ufw), ..)
+            if wanted.uplink.is_none() && is_overlay_device(wanted.device.as_str()) =>
+        {
+            ["in", "out"].map(|way| rule.ufw(" route", &format!("{way} on {}", wanted.device))).join(" && ")
+        }
+        // Packets come through an interface that has others too.
+        (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
+        (None, "nft", wrapping) => {
+            let packets = match wrapping {
+                Wrapping::Udp(port) => format!("udp dport {port}"),
+                Wrapping::IpInIp => "meta l4proto 4".to_owned(),
+                _ if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
+                _ if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
+                _ if *stage == Stage::Arp => "ether type arp".to_owned(),
+                Wrapping::Bare => {
+                    format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
+                }
+            };
+            format!("nft insert rule {family} {table} {chain} {packets} accept")
+        }
+        (None, _, wrapping) => {
+            let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
+            let number = if *number == 0 { String::new() } else { format!(" {number}") };
+            let packets = match wrapping {
+                Wrapping::Udp(port) => format!("-p udp --dport {port}"),
+                Wrapping::IpInIp => "-p 4".to_owned(),
+                _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
+                Wrapping::Bare => format!("-s {network} -d {network}"),
+            };
+            format!("{program}{table} -I {chain}{number} {packets} -j ACCEPT")
+        }
+    };
+    let mut commands: Vec<String> = Vec::new();
+    for command in stages.iter().map(command) {
+        if !commands.contains(&command) {
+            commands.push(command);
+        }
+    }
+    if keeper == Some(FirewallManager::Firewalld) {
+        commands.push("firewall-cmd --reload".to_owned());
+    }
+    let lasting = match (keeper, *program, file) {
+        (Some(_), ..) => String::new(),
+        (None, "nft", _) => "add the same rules to the file that makes the table, and ".to_owned(),
+        (None, _, Some(file)) => format!("add the same rules to {file}, and "),
+        (None, _, None) => UNTIL_BOOT.to_owned(),
+    };
+    format!("{lasting}run: {}", commands.join(" && "))
+}
+
+impl Rule {
+    /// The commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
+    fn ufw(&self, kind: &str, packets: &str) -> String {
+        let prepend = format!("ufw{kind} prepend allow {packets}");
+        if !self.chain.contains("-user-") {
+            return prepend;
+        }
+        // ufw prepends nothing if the user has a rule for the same packets, whatever it does with them. A plain `allow` replaces that one.
+        format!("ufw{kind} allow {packets} && ufw{kind} delete allow {packets} && {prepend}")
+    }
+
+    /// Who keeps it: whoever has made the chain, or a chain that is asked before.
+    fn keeper(&self) -> Option<FirewallManager> {
+        if self.program == "nft" {
+            return (self.table == "firewalld").then_some(FirewallManager::Firewalld);
+        }
+        if self.table != "filter" {
+            return None;
+        }
+        let asked = self.before.iter().filter_map(|rule| Some(rule.rsplit_once("-j ")?.1));
+        std::iter::once(self.chain.as_str()).chain(asked).find_map(|chain| {
+            let begins = |starts: &[&str]| starts.iter().any(|start| chain.starts_with(start));
+            if chain.ends_with("_ZONES") || begins(&["IN_", "FWDI_", "FWDO_"]) {
+                Some(FirewallManager::Firewalld)
+            } else {
+                begins(&["ufw-", "ufw6-"]).then_some(FirewallManager::Ufw)
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::filter::rules::tests::wanted;
+
+    fn said(rule: &Rule, stages: &[Stage]) -> [String; 2] {
+        let fault =
+            fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472));
+        [fault.what, fault.cure]
+    }
+
+    fn filter(chain: &str, number: usize, text: &str) -> Rule {
+        let [table, chain, text] = ["filter", chain, text].map(str::to_owned);
+        Rule { program: "iptables", family: "ip", table, chain, number, text, ..Rule::default() }
+    }
+
+    #[test]
+    fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
+        let cuts_off = |rule: Rule, stage| {
+            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472))
+                .cuts_containers_off()
+        };
+        assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
+        assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));
+    }
+
+    #[test]
+    fn a_rule_is_named_with_the_command_that_lets_packets_through() {
+        let forward = filter("FORWARD", 3, "-j DROP");
+        assert_eq!(
+            said(&forward, &[Stage::Containers]),
+            [
+                "iptables drops packets between containers of different hosts: `FORWARD -j DROP`",
+                "until the next boot, run: iptables -I FORWARD 3 -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"
+            ]
+        );
+        let kept = Rule { file: Some("/etc/iptables/rules.v4"), table: "raw".to_owned(), ..forward };
+        assert_eq!(
+            said(&kept, &[Stage::Arriving]),
+            [
+                "iptables drops what other hosts send through the tunnel: `FORWARD -j DROP` in table raw",
+                "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -p udp --dport 8472 -j ACCEPT"
+            ]
+        );
+        let guard = Rule {
+            program: "nft",
+            family: "bridge",
+            table: "guard".to_owned(),
+            ..filter("input", 0, "policy drop")
+        };
+        assert_eq!(
+            said(&guard, &[Stage::Containers, Stage::Arp]),
+            [
+                "nftables drops packets between containers of different hosts: `policy drop` in table bridge guard, chain input",
+                "add the same rules to the file that makes the table, and run: nft insert rule bridge guard input ip saddr \
+                 172.17.0.0/16 ip daddr 172.17.0.0/16 accept && nft insert rule bridge guard input ether type arp accept"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_policy_for_some_containers_is_nobodys_fault() {
+        let ip = |last| IpAddr::from([172, 17, 71, last]);
+        let stage = |last| Stage::Container(ip(last));
+        let counts = |text: &str, tried: Option<&[IpAddr]>| {
+            counting(&filter("x", 1, text), &[stage(2), stage(3)].into(), tried)
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(counts("-d 172.17.71.2/32 ! -i docker0 -j DROP", None), [stage(2)]);
+        assert_eq!(counts("-j DROP", None), []);
+        assert_eq!(counts("-j DROP", Some(&[])), []);
+        assert_eq!(counts("-j DROP", Some(&[ip(2), ip(3), ip(4)])), []);
+        assert_eq!(counts("-j DROP", Some(&[ip(2), ip(3)])), [Stage::Containers]);
+        assert_eq!(
+            counts("-j DROP", Some(&[ip(2)])),
+            [Stage::Containers],
+            "another host has tried the other one"
+        );
+    }
+
+    #[test]
+    fn the_command_is_for_the_packets_of_the_backend() {
+        let cure = |rule: &Rule, tunnel| {
+            fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).cure
+        };
+        let policy = filter("INPUT", 0, "policy DROP");
+        assert!(cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -I INPUT -p 4 -j ACCEPT"));
+        assert!(cure(&policy, Wrapping::Bare).ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"));
+        let nft = Rule { program: "nft", ..policy.clone() };
+        assert!(
+            cure(&nft, Wrapping::IpInIp)
+                .ends_with("run: nft insert rule ip filter INPUT meta l4proto 4 accept")
+        );
+        let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
+        assert!(
+            cure(&firewalld, Wrapping::IpInIp)
+                .starts_with("run: firewall-cmd --permanent --add-protocol=4 &&")
+        );
+        let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
+        assert_eq!(
+            cure(&ufw, Wrapping::IpInIp),
+            "add the same rules to /etc/ufw/before.rules, and run: iptables -I INPUT -p 4 -j ACCEPT"
+        );
+    }
+
+    #[test]
+    fn the_filter_of_an_encrypted_network_is_never_to_be_opened() {
+        assert_eq!(
+            said(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[Stage::Containers])[1],
+            PAST_THE_TUNNEL
+        );
+    }
+
+    #[test]
+    fn programs_that_keep_rules_are_told() {
+        let ufw =
+            Rule { before: vec!["-j ufw-before-input".to_owned()], ..filter("INPUT", 0, "policy DROP") };
+        assert_eq!(said(&ufw, &[Stage::Arriving])[1], "run: ufw prepend allow in 8472/udp");
+        assert_eq!(
+            said(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
+            "run: ufw allow in 8472/udp && ufw delete allow in 8472/udp && ufw prepend allow in 8472/udp"
+        );
+        let firewalld = Rule { program: "nft", table: "firewalld".to_owned(), ..filter("x", 1, "drop") };
+        assert_eq!(
+            said(&firewalld, &[Stage::Containers])[1],
+            "run: firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload"
+        );
+    }
+}

@@ -1,0 +1,249 @@
+//! The answer to `GET /metrics`, in the text format of Prometheus (version 0.0.4). Pure.
+
+use std::fmt::{Display, Write};
+use std::time::Instant;
+
+use netlink_packet_route::link::Stats64;
+
+use crate::datapath::status::{PeerReport, Report, ShortcutReport};
+use crate::problem::stats::{REPAIRS, Stats};
+
+/// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
+type OfPeer = (&'static str, &'static str, fn(&PeerReport) -> u64);
+const OF_PEERS: [OfPeer; 5] = [
+    ("peer_sent_packets_total", "Packets sent to each peer.", |peer| peer.counters.sent_frames),
+    ("peer_sent_bytes_total", "Their bytes.", |peer| peer.counters.sent_bytes),
+    ("peer_received_packets_total", "Packets received from each peer.", |peer| peer.counters.received_frames),
+    ("peer_received_bytes_total", "Their bytes.", |peer| peer.counters.received_bytes),
+    ("peer_dropped_packets_total", "Packets dropped on the way to or from each peer.", |peer| {
+        peer.counters.dropped
+    }),
+];
+
+/// Adds a metric with its samples, each labels and a number. The name of a counter ends in `_total`.
+fn add<L: Display, N: Display>(
+    text: &mut String,
+    name: &str,
+    help: &str,
+    samples: impl IntoIterator<Item = (L, N)>,
+) {
+    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "# HELP overlayd_{name} {help}\n# TYPE overlayd_{name} {kind}");
+    for (labels, number) in samples {
+        let _ = writeln!(text, "overlayd_{name}{labels} {number}");
+    }
+}
+
+/// One label. The values are names and subnets, in which nothing needs to be escaped.
+fn label(name: &str, value: impl Display) -> String {
+    format!("{{{name}=\"{value}\"}}")
+}
+
+/// Writes what is known at `now`. There is no data path before the network config is read. `device` is what the kernel has
+/// counted, if its device carries the packets.
+pub(crate) fn render(
+    is_ready: bool,
+    complaints: usize,
+    stats: &Stats,
+    datapath: Option<&Report>,
+    device: Option<&Stats64>,
+    now: Instant,
+) -> String {
+    let mut text = String::new();
+    let t = &mut text;
+    add(t, "ready", "Whether the subnet is leased and the peers are programmed.", [("", u8::from(is_ready))]);
+    add(
+        t,
+        "complaints",
+        "What is wrong and overlayd cannot mend; `cli health` says what.",
+        [("", complaints)],
+    );
+    add(t, "leases", "Leases in the store.", [("", stats.leases)]);
+    let repairs = REPAIRS.map(|what| (label("what", what), stats.repairs.get(what).unwrap_or(&0)));
+    add(t, "repairs_total", "What differed from what it should be and was put right.", repairs);
+    add(
+        t,
+        "store_answers_total",
+        "Answers of the store, without those to watches.",
+        [("", stats.store_answers)],
+    );
+    let seconds = stats.store_time.as_secs_f64();
+    add(t, "store_answer_seconds_total", "Time that these answers took.", [("", seconds)]);
+    add(t, "store_failures_total", "Requests that the store did not answer.", [("", stats.store_failures)]);
+    let age = stats.heard.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
+    add(t, "watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
+    if let Some(report) = datapath {
+        carried(t, report);
+    }
+    if let Some(report) = datapath.and_then(|report| report.shortcut.as_ref()) {
+        shortcut(t, report);
+    }
+    if let Some(device) = device {
+        carried_by_kernel(t, device);
+    }
+    text
+}
+
+/// Whether packets may take the shortcut through the host, and how many have.
+fn shortcut(t: &mut String, report: &ShortcutReport) {
+    add(
+        t,
+        "shortcut_on",
+        "Whether packets may take the shortcut through the host.",
+        [("", u8::from(report.on))],
+    );
+    let ports = [("on", &report.ports), ("shaped", &report.shaped_ports)];
+    let ports = ports.map(|(state, ports)| (label("state", state), ports.len()));
+    add(
+        t,
+        "shortcut_ports",
+        "Containers' ports that have it, and those that traffic control keeps from it.",
+        ports,
+    );
+    let packets = [("sent", report.sent), ("received", report.received)].map(|(direction, share)| {
+        [("shortcut", share.shortcut), ("ordinary", share.ordinary)]
+            .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
+    });
+    let help = "Packets between this host's containers and other hosts', by the way that they took through the host.";
+    add(t, "shortcut_packets_total", help, packets.into_iter().flatten());
+}
+
+/// What the kernel's device has carried since it was made. It counts TCP and UDP as it gets them, before they are cut into
+/// packets, and without the Ethernet header that each has.
+fn carried_by_kernel(t: &mut String, device: &Stats64) {
+    const ETHERNET_HEADER_BYTES: u64 = 14;
+    let ways =
+        [("sent", device.tx_packets, device.tx_bytes), ("received", device.rx_packets, device.rx_bytes)];
+    let packets = ways.map(|(way, packets, _)| (label("direction", way), packets));
+    add(t, "packets_total", "Packets; what the kernel handles in one piece of up to 64 KB is one.", packets);
+    let bytes = ways.map(|(way, packets, bytes)| {
+        (label("direction", way), bytes.wrapping_add(packets.wrapping_mul(ETHERNET_HEADER_BYTES)))
+    });
+    add(t, "bytes_total", "Their bytes, with Ethernet headers and without the tunnel's.", bytes);
+    let drops = [
+        ("tx_dropped", device.tx_dropped),
+        ("tx_errors", device.tx_errors),
+        ("rx_dropped", device.rx_dropped),
+        ("rx_errors", device.rx_errors),
+    ];
+    let drops = drops.map(|(reason, packets)| (label("reason", reason), packets));
+    add(t, "dropped_packets_total", "Packets dropped, by the device's counters.", drops);
+}
+
+/// What the data path has carried, as far as overlayd itself counts it.
+fn carried(t: &mut String, report: &Report) {
+    add(t, "peers", "Hosts that are programmed.", [("", report.peers)]);
+    let (peers, numbers) = match &report.engine {
+        Some(engine) => (&engine.peers, OF_PEERS.len()),
+        None if report.traffic.is_empty() => return,
+        None => (&report.traffic, OF_PEERS.len() - usize::from(!report.knows_drops)),
+    };
+    for (name, help, number) in &OF_PEERS[..numbers] {
+        add(t, name, help, peers.iter().map(|peer| (label("peer", peer.subnet), number(peer))));
+    }
+    let Some(engine) = &report.engine else { return };
+    let ways = [("sent", &engine.total.encap), ("received", &engine.total.decap)];
+    let packets = ways.map(|(way, traffic)| (label("direction", way), traffic.frames));
+    add(t, "packets_total", "Packets as on the wire.", packets);
+    let bytes = ways.map(|(way, traffic)| (label("direction", way), traffic.bytes));
+    add(t, "bytes_total", "Their bytes, with Ethernet headers and without the tunnel's.", bytes);
+    let drops = engine.total.drops.iter().map(|(reason, packets)| (label("reason", reason), packets));
+    add(t, "dropped_packets_total", "Packets dropped.", drops);
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
+    use crate::datapath::status::{Engine, Share};
+    use crate::diagnosis::status_socket::doubles;
+
+    #[test]
+    fn every_number_has_its_line() {
+        let now = Instant::now();
+        let mut stats = Stats { leases: 3, store_answers: 2, heard: Some(now), ..Stats::new() };
+        stats.store_time = Duration::from_millis(5);
+        stats.repairs.insert("route", 7);
+        let peer = PeerReport {
+            subnet: "172.17.65.0/24".parse().unwrap(),
+            underlay: [192, 168, 31, 65].into(),
+            mac: String::new(),
+            handshake_s: None,
+            counters: PeerSnapshot { sent_bytes: 700, ..PeerSnapshot::default() },
+        };
+        let encap = TrafficSnapshot { frames: 9, ..TrafficSnapshot::default() };
+        let total = Snapshot { encap, drops: [("flood".to_owned(), 5)].into(), ..Snapshot::default() };
+        let engine = Engine { total, peers: vec![peer], ..Engine::default() };
+        let shortcut = ShortcutReport {
+            on: true,
+            ports: vec!["veth1".into()],
+            sent: Share { shortcut: 8, ordinary: 1 },
+            received: Share { shortcut: 6, ordinary: 2 },
+            ..ShortcutReport::default()
+        };
+        let report = Report { engine: Some(engine), shortcut: Some(shortcut), ..doubles::kernel() };
+        let text = render(true, 1, &stats, Some(&report), None, now + Duration::from_secs(12));
+        let begin = "# HELP overlayd_ready Whether the subnet is leased and the peers are programmed.\n\
+                     # TYPE overlayd_ready gauge\n\
+                     overlayd_ready 1\n";
+        assert!(text.starts_with(begin), "{text}");
+        for line in [
+            "# TYPE overlayd_repairs_total counter",
+            "overlayd_complaints 1",
+            "overlayd_shortcut_on 1",
+            "overlayd_shortcut_ports{state=\"on\"} 1",
+            "overlayd_shortcut_ports{state=\"shaped\"} 0",
+            "overlayd_shortcut_packets_total{direction=\"sent\",way=\"shortcut\"} 8",
+            "overlayd_shortcut_packets_total{direction=\"received\",way=\"ordinary\"} 2",
+            "overlayd_leases 3",
+            "overlayd_peers 2",
+            "overlayd_repairs_total{what=\"route\"} 7",
+            "overlayd_repairs_total{what=\"mtu\"} 0",
+            "overlayd_store_answer_seconds_total 0.005",
+            "overlayd_watch_age_seconds 12",
+            "overlayd_packets_total{direction=\"sent\"} 9",
+            "overlayd_dropped_packets_total{reason=\"flood\"} 5",
+            "overlayd_peer_sent_bytes_total{peer=\"172.17.65.0/24\"} 700",
+        ] {
+            assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_kernels_device_has_the_same_names() {
+        let mut device = Stats64::default();
+        (device.tx_packets, device.tx_bytes, device.rx_errors) = (3, 300, 2);
+        let (stats, now) = (Stats::new(), Instant::now());
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), Some(&device), now);
+        for line in [
+            "overlayd_peers 2",
+            "overlayd_packets_total{direction=\"sent\"} 3",
+            "overlayd_packets_total{direction=\"received\"} 0",
+            "overlayd_bytes_total{direction=\"sent\"} 342",
+            "overlayd_dropped_packets_total{reason=\"rx_errors\"} 2",
+        ] {
+            assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
+        }
+        let peer = PeerReport {
+            subnet: "172.17.65.0/24".parse().unwrap(),
+            underlay: [192, 168, 31, 65].into(),
+            mac: String::new(),
+            handshake_s: None,
+            counters: PeerSnapshot { received_frames: 8, ..PeerSnapshot::default() },
+        };
+        let mut counting = Report { traffic: vec![peer], ..doubles::kernel() };
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
+        assert!(text.contains("overlayd_peer_received_packets_total{peer=\"172.17.65.0/24\"} 8\n"), "{text}");
+        assert!(!text.contains("peer_dropped"), "{text}");
+        counting.knows_drops = true;
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
+        assert!(text.contains("overlayd_peer_dropped_packets_total{peer=\"172.17.65.0/24\"} 0\n"), "{text}");
+        // The device is gone.
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), None, now);
+        assert!(text.contains("overlayd_peers 2\n") && !text.contains("packets"), "{text}");
+    }
+}

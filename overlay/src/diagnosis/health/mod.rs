@@ -1,0 +1,116 @@
+//! The health server of `-healthz-port`. `/healthz` answers 200 while the process runs. `/readyz` answers 200 once the
+//! subnet is leased and the peers are programmed, and 503 again when programming fails or the host has lost its address on
+//! the underlay (flannel's keeps answering 200). `/metrics` has numbers for Prometheus.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+mod metrics;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tracing::debug;
+
+use self::metrics::render;
+use crate::datapath::status::Source;
+use crate::host::kernel::netlink::Netlink;
+use crate::problem::repeated_warning::standing;
+use crate::problem::stats;
+
+pub struct Health {
+    listener: TcpListener,
+}
+
+impl Health {
+    /// Binds the address.
+    ///
+    /// # Errors
+    /// When the address is in use or not one of this host's.
+    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+        Ok(Self { listener: TcpListener::bind(address).await? })
+    }
+
+    /// Where it listens.
+    ///
+    /// # Errors
+    /// When the system cannot tell.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
+    /// Serves until the task is aborted. `datapath` holds the data path's status once there is one; `netlink` reads the
+    /// counters of the kernel's device.
+    pub async fn serve(
+        self,
+        ready: watch::Receiver<bool>,
+        datapath: watch::Receiver<Option<Arc<dyn Source>>>,
+        netlink: Netlink,
+    ) {
+        let answer = move |path: String| {
+            let (is_ready, datapath, netlink) = (*ready.borrow(), datapath.borrow().clone(), netlink.clone());
+            async move {
+                match path.as_str() {
+                    "/metrics" => metrics(is_ready, datapath, &netlink).await,
+                    path => respond(path, is_ready),
+                }
+            }
+        };
+        crate::host::system::http::serve(self.listener, "health server", answer).await;
+    }
+}
+
+async fn metrics(
+    is_ready: bool,
+    datapath: Option<Arc<dyn Source>>,
+    netlink: &Netlink,
+) -> Response<Full<Bytes>> {
+    let report = datapath.map(|datapath| datapath.report());
+    let device = match &report {
+        Some(report) if report.engine.is_none() => {
+            netlink.counts(&report.device).await.unwrap_or_else(|error| {
+                debug!("/metrics is without packets: {error}");
+                None
+            })
+        }
+        _ => None,
+    };
+    let text =
+        render(is_ready, standing().len(), &stats::now(), report.as_ref(), device.as_ref(), Instant::now());
+    let mut response = Response::new(Full::new(text.into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
+    response
+}
+
+fn respond(path: &str, ready: bool) -> Response<Full<Bytes>> {
+    let (status, text) = match (path, ready) {
+        ("/healthz", _) => (StatusCode::OK, "flanneld is running"),
+        ("/readyz", true) => (StatusCode::OK, "flanneld is ready"),
+        ("/readyz", false) => (StatusCode::SERVICE_UNAVAILABLE, "flanneld is not ready yet"),
+        _ => (StatusCode::NOT_FOUND, "404 page not found\n"),
+    };
+    let mut response = Response::new(Full::new(Bytes::from_static(text.as_bytes())));
+    *response.status_mut() = status;
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_answer_as_flannels_do() {
+        for (path, ready, status) in
+            [("/healthz", false, 200), ("/readyz", false, 503), ("/readyz", true, 200), ("/x", true, 404)]
+        {
+            assert_eq!(respond(path, ready).status(), status, "{path}");
+        }
+    }
+}

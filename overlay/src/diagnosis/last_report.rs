@@ -1,0 +1,44 @@
+//! Records why overlayd has ended in this host's last [node report](crate::wire::mesh::node_report), so that `cli ping-mesh` can
+//! show the reason.
+
+use std::time::Duration;
+
+use store_client::v3::Client;
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::config::Config;
+use crate::host::kernel::sysctl;
+use crate::host::system::file;
+use crate::leases::registry::{self, Condition};
+use crate::types::Family;
+use crate::wire::env::Previous;
+use crate::wire::mesh::node_report::{NodeReport, REPORT_TTL_S, report_key};
+
+/// The timeout for the write. It is short because the service manager and the next overlayd are waiting.
+const LIMIT: Duration = Duration::from_secs(1);
+
+/// Writes `why` into the last report. Does nothing if there is no report or the store does not answer.
+pub(crate) async fn leave(client: &Client, config: &Config, why: String) {
+    let written = timeout(LIMIT, write(client, config, why)).await;
+    if written.unwrap_or_default().is_none() {
+        debug!("the store has not been told why overlayd ends");
+    }
+}
+
+async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
+    let left = file::read(&config.subnet_file, false).ok()?;
+    let subnet = Family::ALL.into_iter().find_map(|family| Previous::of(family, &left).subnet)?;
+    let network = registry::find(client, &config.prefix, config.etcd_api).await.ok()?;
+    let key = report_key(&network.prefix, subnet);
+    let text = network.keys.get(&key).await.ok()?.node?.value?;
+    let mut report: NodeReport = serde_json::from_str(&text).ok()?;
+    // Another host may have the subnet by now.
+    if report.hostname != sysctl::hostname() {
+        return None;
+    }
+    report.complaints = vec![why];
+    report.warnings.clear();
+    let text = serde_json::to_string(&report).ok()?;
+    network.keys.put(&key, text, Some(REPORT_TTL_S), Condition::Always).await.ok().map(drop)
+}

@@ -1,0 +1,198 @@
+//! The log on standard error.
+//!
+//! systemd restarts a failing daemon every 2 s, and each start would log the same lines. So under a service manager, lines
+//! are suppressed that earlier starts with the same configuration have logged in the last 30 s. `systemctl status` always
+//! shows the reason for the failure.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::collections::BTreeSet;
+use std::fmt::{Debug, Write as _};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use sd_notify::NotifyState;
+use serde::{Deserialize, Serialize};
+use store_client::Printable;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Metadata, Subscriber, debug, error, info};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, Targets};
+use tracing_subscriber::layer::{Context, Filter, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Layer, Registry};
+
+use crate::config::{Config, LogFormat};
+use crate::host::system::file;
+use crate::host::system::mutex::lock;
+use crate::host::system::service_manager::{self, tell};
+use crate::problem::recent_warnings::Keeper;
+
+const PROGRAM: &str = "overlayd";
+/// For how many seconds repeated lines are suppressed.
+const REPEAT_S: u64 = 30;
+/// How many lines of a start are remembered.
+const MOST_LINES: usize = 200;
+
+/// The log of this process.
+pub struct Log {
+    lines: Lines,
+    file: Option<PathBuf>,
+}
+
+impl Log {
+    /// Starts the log, and logs the configuration.
+    pub fn start(config: &Config) -> Self {
+        let starting = format!("overlayd v{} starting: {config}", env!("CARGO_PKG_VERSION"));
+        let file = service_manager::is_there().then(|| config.beside("start.json"));
+        let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
+        let lines = Lines(Arc::new(Mutex::new(Memory::new(earlier, &starting, now()))));
+
+        // Libraries log only warnings and errors. Targets match by prefix, so "overlay" covers `overlay_datapath`. Warnings
+        // are always collected, for `cli health`.
+        let level = config.log_level.max(tracing::Level::WARN);
+        let targets = Targets::new()
+            .with_default(tracing::Level::WARN)
+            .with_targets([PROGRAM, "overlay", "store"].map(|name| (name, level)));
+        let printed = FilterExt::<Registry>::and(lines.clone(), LevelFilter::from_level(config.log_level));
+        // `Printable` escapes all control characters, including line ends, which the layer's own sanitization lets through.
+        let format = tracing_subscriber::fmt::layer()
+            .with_writer(|| Printable::lines(std::io::stderr()))
+            .with_ansi_sanitization(false);
+        let layer: Box<dyn Layer<Registry> + Send + Sync> = match config.log_format {
+            LogFormat::Text => format.with_ansi(false).with_filter(printed).boxed(),
+            LogFormat::Json => format.json().with_filter(printed).boxed(),
+        };
+        tracing_subscriber::registry().with(layer).with(Keeper).with(targets).init();
+        info!(target: PROGRAM, "{starting}");
+        Self { lines, file }
+    }
+
+    /// Logs why the daemon exits, and saves this start's lines for the next.
+    pub fn end(self, reason: &anyhow::Error) {
+        // The text of each error includes its cause.
+        error!(target: PROGRAM, "{reason}");
+        let Some(file) = self.file else { return };
+        let shown = reason.to_string().replace(char::is_control, " ");
+        if let Err(error) = tell(&[NotifyState::Status(&shown)], &[]) {
+            debug!("NOTIFY_SOCKET: {error}");
+        }
+        let text = serde_json::to_string(&lock(&self.lines.0).logged).unwrap_or_default();
+        if let Err(error) = file::write_atomically(&file, &text) {
+            debug!("{}: {error}", file.display());
+        }
+    }
+}
+
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// The lines logged by starts with one configuration, since the last start that suppressed nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Logged {
+    /// The time of that start, in seconds since 1970.
+    since: u64,
+    lines: BTreeSet<String>,
+}
+
+/// What this start and the earlier ones have logged.
+#[derive(Debug)]
+struct Memory {
+    earlier: BTreeSet<String>,
+    logged: Logged,
+}
+
+impl Memory {
+    /// For the start at `now`, whose first line is `starting`.
+    fn new(earlier: Option<Logged>, starting: &str, now: u64) -> Self {
+        let earlier = earlier.filter(|logged| {
+            logged.lines.contains(starting) && (logged.since..logged.since + REPEAT_S).contains(&now)
+        });
+        let logged = earlier.unwrap_or(Logged { since: now, lines: BTreeSet::new() });
+        Self { earlier: logged.lines.clone(), logged }
+    }
+
+    /// Whether to log a line at `now`. After [`REPEAT_S`] every line is logged, and `line` is not called.
+    fn admit(&mut self, line: impl FnOnce() -> String, now: u64) -> bool {
+        if now >= self.logged.since + REPEAT_S {
+            return true;
+        }
+        let line = line();
+        let is_known = self.earlier.contains(&line);
+        if self.logged.lines.len() < MOST_LINES {
+            self.logged.lines.insert(line);
+        }
+        !is_known
+    }
+}
+
+/// The filter that suppresses lines which an earlier start has logged.
+#[derive(Debug, Clone)]
+struct Lines(Arc<Mutex<Memory>>);
+
+impl<S: Subscriber> Filter<S> for Lines {
+    fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
+        true
+    }
+
+    fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
+        let line = || {
+            let mut line = Text::default();
+            event.record(&mut line);
+            line.0
+        };
+        lock(&self.0).admit(line, now())
+    }
+}
+
+#[derive(Default)]
+struct Text(String);
+
+impl Visit for Text {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        let separator = if self.0.is_empty() { "" } else { " " };
+        let _ = match field.name() {
+            "message" => write!(self.0, "{separator}{value:?}"),
+            name => write!(self.0, "{separator}{name}={value:?}"),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Starts at `now` after `earlier`, logs `lines`, and returns what is seen of them.
+    fn start(earlier: &mut Option<Logged>, now: u64, lines: &[&str]) -> Vec<String> {
+        let mut memory = Memory::new(earlier.take(), lines[0], now);
+        let seen = lines.iter().filter(|line| memory.admit(|| (**line).to_owned(), now));
+        let seen = seen.map(|line| (*line).to_owned()).collect();
+        *earlier = Some(memory.logged);
+        seen
+    }
+
+    #[test]
+    fn starts_that_fail_alike_are_logged_once_in_30_s() {
+        let mut earlier = None;
+        let failing = ["starting: a", "no interface"];
+        let seen: Vec<usize> =
+            (100..165).step_by(2).map(|now| start(&mut earlier, now, &failing).len()).collect();
+        let full: Vec<usize> = (0..seen.len()).filter(|n| seen[*n] == 2).collect();
+        assert_eq!((full, seen.iter().sum::<usize>()), (vec![0, 15, 30], 6), "{seen:?}");
+        // Another reason is news, and so is everything with another configuration.
+        assert_eq!(
+            start(&mut earlier, 166, &["starting: a", "no store", "no store"]),
+            ["no store", "no store"]
+        );
+        assert_eq!(start(&mut earlier, 168, &["starting: b", "no store"]), ["starting: b", "no store"]);
+        // A clock that was set back.
+        assert_eq!(start(&mut earlier, 90, &["starting: b"]), ["starting: b"]);
+    }
+
+    #[test]
+    fn what_a_process_says_again_is_logged_again() {
+        let mut earlier = None;
+        assert_eq!(start(&mut earlier, 5, &["starting", "peer", "peer"]).len(), 3);
+    }
+}

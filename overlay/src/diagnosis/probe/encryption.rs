@@ -1,0 +1,77 @@
+//! What the WireGuard device shows of the packets that it has encrypted.
+
+use std::collections::BTreeMap;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use tracing::debug;
+
+use super::Identity;
+use crate::filter::firewall::tunnel_only::{self, FilterState};
+use crate::host::kernel::wireguard::{self, PeerState};
+use crate::types::{Family, Subnet};
+use crate::wire::mesh::Encryption;
+
+/// The device's peers at one moment, by their subnets of one family. There are none where the backend does not encrypt.
+#[derive(Default)]
+pub(super) struct Sessions(BTreeMap<Subnet, PeerState>);
+
+impl Sessions {
+    pub(super) fn read(me: &Identity) -> Self {
+        if !me.is_encrypted {
+            return Self::default();
+        }
+        let state = wireguard::read(me.device.as_str());
+        let state = state.inspect_err(|error| debug!("{}: {error}", me.device)).unwrap_or_default();
+        let by_subnet = state
+            .peers
+            .values()
+            .flat_map(|peer| peer.allowed.iter().map(move |subnet| (*subnet, peer.clone())));
+        Self(by_subnet.filter(|(subnet, _)| subnet.family() == me.subnet.family()).collect())
+    }
+
+    /// Whether the device has both sent to and received from the host of `subnet` since `before`.
+    pub(super) fn has_carried(&self, before: &Self, subnet: Subnet) -> bool {
+        self.0.get(&subnet).zip(before.0.get(&subnet)).is_some_and(|(now, then)| {
+            now.handshake.is_some()
+                && now.sent_bytes > then.sent_bytes
+                && now.received_bytes > then.received_bytes
+        })
+    }
+
+    /// What it has sent to each host, and received from it.
+    pub(super) fn bytes(&self) -> impl Iterator<Item = (Subnet, [u64; 2])> {
+        self.0.iter().map(|(subnet, peer)| (*subnet, [peer.sent_bytes, peer.received_bytes]))
+    }
+
+    /// The family of the packets in which it sends to that host. One device may carry both families.
+    pub(super) fn underlay(&self, subnet: Subnet) -> Option<Family> {
+        Some(Family::of(self.0.get(&subnet)?.endpoint?.ip()))
+    }
+
+    /// Seconds between keepalives; 0 unless it sends them to every peer.
+    pub(super) fn keepalive_s(&self) -> u16 {
+        self.0.values().map(|peer| peer.keepalive_s).min().unwrap_or_default()
+    }
+
+    /// The first bytes of the preshared key's hash. All peers have the same key, and WireGuard takes zeros for none.
+    fn psk_fingerprint(&self) -> Option<u32> {
+        let key = self.0.values().next()?.shared_key.unwrap_or_default();
+        digest(&SHA256, &key).as_ref().first_chunk().copied().map(u32::from_be_bytes)
+    }
+}
+
+/// The host's keys and its filter as they are now; `None` where the backend does not encrypt.
+pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
+    if !me.is_encrypted {
+        return None;
+    }
+    let sessions = Sessions::read(me);
+    let ages: Vec<u64> = sessions.0.values().filter_map(|peer| Some(peer.handshake?.as_secs())).collect();
+    Some(Encryption {
+        peers: ages.len(),
+        oldest_handshake_s: ages.into_iter().max().unwrap_or_default(),
+        keepalive_s: sessions.keepalive_s(),
+        is_tunnel_only: Some(matches!(tunnel_only::state(me.network).await, FilterState::InPlace { .. })),
+        psk_fingerprint: sessions.psk_fingerprint(),
+    })
+}

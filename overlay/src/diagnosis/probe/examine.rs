@@ -1,0 +1,379 @@
+//! Sends probes with nftables tracing on, to find out what on this host drops them. There are three kinds:
+//!
+//! ```text
+//! host        flannel.1 ==> peer                  as the echoes of `cli ping-mesh`
+//! stand-in    docker0 -> flannel.1 ==> peer       as a container that begins a connection
+//! outside     flannel.1 ==> peer ==> flannel.1 -> docker0 -> stand-in, containers
+//!                                                 as a container of the peer that begins one
+//! ```
+//!
+//! The peer's overlayd only has to answer, so it may be of any release.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::read_to_string;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
+use super::outside::Outside;
+use super::prober::Prober;
+use super::stand_in::{self, StandIn, StandIns};
+use super::{named, probe, underlay};
+use crate::diagnosis::explain::counters::{Counts, explain, full_table};
+use crate::diagnosis::explain::drops::{ProbingHost, Stage, drops};
+use crate::diagnosis::explain::{legacy, rule};
+use crate::diagnosis::rounds::frames::least;
+use crate::host::kernel::bridge::Bridge;
+use crate::host::kernel::sysctl;
+use crate::host::kernel::trace::{TraceScope, Tracing};
+use crate::host::kernel::traced::{RuleId, TraceEvent};
+use crate::problem::repeated_warning::standing;
+use crate::types::{Family, Routing, Subnet, VtepMac};
+use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
+
+/// The timeout for answers.
+const PATIENCE: Duration = Duration::from_millis(300);
+/// How long an answer may take from the tunnel to a container, once the other answers have arrived.
+const PASSAGE: Duration = Duration::from_millis(30);
+/// How long to wait for the peers' probes, which start at the same time or a little later.
+const PEERS_TURN: Duration = Duration::from_millis(500);
+/// How many datagrams are sent to the tunnel's port during that wait.
+const KNOCKS: u32 = 5;
+/// How many of the host's containers are probed at most.
+const CONTAINERS: usize = 32;
+/// How many trace events are kept at most.
+const EVENTS: usize = 20_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// What blocks the packets. Only the first cause on their path is listed.
+    pub(super) faults: Vec<Fault>,
+    /// Whether only the echoes addressed to overlayd itself are dropped.
+    pub(super) drops_echoes: bool,
+}
+
+/// Which probes got no answer.
+#[derive(Debug, Default)]
+struct Lost {
+    /// The host's own echoes.
+    echoes: bool,
+    /// Probes from or to the stand-in container.
+    containers: bool,
+    /// Whether this host could not send at all.
+    unsent: bool,
+    /// The containers that were probed.
+    tried: Vec<IpAddr>,
+}
+
+impl Prober {
+    /// Probes the path to these peers and back, and reports what blocks it on this host. If earlier probes `were_lost`, the
+    /// peers are probing now too, and the trace shows what happens to their packets here.
+    pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
+        self.examine_from(&self.stand_ins, peers, were_lost).await
+    }
+
+    /// As [`Self::examine`], from the bridge of these stand-ins.
+    pub(super) async fn examine_from(
+        &self,
+        stand_ins: &StandIns,
+        peers: &[ProbeTarget],
+        were_lost: bool,
+    ) -> Findings {
+        let _turn = self.examining.lock().await;
+        let stand_in = stand_ins.get(&self.me, PATIENCE * 2).await.ok();
+        let family = self.me.subnet.family();
+        let (counted, saved) = (counts(family), named::legacy_counters(family).await);
+        let patience = async {
+            if were_lost {
+                self.wait_for_the_peers(peers).await;
+            }
+        };
+        let probes = async { tokio::join!(self.send_probes(peers, stand_in.as_deref()), patience).0 };
+        let (lost, events) = self.traced(probes, stand_in.as_deref().map(StandIn::address)).await;
+        let here = ProbingHost {
+            network: self.me.network,
+            subnet: self.me.subnet,
+            wrapping: self.me.wrapping,
+            underlay: Family::of(self.me.public_ip),
+            station: stand_in.as_deref().map(StandIn::address),
+        };
+        let drops = drops(&here, &events);
+        debug!(?lost, ?drops, "probed with tracing on");
+        let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
+        let is_unprobed = stand_in.is_none() && !self.bridge(None).await.is_empty();
+        if (is_lost || is_unprobed)
+            && let Some(faults) =
+                self.found_in_the_hosts_state(&lost, if is_lost { peers } else { &[] }).await
+        {
+            return Findings { faults, drops_echoes: false };
+        }
+        let (found, drops_echoes) =
+            self.found_in_the_trace(&drops, stand_in.is_none().then_some(&*lost.tried)).await;
+        if !found.is_empty() || !is_lost && !is_unprobed {
+            return Findings { faults: found, drops_echoes };
+        }
+        if !is_lost {
+            // Nothing was lost, but the probes to the host's containers may have hit rules of iptables-legacy.
+            let dropped = self.dropped_by_legacy(Stage::Containers, &saved.unwrap_or_default()).await;
+            let faults = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
+            return Findings {
+                faults: faults.into_iter().map(|(_, fault)| fault).collect(),
+                drops_echoes: false,
+            };
+        }
+        let route = if lost.echoes { self.found_in_the_underlay(peers).await } else { None };
+        if let Some(certain) = route.as_ref().filter(|route| !route.is_guess) {
+            return Findings { faults: vec![certain.clone()], drops_echoes: false };
+        }
+        let stage = match (lost.echoes, lost.containers) {
+            (true, _) => Stage::Arriving,
+            (false, true) => Stage::Containers,
+            (false, false) => Stage::Echoes,
+        };
+        let faults = match self.found_in_counters(stage, &counted, saved).await {
+            Some((fault, drops_echoes)) => return Findings { faults: vec![fault], drops_echoes },
+            // For example a device that overlayd cannot create. Such complaints include their cure.
+            None => route.map_or_else(|| complaints(true), |route| vec![route]),
+        };
+        Findings { faults, drops_echoes: false }
+    }
+
+    /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
+    /// peers have something to trace.
+    async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
+        for _ in 0..KNOCKS {
+            let own = self.context.address;
+            if self.context.is_one_flow
+                && let Err(error) =
+                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
+            {
+                debug!("sending to the tunnel's port: {error}");
+            }
+            sleep(PEERS_TURN / KNOCKS).await;
+        }
+    }
+
+    /// Runs `probes` and collects their trace events.
+    async fn traced(
+        &self,
+        probes: impl Future<Output = Lost>,
+        station: Option<IpAddr>,
+    ) -> (Lost, Vec<TraceEvent>) {
+        let mut probes = pin!(probes);
+        let (tunnel, port) = (self.context.wanted.device, stand_in::device(&self.me));
+        let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
+        let devices = &devices[..if station.is_some() { 3 } else { 2 }];
+        let wanted = TraceScope {
+            vni: self.me.vni,
+            family: self.me.subnet.family(),
+            wrapping: self.me.wrapping,
+            devices,
+            station,
+        };
+        let mut tracing = match Tracing::start(&wanted) {
+            Ok(tracing) => tracing,
+            Err(error) => {
+                debug!("the kernel traces nothing: {error}");
+                return (probes.await, Vec::new());
+            }
+        };
+        let mut events = Vec::new();
+        loop {
+            tokio::select! {
+                biased;
+                said = tracing.next() => if events.len() < EVENTS { events.extend(said) },
+                lost = &mut probes => return (lost, events),
+            }
+        }
+    }
+
+    async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>) -> Lost {
+        // No request has an id below 65536. Each id selects a port of its own.
+        let [host, leaving, arriving, to_containers] =
+            std::array::from_fn(|_| u64::from(rand::random::<u16>()));
+        let request = ProbeRequest {
+            version: VERSION,
+            count: 2,
+            interval_ms: 50,
+            timeout_ms: 250,
+            only: None,
+            containers: false,
+        };
+        let to: BTreeMap<Subnet, IpAddr> =
+            peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
+        let (tunnel, least) = (self.context.wanted.device, least(self.me.subnet.family()));
+        let outside = Outside::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
+        let outside = outside.inspect_err(|error| debug!("sending in the name of containers: {error}")).ok();
+        let containers = async {
+            let Some(stand_in) = stand_in else { return false };
+            stand_in.announce();
+            for peer in to.values() {
+                stand_in.connect(*peer, 0xc000 | rand::random::<u16>());
+            }
+            let leaves = stand_in.probe(leaving, least, &to, PATIENCE, |to, id, length| {
+                stand_in.send_echo(to, id, length);
+            });
+            let arrives = async {
+                let Some(outside) = &outside else { return BTreeMap::new() };
+                let known = to.iter().filter(|(_, peer)| outside.knows(**peer));
+                let known = known.map(|(subnet, peer)| (*subnet, *peer)).collect();
+                let send = |to, id, _| outside.send(stand_in.address(), to, id);
+                stand_in.probe(arriving, least, &known, PATIENCE, send).await
+            };
+            let (left, arrived) = tokio::join!(leaves, arrives);
+            left.values().chain(arrived.values()).any(|crossing| crossing.longest == 0)
+        };
+        let bridge = self.bridge(stand_in).await;
+        let single = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
+            self.me.subnet.contains(*ip) && stand_in.is_none_or(|stand_in| stand_in.address() != *ip)
+        });
+        let single: Vec<IpAddr> = single.take(CONTAINERS).collect();
+        if let (Some(outside), Some(peer)) = (&outside, to.values().next()) {
+            for container in &single {
+                outside.send(*container, *peer, to_containers);
+            }
+        }
+        let (echoes, containers) = tokio::join!(probe(&self.me, host, &request, peers.to_vec()), containers);
+        if !single.is_empty() {
+            sleep(PASSAGE).await;
+        }
+        let unsent = echoes.is_err();
+        let echoes = echoes.is_ok_and(|echoes| echoes.iter().any(|echo| echo.sent > 0 && echo.received == 0));
+        Lost { echoes, containers, unsent, tried: single }
+    }
+
+    /// The neighbour entries of a device.
+    async fn neighbours(&self, device: &str) -> Vec<(VtepMac, IpAddr)> {
+        let Ok(netlink) = self.me.netlink() else { return Vec::new() };
+        netlink.neighbours(device).await.unwrap_or_default()
+    }
+
+    /// The containers' bridge; empty if there is none.
+    pub(super) async fn bridge(&self, stand_in: Option<&StandIn>) -> String {
+        if let Some(stand_in) = stand_in {
+            return stand_in.bridge().to_owned();
+        }
+        let Ok(netlink) = self.me.netlink() else { return String::new() };
+        let bridges = netlink.bridges().await.unwrap_or_default();
+        let bridge = Bridge::of_containers(&bridges, self.me.subnet);
+        bridge.map(|bridge| bridge.name.clone()).unwrap_or_default()
+    }
+
+    /// Checks for devices that are down, forwarding that is off, and foreign routes to these peers.
+    async fn found_in_the_hosts_state(&self, lost: &Lost, peers: &[ProbeTarget]) -> Option<Vec<Fault>> {
+        let complaints = complaints(false);
+        if lost.unsent && !complaints.is_empty() {
+            return Some(complaints);
+        }
+        let family = self.me.subnet.family();
+        if sysctl::forwards(family) == Some(false) {
+            return Some(vec![not_forwarding(family)]);
+        }
+        let netlink = self.me.netlink().ok()?;
+        let shut = shut_devices(&netlink, &self.me).await;
+        if !shut.is_empty() {
+            return Some(shut);
+        }
+        // The operator's routes may lead anywhere.
+        for peer in peers.iter().filter(|_| self.context.routing != Routing::Operator) {
+            if let Some(fault) = detour(&netlink, &self.context.wanted, peer.subnet).await {
+                return Some(vec![fault]);
+            }
+        }
+        None
+    }
+
+    /// Checks for a route to one of these peers that leaves through another interface than overlayd's. Prefers a certain
+    /// fault to a guess.
+    async fn found_in_the_underlay(&self, peers: &[ProbeTarget]) -> Option<Fault> {
+        let netlink = self.me.netlink().ok()?;
+        let mut found = Vec::new();
+        for peer in peers {
+            found.extend(other_interface(&netlink, peer.public_ip, &self.context).await);
+        }
+        found.into_iter().min_by_key(|fault| fault.is_guess)
+    }
+
+    /// The rules that dropped packets at the earliest stage of their path, and whether only echoes to overlayd itself were
+    /// dropped. `tried` has the containers that were probed if there is no stand-in.
+    async fn found_in_the_trace(
+        &self,
+        drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
+        tried: Option<&[IpAddr]>,
+    ) -> (Vec<Fault>, bool) {
+        let mut found = Vec::new();
+        for (id, stages) in drops {
+            let rule = named::rule(id).await;
+            let stages = rule::counting(&rule, stages, tried);
+            if let Some(first) = stages.first() {
+                found.push((*first, rule::fault(&rule, &stages, &self.context.wanted, self.me.wrapping)));
+            }
+        }
+        let first = found.iter().map(|(first, _)| *first).min();
+        found.retain(|(stage, _)| Some(*stage) == first);
+        (found.into_iter().map(|(_, fault)| fault).collect(), first == Some(Stage::Echoes))
+    }
+
+    /// A counter of the kernel or of a rule that rose while probes were lost, and whether only echoes to overlayd itself
+    /// were dropped.
+    async fn found_in_counters(
+        &self,
+        stage: Stage,
+        before: &Counts,
+        saved: Result<String, Fault>,
+    ) -> Option<(Fault, bool)> {
+        let wanted = &self.context.wanted;
+        if let Some(full) = connections() {
+            return Some((full, false));
+        }
+        let saved = match saved {
+            Ok(saved) => saved,
+            Err(unread) => return Some((unread, false)),
+        };
+        if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
+            return Some((fault, stage == Stage::Echoes && chain != "FORWARD"));
+        }
+        explain(before, &counts(self.me.subnet.family()), wanted.device.as_str(), &self.context.uplink)
+            .map(|fault| (fault, false))
+    }
+
+    /// The `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
+    async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
+        let family = self.me.subnet.family();
+        let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
+        let (chain, wanted) = (dropped.chain.clone(), &self.context.wanted);
+        let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
+        let rule = named::legacy_rule(family, dropped).await?;
+        Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.wrapping)))
+    }
+}
+
+/// The oldest of overlayd's standing warnings, as a fault.
+fn complaints(is_guess: bool) -> Vec<Fault> {
+    standing().into_iter().take(1).map(|what| Fault { what, is_guess, ..Fault::default() }).collect()
+}
+
+/// A fault if the conntrack table is full.
+pub(crate) fn connections() -> Option<Fault> {
+    let read = |name| {
+        let text = read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;
+        text.trim().parse().ok()
+    };
+    full_table(read("count")?, read("max")?)
+}
+
+fn counts(family: Family) -> Counts {
+    let read = |name| read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
+    let mut counts = Counts::default();
+    match family {
+        Family::V4 => counts.add_protocols(&(read("netstat") + &read("snmp"))),
+        Family::V6 => counts.add_ipv6(&read("snmp6")),
+    }
+    counts.add_connections(&read("stat/nf_conntrack"));
+    counts.add_devices(&read("dev"));
+    counts
+}

@@ -1,0 +1,55 @@
+//! Sends the [keepalives](crate::diagnosis::rounds::keepalive).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::encryption::Sessions;
+use super::{Prober, echoes};
+use crate::diagnosis::rounds::keepalive::{ID, STEP};
+use crate::host::system::mutex::lock;
+use crate::wire::mesh::{ProbeRequest, VERSION};
+
+/// Five echoes, so that a lossy network is not taken for a firewall.
+const KEEPALIVE: ProbeRequest = ProbeRequest {
+    version: VERSION,
+    count: 5,
+    interval_ms: 50,
+    timeout_ms: 2000,
+    only: None,
+    containers: false,
+};
+
+/// Sends keepalives until the task is aborted, if the backend needs them.
+pub async fn send_keepalives(prober: Arc<Prober>) {
+    let Some(keepalives) = &prober.keepalives else { return };
+    let mut targets = prober.context.targets.clone();
+    targets.mark_changed();
+    // A silent peer must not delay the turns of the others.
+    let mut rounds = JoinSet::new();
+    while let Ok(has_changed) = targets.has_changed() {
+        let (sessions, now) = (Sessions::read(&prober.me), Instant::now());
+        let mut due = {
+            let mut keepalives = lock(keepalives);
+            if has_changed {
+                keepalives.set_peers(targets.borrow_and_update().as_deref().unwrap_or_default(), now);
+            }
+            while let Some(results) = rounds.try_join_next() {
+                let results: Vec<_> = results.unwrap_or_default();
+                keepalives.finish(&results, now);
+            }
+            for (subnet, bytes) in sessions.bytes() {
+                keepalives.count(subnet.base(), bytes, now);
+            }
+            keepalives.take_due(now)
+        };
+        due.retain(|peer| prober.tests_tunnel_to(peer, &sessions));
+        if !due.is_empty() {
+            let prober = Arc::clone(&prober);
+            rounds.spawn(async move { echoes(&prober.me, ID, &KEEPALIVE, &due).await });
+        }
+        sleep(STEP).await;
+    }
+}

@@ -1,0 +1,401 @@
+//! The daemon's part of `cli ping-mesh`: answers echo datagrams, and probes the other hosts when `cli` asks
+//! ([`super::exchange`]). [`crate::wire::mesh`] defines the messages.
+//!
+//! Limits against abuse: echoes are answered on the overlay address only, to addresses of the overlay only, at most
+//! [`REPLIES_PER_S`] a second, and a reply is as long as its request. Whoever may write to the store may request
+//! probes. With [`ProbeRequest::containers`] they also go from and to a stand-in for a container ([`stand_in`]).
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+pub(crate) mod encryption;
+pub(crate) mod examine;
+pub(crate) mod forwarding;
+mod keepalive;
+pub(crate) mod named;
+mod outside;
+pub(crate) mod port_check;
+mod prober;
+mod refusals;
+mod shortcut;
+mod stand_in;
+mod underlay;
+pub(crate) mod watch;
+mod way;
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use socket2::{Domain, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::sync::watch::{Receiver, Sender};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
+use tracing::{debug, info, warn};
+
+pub use self::keepalive::send_keepalives;
+pub use self::prober::Prober;
+pub use self::watch::watch;
+use super::exchange::{Exchange, Request};
+use super::rounds::heard::Senders;
+use crate::datapath::rate_limit::RateLimit;
+use crate::filter::rules::FirewallConfig;
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::system::mutex::lock;
+use crate::host::underlay::networks::is_overlay_device;
+use crate::problem::repeated_warning::{log_warn, should_log};
+use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
+use crate::wire::mesh::{
+    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget,
+    VERSION,
+};
+
+/// The most echoes answered in a second.
+pub const REPLIES_PER_S: u32 = 5_000;
+/// Requests carried out at the same time; more are refused with a warning.
+const CONCURRENT: usize = 4;
+/// Datagrams sent back to back before a pause of a millisecond, so that a large mesh does not flood its uplink.
+const BURST: usize = 64;
+/// Requests remembered so as not to be carried out twice.
+const REMEMBERED: usize = 256;
+/// How long WireGuard may take to agree on keys.
+const HANDSHAKE: Duration = Duration::from_millis(300);
+/// After so long `cli` is told that the report will come.
+const SLOW: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(1);
+
+/// This host in one address family, as its reports describe it.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// Our subnet; its base is the address to bind.
+    pub subnet: Subnet,
+    /// Our address on the underlay.
+    pub public_ip: IpAddr,
+    pub hostname: String,
+    /// The overlay network. Only echoes from it are answered.
+    pub network: Subnet,
+    pub vni: Vni,
+    /// The device that the overlay's packets come from and go to.
+    pub device: DeviceName,
+    pub wrapping: Wrapping,
+    /// Whether packets to other hosts are encrypted.
+    pub is_encrypted: bool,
+    /// The MTU that containers are to use.
+    pub mtu: Mtu,
+    /// The bridge that is expected to get our subnet. [`Bridge::of_containers`] finds the one that really has it.
+    pub bridge: String,
+}
+
+impl Identity {
+    /// A netlink socket for this address family.
+    fn netlink(&self) -> Result<Netlink, NetlinkError> {
+        Ok(Netlink::open()?.of(self.subnet.family()))
+    }
+}
+
+/// Who has sent echoes to this host. [`respond`] counts them, and [`serve`] reports them.
+#[derive(Clone, Default)]
+pub struct SharedSenders(Arc<Mutex<Senders>>);
+
+impl SharedSenders {
+    fn with<T>(&self, act: impl FnOnce(&mut Senders) -> T) -> T {
+        act(&mut lock(&self.0))
+    }
+}
+
+/// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
+pub async fn respond(prober: Arc<Prober>) {
+    let address = SocketAddr::new(prober.me.subnet.base(), PORT);
+    let mut complained = false;
+    loop {
+        match bind(address) {
+            Ok(socket) => {
+                complained = false;
+                debug!(%address, "answering mesh echoes");
+                if let Err(error) = answer(&socket, &prober).await {
+                    log_warn(&format!("probes of other hosts cannot be answered at {address}: {error}"));
+                }
+            }
+            Err(error) if !complained => {
+                complained = true;
+                warn!(
+                    "`cli ping-mesh` will not reach this host, because its UDP port {address} cannot be opened: {error}"
+                );
+            }
+            Err(_) => {}
+        }
+        sleep(RETRY * 5).await;
+    }
+}
+
+/// A socket bound to this host's overlay address. Without a tunnel, that address has only a local route and is on no device,
+/// so IPv6 needs `IPV6_FREEBIND`.
+fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_freebind_v6(true)?;
+    }
+    socket.bind(&address.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
+    let Identity { network, subnet, .. } = prober.me;
+    let mut buffer = [0u8; ECHO_BYTES + 1];
+    let mut limit = RateLimit::new(REPLIES_PER_S, Instant::now());
+    loop {
+        let (length, from) = match socket.recv_from(&mut buffer).await {
+            Ok(received) => received,
+            // An ICMP error for an earlier answer.
+            Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => continue,
+            Err(e) => return Err(e),
+        };
+        let echo = Echo::decode(&buffer[..length]).filter(|e| !e.reply && network.contains(from.ip()));
+        let Some(echo) = echo else { continue };
+        if !limit.take(Instant::now()) {
+            continue;
+        }
+        prober.context.heard.with(|senders| senders.count(echo.id, from.ip()));
+        if let Some(keepalives) = &prober.keepalives {
+            lock(keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
+        }
+        let reply = Echo { reply: true, ..echo }.encode();
+        if let Err(error) = socket.send_to(&reply, from).await {
+            debug!(%from, %error, "mesh echo not answered");
+        }
+    }
+}
+
+/// What [`serve`] needs to find out why packets do not arrive.
+pub struct ProbeContext {
+    pub heard: SharedSenders,
+    /// The overlay, as packet filter rules see it.
+    pub wanted: FirewallConfig,
+    /// The interface that the tunnel's packets go through.
+    pub uplink: String,
+    /// This host's address there.
+    pub address: IpAddr,
+    /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the UDP of these backends.
+    pub is_one_flow: bool,
+    /// See [`crate::backend::Backend::keepalive_turn`].
+    pub keepalive_turn: Option<Duration>,
+    pub routing: Routing,
+    /// The leases of the other hosts, `None` until they are known.
+    pub targets: Receiver<Option<Vec<ProbeTarget>>>,
+}
+
+/// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
+/// each request for a [`crate::wire::mesh::node_report`] is sent to `asked`.
+pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
+    // Before the leases are known a report would be empty.
+    for prober in &probers {
+        if prober.context.targets.clone().wait_for(Option::is_some).await.is_err() {
+            return;
+        }
+    }
+    let (received, mut requests) = mpsc::channel(1);
+    let mut known: VecDeque<u64> = VecDeque::new();
+    let mut running = JoinSet::new();
+    let performing = async {
+        while let Some(request) = requests.recv().await {
+            let (id, text) = match request {
+                Request::Report(number) => {
+                    asked.send_if_modified(|known| std::mem::replace(known, number) != number);
+                    continue;
+                }
+                Request::Probes { id, .. } if known.contains(&id) => continue,
+                Request::Probes { id, text } => (id, text),
+            };
+            known.push_back(id);
+            if known.len() > REMEMBERED {
+                known.pop_front();
+            }
+            while running.try_join_next().is_some() {}
+            if running.len() >= CONCURRENT {
+                log_warn(&format!(
+                    "ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"
+                ));
+                continue;
+            }
+            running.spawn(carry_out(exchange.clone(), probers.clone(), id, text));
+        }
+    };
+    tokio::join!(Box::pin(exchange.receive(received)), performing);
+}
+
+async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text: String) {
+    let name = mesh::format_id(id);
+    let Some(first) = probers.first() else { return };
+    let me = &first.me;
+    let found = match ProbeRequest::parse(&text) {
+        Ok(ProbeRequest { only: Some(subnet), .. }) if subnet != me.subnet => return,
+        Ok(ProbeRequest { only: Some(_), .. }) => {
+            if should_log("alive") {
+                info!(id = name, "telling the store that this host is alive, because another one asks");
+            }
+            vec![]
+        }
+        Ok(request) => {
+            let peers = first.targets().len();
+            debug!(id = name, peers, count = request.count, "mesh request");
+            if should_log("sending probes for `cli ping-mesh`") {
+                info!(id = name, peers, count = request.count, "sending probes for `cli ping-mesh`");
+            }
+            let mut probing = pin!(join_all(probers.iter().map(|prober| probe_all(prober, id, &request))));
+            if let Ok(found) = timeout(SLOW, &mut probing).await {
+                found
+            } else {
+                tokio::join!(probing, exchange.started(id, me.subnet)).0
+            }
+        }
+        Err(error) => {
+            log_warn(&error.to_string());
+            vec![(refused(&first.targets(), &error.to_string()), None)]
+        }
+    };
+    let mut found = found.into_iter();
+    let [(probes, host), (ipv6, ipv6_host)] = std::array::from_fn(|_| found.next().unwrap_or_default());
+    let report = ProbeReport {
+        version: VERSION,
+        subnet: me.subnet,
+        public_ip: me.public_ip,
+        hostname: me.hostname.clone(),
+        probes,
+        host,
+        ipv6,
+        ipv6_host,
+    };
+    let value = match serde_json::to_string(&report) {
+        Ok(value) => value,
+        Err(error) => return warn!(id = name, "mesh report: {error}"),
+    };
+    exchange.result(id, me.subnet, value).await;
+}
+
+/// Probes all other hosts in one address family.
+async fn probe_all(prober: &Prober, id: u64, request: &ProbeRequest) -> (Vec<Probe>, Option<HostState>) {
+    let (me, targets) = (&prober.me, prober.targets());
+    if me.is_encrypted {
+        greet(me, &targets).await;
+        sleep(HANDSHAKE).await;
+    }
+    let echoes = echoes(me, id, request, &targets);
+    if !request.containers {
+        return (echoes.await, None);
+    }
+    let (probes, state) = prober.probe_ways(id, request, &targets, echoes).await;
+    (probes, Some(state))
+}
+
+/// Triggers WireGuard's handshake with these hosts by sending something. If both hosts start at the same moment, each
+/// discards the other's response and they retry only after 5 s, so only the one with the lower subnet starts.
+async fn greet(me: &Identity, targets: &[ProbeTarget]) {
+    let Ok(socket) = bind(SocketAddr::new(me.subnet.base(), 0)) else { return };
+    for target in targets.iter().filter(|target| target.subnet > me.subnet) {
+        let _ = socket.send_to(&[], (target.subnet.base(), PORT)).await;
+    }
+}
+
+/// Sends echoes to these hosts, and returns the results.
+async fn echoes(me: &Identity, id: u64, request: &ProbeRequest, targets: &[ProbeTarget]) -> Vec<Probe> {
+    let probes = probe(me, id, request, targets.to_vec()).await;
+    probes.unwrap_or_else(|error| refused(targets, &unsent(&error)))
+}
+
+fn refused(targets: &[ProbeTarget], why: &str) -> Vec<Probe> {
+    let skipped = targets.iter().map(|t| ProbeTarget { skip: Some(why.to_owned()), ..t.clone() });
+    ProbeRound::new(0, skipped.collect()).finish()
+}
+
+/// Why a probe was not sent, without the error's number.
+fn unsent(error: &io::Error) -> String {
+    let text = error.to_string();
+    let words = match error.kind() {
+        io::ErrorKind::AddrNotAvailable => "the tunnel's device is gone there, or has no address",
+        io::ErrorKind::PermissionDenied => "dropped there before they left",
+        _ => text.split(" (os error").next().unwrap_or_default(),
+    };
+    words.to_owned()
+}
+
+/// Sends `count` probes to every target, all targets in each round, and gathers the answers.
+async fn probe(
+    me: &Identity,
+    id: u64,
+    request: &ProbeRequest,
+    targets: Vec<ProbeTarget>,
+) -> io::Result<Vec<Probe>> {
+    let socket = bind(SocketAddr::new(me.subnet.base(), 0))?;
+    refusals::keep(&socket)?;
+    let mut round = ProbeRound::new(id, targets);
+    let addresses = round.addresses();
+    let start = tokio::time::Instant::now();
+    for sequence in 0..request.count {
+        let due = start + Duration::from_millis(request.interval_ms) * sequence;
+        gather(&socket, &mut round, due, false).await?;
+        let echo = round.echo(sequence);
+        for (n, to) in addresses.iter().enumerate() {
+            if n % BURST == BURST - 1 {
+                gather(&socket, &mut round, tokio::time::Instant::now() + Duration::from_millis(1), false)
+                    .await?;
+            }
+            round.sent(*to, sequence, Instant::now());
+            if let Err(error) = send(&socket, &mut round, &echo, *to).await {
+                round.failed(*to, unsent(&error));
+            }
+            // Without a tunnel, a host with flanneld has no address in the overlay but that of its bridge.
+            if !is_overlay_device(me.device.as_str()) {
+                let _ = send(&socket, &mut round, &echo, ProbeRound::bridge_of(*to)).await;
+            }
+        }
+    }
+    let end = tokio::time::Instant::now() + Duration::from_millis(request.timeout_ms);
+    gather(&socket, &mut round, end, true).await?;
+    Ok(round.finish())
+}
+
+async fn send(socket: &UdpSocket, round: &mut ProbeRound, echo: &[u8], to: IpAddr) -> io::Result<usize> {
+    match socket.send_to(echo, (to, PORT)).await {
+        // The error belonged to an earlier echo: send again.
+        Err(_) if take_refusals(socket, round) => socket.send_to(echo, (to, PORT)).await,
+        sent => sent,
+    }
+}
+
+/// Records the echoes that hosts without overlayd have refused. Returns whether there were any.
+fn take_refusals(socket: &UdpSocket, round: &mut ProbeRound) -> bool {
+    let refusals = std::iter::from_fn(|| refusals::next(socket));
+    refusals.map(|(to, echo)| round.refused(to, &echo, Instant::now())).count() > 0
+}
+
+/// Receives until `deadline`, or until everything is answered when `stop_early`.
+async fn gather(
+    socket: &UdpSocket,
+    round: &mut ProbeRound,
+    deadline: tokio::time::Instant,
+    stop_early: bool,
+) -> io::Result<()> {
+    let mut buffer = [0u8; ECHO_BYTES + 1];
+    loop {
+        if stop_early && round.is_complete() {
+            return Ok(());
+        }
+        match timeout_at(deadline, socket.recv_from(&mut buffer)).await {
+            Err(_) => return Ok(()),
+            Ok(Ok((length, from))) if from.port() == PORT => {
+                round.received(from.ip(), &buffer[..length], Instant::now());
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(_)) if take_refusals(socket, round) => {}
+            Ok(Err(e)) => {
+                debug!(error = %e, "mesh probe socket");
+                sleep_until(deadline.min(tokio::time::Instant::now() + Duration::from_millis(10))).await;
+            }
+        }
+    }
+}

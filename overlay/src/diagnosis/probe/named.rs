@@ -1,0 +1,173 @@
+//! Finds the words for a rule that has dropped packets, and reads the counters of `iptables-legacy`.
+//!
+//! | kept by the kernel in | the rule is in the words of |
+//! |---|---|
+//! | tables of `iptables-legacy` | `iptables-legacy`, or `iptables` where that is the same |
+//! | tables of `iptables-nft` | `iptables`, or `iptables-nft` where that is another one |
+//! | other tables of nftables | `nft` |
+//!
+//! For IPv6 the programs are called `ip6tables`.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::getegid;
+use tracing::debug;
+
+use crate::diagnosis::explain::legacy;
+use crate::diagnosis::explain::rule::Rule;
+use crate::filter::firewall::program::{find, run};
+use crate::filter::rules;
+use crate::host::kernel::nftables;
+use crate::host::kernel::traced::RuleId;
+use crate::types::Family;
+use crate::wire::mesh::{Fault, UNTIL_BOOT};
+
+/// What `iptables` and its files are called for one address family.
+struct Names {
+    /// The usual program, the one for the old tables, and the one for nftables.
+    programs: [&'static str; 3],
+    /// The file in `/proc/net` with the old tables, one on each line. Only root and the file's group may read it.
+    legacy_tables: &'static str,
+    /// Where Debian's `netfilter-persistent` and Red Hat's `iptables-services` have the rules that it gets at boot.
+    files: [&'static str; 2],
+}
+
+fn names(family: Family) -> Names {
+    match family {
+        Family::V4 => Names {
+            programs: ["iptables", "iptables-legacy", "iptables-nft"],
+            legacy_tables: "ip_tables_names",
+            files: ["/etc/iptables/rules.v4", "/etc/sysconfig/iptables"],
+        },
+        Family::V6 => Names {
+            programs: ["ip6tables", "ip6tables-legacy", "ip6tables-nft"],
+            legacy_tables: "ip6_tables_names",
+            files: ["/etc/iptables/rules.v6", "/etc/sysconfig/ip6tables"],
+        },
+    }
+}
+
+/// The tables of `iptables`.
+const TABLES: [&str; 5] = ["raw", "mangle", "nat", "filter", "security"];
+
+/// In what the kernel keeps the rules of a program called `iptables`. A packet has to pass the rules of both kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Legacy,
+    Nft,
+}
+
+/// The program for one of the variants: `iptables` if that is the one.
+async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, PathBuf)> {
+    let [usual, legacy, nft] = names(family).programs;
+    if let Some(path) = find(usual) {
+        // Before 1.8 there was no word in brackets, and one variant.
+        let version = run(&path, &["--version"], None).await.unwrap_or_default();
+        let is = if version.contains("(nf_tables)") { Variant::Nft } else { Variant::Legacy };
+        if is == wanted {
+            return Some((usual, path));
+        }
+    }
+    let name = if wanted == Variant::Legacy { legacy } else { nft };
+    Some((name, find(name)?))
+}
+
+/// The rule that the kernel has named.
+pub(crate) async fn rule(id: &RuleId) -> Rule {
+    let RuleId { family, table, chain, handle } = id;
+    let place = async || match handle {
+        Some(handle) => nftables::place(family, table, chain, *handle),
+        None => Some(0),
+    };
+    if let Some(family) = Family::ALL.into_iter().find(|of| rules::nftables::family(*of) == *family)
+        && TABLES.contains(&table.as_str())
+        && let Some(number) = place().await
+        && let Some(rule) = of_iptables(family, Variant::Nft, table, chain, number).await
+    {
+        return rule;
+    }
+    let text = match (handle, find("nft")) {
+        (None, _) => "policy drop".to_owned(),
+        (Some(handle), Some(nft)) => {
+            let listing = run(&nft, &["-a", "list", "chain", family, table, chain], None).await;
+            let sign = format!(" # handle {handle}");
+            let listing = listing.unwrap_or_default();
+            let line = listing.lines().find_map(|line| line.strip_suffix(&sign));
+            line.map_or_else(|| format!("rule with the handle {handle}"), |line| line.trim().to_owned())
+        }
+        (Some(handle), None) => format!("rule with the handle {handle}"),
+    };
+    let (table, chain) = (table.clone(), chain.clone());
+    Rule {
+        program: "nft",
+        family,
+        table,
+        chain,
+        number: usize::from(handle.is_some()),
+        text,
+        ..Rule::default()
+    }
+}
+
+/// The rule of `iptables-legacy` whose counter has risen.
+pub(crate) async fn legacy_rule(family: Family, rule: legacy::CountedRule) -> Option<Rule> {
+    of_iptables(family, Variant::Legacy, &rule.table, &rule.chain, rule.number).await
+}
+
+async fn of_iptables(
+    family: Family,
+    variant: Variant,
+    table: &str,
+    chain: &str,
+    number: usize,
+) -> Option<Rule> {
+    let (program, path) = iptables(family, variant).await?;
+    let listing = run(&path, &["--wait", "-t", table, "-S", chain], None).await;
+    let listing = listing.inspect_err(|error| debug!("{error}")).ok()?;
+    let start = format!("-A {chain} ");
+    let rules: Vec<&str> = listing.lines().filter_map(|line| line.strip_prefix(&start)).collect();
+    let (text, before) = match number.checked_sub(1) {
+        None => ("policy DROP", &rules[..]),
+        Some(before) => (*rules.get(before)?, &rules[..before]),
+    };
+    let before = before.iter().map(|rule| (*rule).to_owned()).collect();
+    // It has the rules of `iptables` alone.
+    let Names { programs: [usual, ..], files, .. } = names(family);
+    let file = files.into_iter().find(|file| program == usual && Path::new(file).exists());
+    let [table, chain, text] = [table, chain, text].map(str::to_owned);
+    Some(Rule { program, family: rules::nftables::family(family), table, chain, number, text, before, file })
+}
+
+/// The rules of `iptables-legacy` with their counters; empty if there are none.
+///
+/// # Errors
+/// What to say if there are some that cannot be read.
+pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
+    let Names { programs: [_, legacy, _], legacy_tables, .. } = names(family);
+    let unread = |are: &str, cure: String| Fault {
+        what: format!(
+            "{are} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
+        ),
+        cure,
+        is_guess: are.contains("may"),
+        ..Fault::default()
+    };
+    match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
+        Ok(names) if !names.trim().is_empty() => {}
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let cure = format!("{UNTIL_BOOT}run: chgrp {} /proc/net/{legacy_tables}", getegid());
+            return Err(unread("this host may have", cure));
+        }
+        // Without that file the kernel knows only nftables.
+        _ => return Ok(String::new()),
+    }
+    let Some((_, program)) = iptables(family, Variant::Legacy).await else {
+        return Err(unread("this host has", format!("install {legacy} (in Debian's package iptables)")));
+    };
+    let name = program.file_name().map(|name| format!("{}-save", name.to_string_lossy()));
+    let save = program.with_file_name(name.unwrap_or_default());
+    let saved = run(&save, &["-c"], None).await;
+    saved.map_err(|error| unread("this host has", format!("make {legacy}-save work ({error})")))
+}

@@ -1,0 +1,169 @@
+//! Sends and answers the datagrams of the [port test](crate::diagnosis::rounds::port_check).
+//!
+//! The tunnel has the port. A raw socket gets a copy of what has passed the host's packet filter, and can answer from the same port. It is
+//! there only for a request, and answers only what has the request's number.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::sync::watch::{Receiver, Sender, channel};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::debug;
+
+use super::{BURST, CONCURRENT, REPLIES_PER_S};
+use crate::datapath::rate_limit::RateLimit;
+use crate::diagnosis::rounds::port_check::{PortProbe, PortTest};
+use crate::host::system::mutex::lock;
+use crate::types::Family;
+use crate::wire::mesh::{MAGIC, MAX_DURATION};
+
+/// Time between two datagrams to the same host.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How long answers go on after every host has asked, in case one is lost.
+const GRACE: Duration = Duration::from_secs(2);
+/// Room for a datagram with its headers.
+const PACKET_BYTES: usize = 128;
+
+/// This host in one test.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Tester {
+    pub(super) id: u64,
+    /// The base of its subnet.
+    pub(super) base: IpAddr,
+    /// Its address on the underlay, with the tunnel's port.
+    pub(super) tunnel: SocketAddr,
+}
+
+/// What answers for the latest requests. A host that is slow asks when this one has long reported.
+#[derive(Default)]
+pub(super) struct Listeners(Mutex<VecDeque<JoinSet<()>>>);
+
+impl Listeners {
+    /// Answers these `hosts`, given by the bases of their subnets; also at `public_ip`, if this host has that address. Returns those that have
+    /// not asked yet.
+    ///
+    /// # Errors
+    /// Without `CAP_NET_RAW`, or when the host's address is gone.
+    pub(super) fn listen(
+        &self,
+        me: Tester,
+        public_ip: IpAddr,
+        hosts: BTreeSet<IpAddr>,
+    ) -> io::Result<Receiver<BTreeSet<IpAddr>>> {
+        let mut sockets = vec![(raw_socket(me.tunnel)?, me)];
+        if public_ip != me.tunnel.ip() {
+            let tunnel = SocketAddr::new(public_ip, me.tunnel.port());
+            sockets.extend(raw_socket(tunnel).ok().map(|socket| (socket, Tester { tunnel, ..me })));
+        }
+        let (unheard, receiver) = channel(hosts.clone());
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let answering = sockets.iter().map(|(socket, me)| answer(socket, *me, &hosts, &unheard));
+            let needed = async {
+                let _ = timeout(MAX_DURATION, unheard.subscribe().wait_for(BTreeSet::is_empty)).await;
+                sleep(GRACE).await;
+            };
+            tokio::select! {
+                _ = join_all(answering) => {}
+                () = needed => {}
+            }
+        });
+        let mut tasks = lock(&self.0);
+        if tasks.len() == CONCURRENT {
+            tasks.pop_front();
+        }
+        tasks.push_back(task);
+        Ok(receiver)
+    }
+}
+
+/// A socket for the test's datagrams to `tunnel`. The kernel keeps the tunnel's own from it.
+fn raw_socket(tunnel: SocketAddr) -> io::Result<UdpSocket> {
+    let filter = [
+        // x = where the payload of IP begins: `ldxb 4*([0]&0xf)`, or `ldx #0`.
+        SockFilter::new(if tunnel.is_ipv4() { 0xb1 } else { 0x01 }, 0, 0, 0),
+        // `ldh [x+2]`, `jeq`: the destination port.
+        SockFilter::new(0x48, 0, 0, 2),
+        SockFilter::new(0x15, 0, 3, tunnel.port().into()),
+        // `ld [x+8]`, `jeq`: the beginning of the datagram.
+        SockFilter::new(0x40, 0, 0, 8),
+        SockFilter::new(0x15, 0, 1, u32::from_be_bytes(MAGIC)),
+        // `ret`: all of it, or nothing.
+        SockFilter::new(0x06, 0, 0, u32::MAX),
+        SockFilter::new(0x06, 0, 0, 0),
+    ];
+    let socket = Socket::new(Domain::for_address(tunnel), Type::RAW.nonblocking(), Some(Protocol::UDP))?;
+    socket.attach_filter(&filter)?;
+    socket.bind(&SocketAddr::new(tunnel.ip(), 0).into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn answer(
+    socket: &UdpSocket,
+    me: Tester,
+    hosts: &BTreeSet<IpAddr>,
+    unheard: &Sender<BTreeSet<IpAddr>>,
+) {
+    let mut packet = [0; PACKET_BYTES];
+    let mut limit = RateLimit::new(REPLIES_PER_S, Instant::now().into_std());
+    loop {
+        let Ok((length, from)) = socket.recv_from(&mut packet).await else {
+            sleep(INTERVAL).await;
+            continue;
+        };
+        let asked = PortProbe::from_raw(Family::of(from.ip()), &packet[..length])
+            .filter(|(probe, _)| !probe.reply && probe.id == me.id && hosts.contains(&probe.from));
+        let Some((probe, port)) = asked.filter(|_| limit.take(Instant::now().into_std())) else { continue };
+        unheard.send_if_modified(|unheard| unheard.remove(&probe.from));
+        let reply = PortProbe { reply: true, id: me.id, from: me.base };
+        let reply = reply.to_raw(me.tunnel, SocketAddr::new(from.ip(), port)).unwrap_or_default();
+        if let Err(error) = socket.send_to(&reply, (from.ip(), 0)).await {
+            debug!(%from, %error, "port test not answered");
+        }
+    }
+}
+
+/// Asks `hosts`, which has their public addresses by the bases of their subnets, until all have answered or it is `end`. Returns whether their
+/// ports are open, where that is known.
+///
+/// # Errors
+/// When the host's address is gone.
+pub(super) async fn ask(
+    me: Tester,
+    hosts: &BTreeMap<IpAddr, IpAddr>,
+    end: Instant,
+    is_listening: impl Fn(IpAddr) -> bool,
+) -> io::Result<BTreeMap<IpAddr, bool>> {
+    let socket = UdpSocket::bind((me.tunnel.ip(), 0)).await?;
+    let question = PortProbe { reply: false, id: me.id, from: me.base }.encode();
+    let mut test = PortTest::new(hosts.keys().copied());
+    while !test.is_complete() && Instant::now() < end {
+        for some in test.send(&is_listening).chunks(BURST) {
+            for host in some {
+                // A rule that drops it is what is tested.
+                let _ = socket.send_to(&question, (hosts[host], me.tunnel.port())).await;
+            }
+            gather(&socket, me, &mut test, Duration::from_millis(1)).await;
+        }
+        gather(&socket, me, &mut test, INTERVAL).await;
+    }
+    Ok(test.finish())
+}
+
+/// Receives for `time`, or until all have answered.
+async fn gather(socket: &UdpSocket, me: Tester, test: &mut PortTest, time: Duration) {
+    let (mut datagram, end) = ([0; PACKET_BYTES], Instant::now() + time);
+    while !test.is_complete() {
+        let Ok(Ok(length)) = timeout_at(end, socket.recv(&mut datagram)).await else { return };
+        if let Some(reply) = PortProbe::decode(&datagram[..length]).filter(|it| it.reply && it.id == me.id) {
+            test.answered(reply.from);
+        }
+    }
+}

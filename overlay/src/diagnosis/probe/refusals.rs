@@ -1,0 +1,51 @@
+//! Echoes that the kernel of the other host refuses, because nobody listens there: it runs flannel, or its overlayd is down. They have arrived,
+//! and the refusal has come back through the tunnel, so it is as good as an answer.
+
+use std::io::{self, IoSliceMut};
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+
+use nix::errno::Errno;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use tokio::net::UdpSocket;
+
+use crate::types::Family;
+use crate::wire::mesh::ECHO_BYTES;
+
+/// Room for what the kernel says of an error.
+const ERROR_BYTES: usize = 128;
+
+/// Has the kernel keep refusals for [`next`].
+pub(super) fn keep(socket: &UdpSocket) -> io::Result<()> {
+    match Family::of(socket.local_addr()?.ip()) {
+        Family::V4 => setsockopt(socket, sockopt::Ipv4RecvErr, &true)?,
+        Family::V6 => setsockopt(socket, sockopt::Ipv6RecvErr, &true)?,
+    }
+    Ok(())
+}
+
+/// The next echo that was refused, and where it was sent; `None` if there is none.
+pub(super) fn next(socket: &UdpSocket) -> Option<(IpAddr, Vec<u8>)> {
+    loop {
+        let (mut datagram, mut control) = ([0; ECHO_BYTES], [0; ERROR_BYTES]);
+        let mut parts = [IoSliceMut::new(&mut datagram)];
+        let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
+        let message =
+            recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags).ok()?;
+        let is_refusal = message.cmsgs().ok()?.any(|part| match part {
+            ControlMessageOwned::Ipv4RecvErr(error, _) | ControlMessageOwned::Ipv6RecvErr(error, _) => {
+                error.ee_errno == Errno::ECONNREFUSED as u32
+            }
+            _ => false,
+        });
+        let to = message.address.filter(|_| is_refusal).and_then(|address| ip(&address));
+        if let Some(to) = to {
+            return Some((to, datagram.to_vec()));
+        }
+    }
+}
+
+fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
+    ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
+}

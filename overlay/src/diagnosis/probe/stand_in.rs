@@ -1,0 +1,461 @@
+//! The stand-in for a container: a TAP device at a port of the bridge, behind which this process is a station of its own
+//! ([`crate::diagnosis::rounds::frames`]). It needs no namespace, and goes with the process, however that ends.
+//!
+//! All requests that are carried out at the same time share one. It stays until the last of them can be over on the other
+//! hosts too, because it answers their echoes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::io::unix::AsyncFd;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::{BURST, Identity, REPLIES_PER_S};
+use crate::datapath::kernel::tap::{self, TapError};
+use crate::datapath::rate_limit::RateLimit;
+use crate::diagnosis::rounds::crossing::Crossings;
+use crate::diagnosis::rounds::frames::{FrameMeaning, StandInAddress};
+use crate::diagnosis::rounds::heard::Senders;
+use crate::diagnosis::rounds::train::{PacketTrains, TtlChooser};
+use crate::host::claim::is_of_another_network;
+use crate::host::kernel::bridge::Bridge;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::sysctl;
+use crate::host::runtimes::slices::{DOCKER_BRIDGE, is_named_bridge, last_gateway};
+use crate::host::system::mutex::lock;
+use crate::types::{Family, Subnet};
+use crate::wire::mesh::{Crossing, Echo, Unprobed};
+
+/// How long a container that has the address may take to say so.
+const TWIN: Duration = Duration::from_millis(100);
+/// Time between two packets to the same peer.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How often it is checked whether all is answered.
+const CHECK: Duration = Duration::from_millis(10);
+/// How long the last echo of a train may take to come back.
+const LAST_ANSWER: Duration = Duration::from_millis(300);
+/// How long the device of the stand-in before may take to go.
+const LEAVING: Duration = Duration::from_millis(500);
+/// Room for the longest frame.
+const FRAME_BYTES: usize = 65_536 + 18;
+
+/// At which bridge a stand-in is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Place {
+    /// The one with the subnet's last addresses, to which the other hosts send their echoes.
+    #[default]
+    Last,
+    /// docker0, where that has only a [slice](crate::host::runtimes::slices) of the subnet.
+    First,
+}
+
+/// Where requests find the stand-in.
+#[derive(Default)]
+pub(super) struct StandIns {
+    place: Place,
+    current: tokio::sync::Mutex<Weak<StandIn>>,
+    /// Ends with this.
+    readers: Mutex<JoinSet<()>>,
+}
+
+pub(super) struct StandIn {
+    tap: AsyncFd<File>,
+    station: StandInAddress,
+    bridge: Bridge,
+    network: Subnet,
+    state: Mutex<StandInState>,
+}
+
+struct StandInState {
+    rounds: BTreeMap<u64, Crossings>,
+    trains: BTreeMap<u64, PacketTrains>,
+    hops: TtlChooser,
+    heard: Senders,
+    has_duplicate: bool,
+    /// Whether the address is certainly free, so that it may be used.
+    is_settled: bool,
+    /// When it ends; `None` when it has.
+    until: Option<Instant>,
+}
+
+impl StandIns {
+    pub(super) fn at(place: Place) -> Self {
+        Self { place, ..Self::default() }
+    }
+
+    /// The stand-in, which stays for `time` at least.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub(super) async fn get(&self, me: &Identity, time: Duration) -> Result<Arc<StandIn>, Unprobed> {
+        let mut current = self.current.lock().await;
+        let netlink = me.netlink().map_err(failed)?;
+        // Looked for each time: docker may have started anew.
+        let (bridge, subnet) = self.place.find(me, &netlink).await?;
+        if let Some(stand_in) = current.upgrade().filter(|stand_in| stand_in.stay(&bridge, time)) {
+            return Ok(stand_in);
+        }
+        let stand_in = Arc::new(StandIn::make(me, &netlink, (self.place, bridge, subnet), time).await?);
+        let reader = Arc::clone(&stand_in);
+        {
+            let mut readers = lock(&self.readers);
+            while readers.try_join_next().is_some() {}
+            readers.spawn(async move { reader.serve().await });
+        }
+        stand_in.check_for_duplicate().await?;
+        *current = Arc::downgrade(&stand_in);
+        Ok(stand_in)
+    }
+}
+
+impl Place {
+    /// The bridge, and the network of which the stand-in takes the last address.
+    async fn find(self, me: &Identity, netlink: &Netlink) -> Result<(Bridge, Subnet), Unprobed> {
+        let bridges = netlink.bridges().await.map_err(failed)?;
+        let docker0 = netlink.containers(DOCKER_BRIDGE).await.map_err(failed)?;
+        let slice = docker0.and_then(|docker0| docker0.network_in(me.subnet)).filter(|it| *it != me.subnet);
+        if self == Self::First {
+            let docker0 = bridges.into_iter().find(|bridge| bridge.name == DOCKER_BRIDGE);
+            return docker0.zip(slice).ok_or(Unprobed::NoBridge);
+        }
+        match choose(&bridges, me.subnet, &me.bridge) {
+            // The network `weft` is missing, and with it the way to the last address.
+            Ok(bridge) if slice.is_some() && bridge.name == DOCKER_BRIDGE => Err(Unprobed::NoBridge),
+            Err(other @ Unprobed::OtherAddress { .. }) => {
+                let interfaces = netlink.interfaces().await.map_err(failed)?;
+                Err(if is_of_another_network(&me.bridge, me.vni, &interfaces) {
+                    Unprobed::NoBridge
+                } else {
+                    other
+                })
+            }
+            chosen => Ok((chosen?, me.subnet)),
+        }
+    }
+
+    fn device(self, me: &Identity) -> String {
+        match (self, me.subnet.family()) {
+            (Self::Last, _) => device(me),
+            (Self::First, Family::V4) => format!("mesh.a{}", me.vni),
+            (Self::First, Family::V6) => format!("mesh.b{}", me.vni),
+        }
+    }
+}
+
+impl StandIn {
+    async fn make(
+        me: &Identity,
+        netlink: &Netlink,
+        (place, bridge, subnet): (Place, Bridge, Subnet),
+        time: Duration,
+    ) -> Result<Self, Unprobed> {
+        let station = StandInAddress::of(subnet).ok_or_else(|| {
+            failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
+        })?;
+        let name = place.device(me);
+        let tap = open(&name).await.map_err(failed)?;
+        // It is a port, not a station of the host.
+        let _ = sysctl::no_ipv6(&name);
+        let [.., a, b, c, d] = station.mac;
+        // The highest there is, so that the bridge goes on with its own.
+        let port = [0xfe, 0xff, a, b, c, d];
+        let bridge = netlink.attach(&name, port, bridge).await.map_err(failed)?;
+        #[expect(
+            deprecated,
+            reason = "its successor is unsafe, for files that are closed too early; this one stays"
+        )]
+        let tap = AsyncFd::new(tap).map_err(failed)?;
+        let until = Some(now() + time);
+        let (rounds, heard) = (BTreeMap::new(), Senders::default());
+        let (trains, hops) = (BTreeMap::new(), TtlChooser::default());
+        let state =
+            StandInState { rounds, trains, hops, heard, has_duplicate: false, is_settled: false, until };
+        Ok(Self { tap, station, bridge, network: me.network, state: Mutex::new(state) })
+    }
+
+    /// Makes sure that no container has the address.
+    async fn check_for_duplicate(&self) -> Result<(), Unprobed> {
+        self.send(&self.station.question());
+        sleep(TWIN).await;
+        let has_duplicate = self.with(|state| {
+            state.is_settled = !state.has_duplicate;
+            state.has_duplicate
+        });
+        if has_duplicate {
+            return Err(Unprobed::Taken { address: self.station.ip });
+        }
+        self.send(&self.station.announcement());
+        Ok(())
+    }
+
+    /// Stays for `time` at least. Returns whether it can: it has not ended, and is at this bridge.
+    fn stay(&self, bridge: &Bridge, time: Duration) -> bool {
+        self.send(&self.station.question());
+        self.with(|state| {
+            // Another one may not have its device while it is there.
+            state.until = state.until.filter(|_| self.bridge == *bridge).map(|until| until.max(now() + time));
+            state.until.is_some()
+        })
+    }
+
+    fn with<T>(&self, act: impl FnOnce(&mut StandInState) -> T) -> T {
+        act(&mut lock(&self.state))
+    }
+
+    /// Answers until its time is over.
+    async fn serve(&self) {
+        let mut frame = vec![0; FRAME_BYTES];
+        let mut limit = RateLimit::new(REPLIES_PER_S, now());
+        loop {
+            let is_over = self.with(|state| {
+                state.until = state.until.filter(|until| *until > now());
+                state.until.is_none()
+            });
+            if is_over {
+                return;
+            }
+            let Ok(ready) = timeout(INTERVAL, self.tap.readable()).await else { continue };
+            let read = ready.and_then(|mut ready| match ready.try_io(|tap| tap.get_ref().read(&mut frame)) {
+                Ok(read) => read.map(Some),
+                Err(_would_block) => Ok(None),
+            });
+            match read {
+                Ok(Some(length)) => self.handle(&frame[..length], &mut limit),
+                Ok(None) => {}
+                Err(error) => {
+                    debug!("stand-in for a container: {error}");
+                    sleep(INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    fn handle(&self, frame: &[u8], limit: &mut RateLimit) {
+        match self.station.hear(frame) {
+            // The address is the container's, also if it was started later.
+            Some(FrameMeaning::Duplicate) => {
+                self.with(|state| (state.has_duplicate, state.until) = (true, None));
+            }
+            Some(FrameMeaning::Question { answer }) if self.with(|state| state.is_settled) => {
+                self.send(&answer);
+            }
+            Some(FrameMeaning::TooLong { to, length }) => {
+                self.with(|state| state.rounds.values_mut().for_each(|round| round.told(to, length)));
+            }
+            Some(FrameMeaning::Echo { from, echo, length }) if echo.reply => self.with(|state| {
+                if let Some(round) = state.rounds.get_mut(&echo.id) {
+                    round.received(from, length, now());
+                }
+                state.trains.values_mut().for_each(|trains| trains.received(from, echo.id));
+            }),
+            Some(FrameMeaning::Echo { from, echo, length })
+                if self.network.contains(from) && limit.take(now()) =>
+            {
+                self.with(|state| state.heard.count(echo.id, from));
+                self.send_to(from, &Echo { reply: true, ..echo }, length);
+            }
+            Some(FrameMeaning::Question { .. } | FrameMeaning::Echo { .. }) | None => {}
+        }
+    }
+
+    /// Sends a frame; one that the device does not take is lost, as on any link.
+    fn send(&self, frame: &[u8]) {
+        if let Err(error) = self.tap.get_ref().write(frame) {
+            debug!("stand-in for a container: {error}");
+        }
+    }
+
+    pub(super) fn address(&self) -> IpAddr {
+        self.station.ip
+    }
+
+    pub(super) fn bridge(&self) -> &str {
+        &self.bridge.name
+    }
+
+    pub(super) fn bridge_mtu(&self) -> u16 {
+        u16::try_from(self.bridge.mtu).unwrap_or(u16::MAX)
+    }
+
+    /// Whether an echo of the request `id` has come from this address.
+    pub(super) fn has_heard(&self, id: u64, from: IpAddr) -> bool {
+        self.with(|state| state.heard.of(id, from) > 0)
+    }
+
+    /// Tells the bridge that it is there, as containers do.
+    pub(super) fn announce(&self) {
+        self.send(&self.station.announcement());
+    }
+
+    /// Begins a TCP connection from this port, as a container does.
+    pub(super) fn connect(&self, to: IpAddr, port: u16) {
+        self.send(&self.station.connect(self.bridge.mac, to, port));
+    }
+
+    /// Sends an echo as a container does.
+    pub(super) fn send_echo(&self, to: IpAddr, id: u64, length: u16) {
+        let echo = Echo { reply: false, id, sequence: u32::from(length) };
+        self.send_to(to, &echo, length);
+    }
+
+    fn send_to(&self, to: IpAddr, echo: &Echo, length: u16) {
+        let hops = self.with(|state| state.hops.of(echo.id));
+        self.send(&self.station.echo_with_ttl(self.bridge.mac, to, echo, length, hops));
+    }
+
+    /// Sends a train of echoes of this length to each of the `stations`. Returns whether it came back, where the answers tell.
+    pub(super) async fn send_trains(
+        &self,
+        id: u64,
+        length: u16,
+        stations: Vec<IpAddr>,
+    ) -> BTreeMap<IpAddr, bool> {
+        self.with(|state| state.trains.insert(id, PacketTrains::new(id, stations)));
+        let is_complete = || self.with(|state| state.trains.get(&id).is_none_or(PacketTrains::is_complete));
+        let mut end = now() + LAST_ANSWER;
+        while !is_complete() && now() < end {
+            let due = self.with(|state| state.trains.get_mut(&id).map(PacketTrains::send));
+            for (n, (to, id)) in due.unwrap_or_default().into_iter().enumerate() {
+                if n % BURST == BURST - 1 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                self.send_echo(to, id, length);
+                end = now() + LAST_ANSWER;
+            }
+            sleep(CHECK).await;
+        }
+        self.with(|state| state.trains.remove(&id)).map(PacketTrains::finish).unwrap_or_default()
+    }
+
+    /// Has `send` send echoes to these `stations`, given the address, the echo's number and its length, until all that can be known is
+    /// known, or `time` is over. `full` is the MTU of containers.
+    pub(super) async fn probe(
+        &self,
+        id: u64,
+        full: u16,
+        stations: &BTreeMap<Subnet, IpAddr>,
+        time: Duration,
+        send: impl Fn(IpAddr, u64, u16),
+    ) -> BTreeMap<Subnet, Crossing> {
+        let end = now() + time;
+        self.with(|state| state.rounds.insert(id, Crossings::new(id, full, stations.values().copied())));
+        let is_complete = || self.with(|state| state.rounds.get(&id).is_none_or(Crossings::is_complete));
+        while !is_complete() && now() < end {
+            let next = now() + INTERVAL;
+            let due = self.with(|state| state.rounds.get_mut(&id).map(|round| round.send(now())));
+            for (n, (to, length)) in due.unwrap_or_default().into_iter().enumerate() {
+                if n % BURST == BURST - 1 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                send(to, id, length);
+            }
+            while now() < next && !is_complete() {
+                sleep(CHECK).await;
+            }
+        }
+        let found = self.with(|state| state.rounds.remove(&id)).map(Crossings::finish).unwrap_or_default();
+        stations.iter().filter_map(|(subnet, station)| Some((*subnet, *found.get(station)?))).collect()
+    }
+
+    /// Notes how many echoes have come from these `stations`. Those that answer send some too, which may take until `end`.
+    pub(super) async fn count_heard(
+        &self,
+        id: u64,
+        stations: &BTreeMap<Subnet, IpAddr>,
+        crossings: &mut BTreeMap<Subnet, Crossing>,
+        end: Instant,
+    ) {
+        loop {
+            self.with(|state| {
+                for (subnet, crossing) in &mut *crossings {
+                    crossing.heard = stations.get(subnet).map_or(0, |station| state.heard.of(id, *station));
+                }
+            });
+            let is_awaited = |crossing: &Crossing| crossing.longest > 0 && crossing.heard == 0;
+            if now() >= end || !crossings.values().any(is_awaited) {
+                return;
+            }
+            sleep(CHECK).await;
+        }
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn failed(error: impl ToString) -> Unprobed {
+    Unprobed::Failed { error: error.to_string() }
+}
+
+/// Makes the device. That of a stand-in that has ended stays until the last probe has let go of it.
+async fn open(name: &str) -> Result<File, TapError> {
+    let end = now() + LEAVING;
+    loop {
+        match tap::open_short_lived(name) {
+            Err(TapError::OtherKind(_)) if now() < end => sleep(CHECK).await,
+            opened => return opened,
+        }
+    }
+}
+
+/// The device of the stand-in for a network and family.
+pub(super) fn device(me: &Identity) -> String {
+    match me.subnet.family() {
+        Family::V4 => format!("mesh.{}", me.vni),
+        Family::V6 => format!("mesh.6.{}", me.vni),
+    }
+}
+
+/// The bridge behind which the subnet's containers are; `expected` is the one that the runtime makes for them.
+fn choose(bridges: &[Bridge], subnet: Subnet, expected: &str) -> Result<Bridge, Unprobed> {
+    let expected = bridges.iter().find(|bridge| bridge.name == expected);
+    let other = expected.map(|bridge| Unprobed::OtherAddress {
+        bridge: bridge.name.clone(),
+        addresses: bridge.addresses.clone(),
+    });
+    let is_last = |bridge: &&Bridge| {
+        is_named_bridge(&bridge.name, &bridge.addresses, subnet)
+            && last_gateway(subnet).is_some_and(|gateway| bridge.addresses.contains(&gateway))
+    };
+    let found = bridges.iter().find(is_last).or_else(|| Bridge::of_containers(bridges, subnet));
+    found.cloned().ok_or(other.unwrap_or(Unprobed::NoBridge))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::slice;
+
+    use super::*;
+
+    #[test]
+    fn the_bridge_with_the_subnets_first_address_is_the_one() {
+        let subnet: Subnet = "172.17.5.0/24".parse().unwrap();
+        let bridge = |name: &str, address: [u8; 4]| Bridge {
+            index: 1,
+            name: name.to_owned(),
+            mtu: 1500,
+            mac: [2; 6],
+            addresses: vec![address.into()],
+        };
+        let (docker, other) = (bridge("docker0", [172, 18, 0, 1]), bridge("br0", [172, 17, 5, 1]));
+        assert_eq!(choose(&[docker.clone(), other.clone()], subnet, "docker0"), Ok(other));
+        assert_eq!(choose(&[bridge("br0", [10, 0, 0, 1])], subnet, "docker0"), Err(Unprobed::NoBridge));
+        let divided = [bridge("docker0", [172, 17, 5, 1]), bridge("weft0", [172, 17, 5, 129])];
+        assert_eq!(choose(&divided, subnet, "docker0").unwrap().name, "weft0");
+        // A Docker that nobody uses, beside a runtime that has not started a container yet.
+        assert_eq!(choose(slice::from_ref(&docker), subnet, "cni0"), Err(Unprobed::NoBridge));
+        let addresses = docker.addresses.clone();
+        let elsewhere = Unprobed::OtherAddress { bridge: "docker0".to_owned(), addresses };
+        assert_eq!(choose(&[docker], subnet, "docker0"), Err(elsewhere));
+    }
+}

@@ -1,0 +1,96 @@
+//! Probes on the underlay: they tell a host that is down from one whose UDP port is closed, and show what closes it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use etherparse::{
+    IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Slice, Icmpv6Type, NetSlice, SlicedPacket,
+    TransportSlice,
+};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+use crate::types::Family;
+use crate::wire::mesh::PORT;
+
+/// How often each host is asked, and how long each time.
+const TRIES: u16 = 3;
+const WAIT: Duration = Duration::from_millis(100);
+
+/// Sends a datagram from the address `own` to the tunnel's `port` at these hosts. It comes from the port of the probes, so both kernels trace
+/// it, as they cannot do with probes that are encrypted. Like the port test it belongs to no flow that is open.
+///
+/// # Errors
+/// When there is no such socket.
+pub(super) fn knock(own: IpAddr, hosts: impl Iterator<Item = IpAddr>, port: u16) -> io::Result<()> {
+    let own = SocketAddr::new(own, PORT);
+    let socket = Socket::new(Domain::for_address(own), Type::DGRAM.nonblocking(), None)?;
+    // The other family of the overlay may do the same.
+    socket.set_reuse_address(true)?;
+    socket.bind(&own.into())?;
+    for host in hosts {
+        // A rule that drops it is what is looked for.
+        let _ = socket.send_to(&[], &SocketAddr::new(host, port).into());
+    }
+    Ok(())
+}
+
+/// Which of `hosts` answer. `id` tells the answers from those to other programs.
+///
+/// # Errors
+/// When this process may not ping (`CAP_NET_RAW`).
+pub(super) async fn ping(hosts: &BTreeSet<IpAddr>, id: u16) -> io::Result<BTreeSet<IpAddr>> {
+    let (ipv4, ipv6) = hosts.iter().partition(|host| host.is_ipv4());
+    let (ipv4, ipv6) = tokio::try_join!(ping_by(Family::V4, ipv4, id), ping_by(Family::V6, ipv6, id))?;
+    Ok(&ipv4 | &ipv6)
+}
+
+async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result<BTreeSet<IpAddr>> {
+    let socket = match family {
+        _ if hosts.is_empty() => return Ok(hosts),
+        Family::V4 => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?,
+        Family::V6 => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?,
+    };
+    socket.set_nonblocking(true)?;
+    // Sending and receiving is the same for all sockets of datagrams; only the port has no meaning.
+    let socket = UdpSocket::from_std(socket.into())?;
+    let mut answering = BTreeSet::new();
+    let mut buffer = [0; 256];
+    for seq in 0..TRIES {
+        let echo = IcmpEchoHeader { id, seq };
+        let packet = match family {
+            Family::V4 => Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes().to_vec(),
+            // The kernel computes the checksum.
+            Family::V6 => Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec(),
+        };
+        for host in hosts.difference(&answering) {
+            // A host without a route does not answer.
+            let _ = socket.send_to(&packet, (*host, 0)).await;
+        }
+        let end = Instant::now() + WAIT;
+        while answering.len() < hosts.len() {
+            let received = timeout_at(end, socket.recv_from(&mut buffer)).await;
+            let Ok(Ok((length, from))) = received else { break };
+            if hosts.contains(&from.ip()) && is_reply(family, &buffer[..length], id) {
+                answering.insert(from.ip());
+            }
+        }
+    }
+    Ok(answering)
+}
+
+/// Whether a packet answers one of ours. Only those of IPv4 come with their IP header.
+fn is_reply(family: Family, packet: &[u8], id: u16) -> bool {
+    if family == Family::V6 {
+        let kind = Icmpv6Slice::from_slice(packet).map(|icmp| icmp.icmp_type());
+        return matches!(kind, Ok(Icmpv6Type::EchoReply(echo)) if echo.id == id);
+    }
+    let Ok(packet) = SlicedPacket::from_ip(packet) else { return false };
+    let (Some(NetSlice::Ipv4(_)), Some(TransportSlice::Icmpv4(icmp))) = (packet.net, packet.transport) else {
+        return false;
+    };
+    matches!(icmp.icmp_type(), Icmpv4Type::EchoReply(echo) if echo.id == id)
+}

@@ -1,0 +1,170 @@
+//! Writes this host's [node report](crate::wire::mesh::node_report) when `cli health` asks for it.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use store_client::{ClientError, pem};
+use tokio::sync::{mpsc, watch};
+use tracing::{debug, warn};
+
+use super::exchange::Exchange;
+use super::probe::examine::connections;
+use super::probe::forwarding::shut_devices;
+use super::probe::watch::in_words;
+use super::probe::{Identity, encryption};
+use crate::host::claim::is_of_another_network;
+use crate::host::kernel::bridge::Bridge;
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::sysctl;
+use crate::host::runtimes::Runtime;
+use crate::host::runtimes::slices::{self, Containers, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use crate::host::underlay::iface::External;
+use crate::problem::recent_warnings;
+use crate::problem::repeated_warning::standing;
+use crate::types::{Family, Mtu};
+use crate::wire::mesh::node_report::{NodeReport, REPORT_TTL_S};
+
+/// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
+const COMPARISON: Duration = Duration::from_millis(500);
+/// How often a report is written unasked, so that the store always has one.
+const REFRESH: Duration = Duration::from_secs(REPORT_TTL_S / 2);
+/// The delay before a failed write is retried.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// The inputs of the report.
+pub(crate) struct Reporter {
+    pub(crate) exchange: Exchange,
+    pub(crate) me: Identity,
+    /// The IPv6 identity, in a dual-stack network.
+    pub(crate) ipv6: Option<Identity>,
+    /// What containers are given.
+    pub(crate) mtu: Mtu,
+    pub(crate) netlink: Netlink,
+    pub(crate) external: External,
+    pub(crate) renew_margin: Duration,
+    /// The file with the client certificate for the store.
+    pub(crate) certificate: Option<PathBuf>,
+    /// Asks the main loop to reconcile the kernel with the leases.
+    pub(crate) compare: mpsc::Sender<()>,
+    /// Changes after each reconciliation.
+    pub(crate) compared: watch::Receiver<bool>,
+}
+
+impl Reporter {
+    /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
+    pub(crate) async fn serve(mut self, mut asked: watch::Receiver<u64>) {
+        let mut was_refused = false;
+        loop {
+            self.compared.mark_unchanged();
+            let _ = self.compare.try_send(());
+            let _ = tokio::time::timeout(COMPARISON, self.compared.changed()).await;
+            let value = match serde_json::to_string(&self.report().await) {
+                Ok(value) => value,
+                Err(error) => return warn!("node report: {error}"),
+            };
+            let next = match self.exchange.report(self.me.subnet, value).await {
+                Ok(()) => {
+                    was_refused = false;
+                    REFRESH
+                }
+                Err(error) => {
+                    let is_away = error.is_unavailable() || matches!(error, ClientError::Unanswered { .. });
+                    if is_away || std::mem::replace(&mut was_refused, true) {
+                        debug!("the report cannot be written: {error}");
+                    } else {
+                        warn!(
+                            "the store refuses this host's reports, so `cli health` and `cli ping-mesh` cannot say how this host is: \
+                             {error}{}",
+                            self.exchange.cure()
+                        );
+                    }
+                    RETRY
+                }
+            };
+            if let Ok(Err(_)) = tokio::time::timeout(next, asked.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// The bridge of this host's containers. If there is none, the bridge to which the runtime should have given our subnet.
+    async fn containers(&self) -> Result<Option<Containers>, NetlinkError> {
+        let bridges = self.netlink.bridges().await?;
+        let own = Bridge::of_containers(&bridges, self.me.subnet);
+        let name = own.map_or(&self.me.bridge, |bridge| &bridge.name);
+        if own.is_none() && is_of_another_network(name, self.me.vni, &self.netlink.interfaces().await?) {
+            return Ok(None);
+        }
+        let containers = self.netlink.containers(name).await?;
+        let name = Some(name.clone()).filter(|name| name != DOCKER_BRIDGE);
+        Ok(containers.map(|containers| Containers { name, ..containers }))
+    }
+
+    /// A complaint if this host has an IPv6 subnet but its containers have no IPv6.
+    async fn without_ipv6(&self, containers: Option<&Containers>) -> Result<Option<String>, NetlinkError> {
+        let Some((subnet, containers)) = self.ipv6.as_ref().map(|me| me.subnet).zip(containers) else {
+            return Ok(None);
+        };
+        let bridge = containers.name.as_deref().unwrap_or(DOCKER_BRIDGE);
+        let found = self.netlink.of(Family::V6).containers(bridge).await?;
+        let has_it = found.is_none_or(|bridge| bridge.network_in(subnet).is_some());
+        Ok((!has_it).then(|| {
+            let cure = Runtime::of_bridge(bridge).add_ipv6(subnet);
+            format!("containers have no IPv6, because {bridge} has no address in {subnet}: {cure}")
+        }))
+    }
+
+    /// The faults of the bridges of the network `weft`. `first` is the bridge that has, or should have, the subnet's first
+    /// address.
+    async fn faults_of_named_networks(
+        &self,
+        first: Option<&Containers>,
+    ) -> Result<Vec<String>, NetlinkError> {
+        let Some(first) = first else { return Ok(Vec::new()) };
+        let named =
+            [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
+        Ok(slices::faults(self.me.subnet, self.mtu.get(), first, &named))
+    }
+
+    async fn report(&self) -> NodeReport {
+        let mut complaints = standing();
+        let bridge = self.containers().await.unwrap_or_else(|error| {
+            complaints.push(error.to_string());
+            None
+        });
+        match self.without_ipv6(bridge.as_ref()).await {
+            Ok(found) => complaints.extend(found),
+            Err(error) => complaints.push(error.to_string()),
+        }
+        match self.faults_of_named_networks(bridge.as_ref()).await {
+            Ok(found) => complaints.extend(found),
+            Err(error) => complaints.push(error.to_string()),
+        }
+        let shut = shut_devices(&self.netlink, &self.me).await;
+        complaints.extend(shut.iter().chain(&connections()).map(in_words));
+        let mut encryption = Vec::from_iter(encryption::state(&self.me).await);
+        if let Some(ipv6) = &self.ipv6 {
+            encryption.extend(encryption::state(ipv6).await);
+        }
+        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        NodeReport {
+            subnet: self.me.subnet,
+            public_ip: self.me.public_ip,
+            hostname: self.me.hostname.clone(),
+            overlayd: env!("CARGO_PKG_VERSION").to_owned(),
+            time_s: i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX),
+            interface: self.external.name.clone(),
+            address: self.external.address,
+            mtu: self.mtu.get(),
+            ip_forward: sysctl::forwards(self.me.subnet.family()),
+            docker0: bridge,
+            complaints,
+            warnings: recent_warnings::now(),
+            encryption,
+            renew_margin_s: self.renew_margin.as_secs(),
+            certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
+        }
+    }
+}

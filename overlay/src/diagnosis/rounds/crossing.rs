@@ -1,0 +1,199 @@
+//! The echoes between this host's stand-in and those of the others: what to send next, and what came of it. The caller
+//! passes the time and sends.
+//!
+//! Each peer gets a short packet and one of the containers' full size, until both are answered. If only the short one is,
+//! the longest that arrives is searched for, with [`STEPS`] lengths at a time.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use super::frames::least;
+use crate::types::Family;
+use crate::wire::mesh::{Crossing, Echo};
+
+/// The most packets of a kind to each peer.
+const TRIES: u32 = 50;
+/// Full-size packets that may be lost before shorter ones are tried.
+const FULL_TRIES: u32 = 3;
+/// Lengths tried at a time.
+const STEPS: u16 = 16;
+/// Peers for which the longest packet is searched: many at once would be a flood, and would not say more.
+const SEARCHES: usize = 8;
+
+#[derive(Debug, Default)]
+struct CrossingTally {
+    /// When each length was sent last, until it is answered.
+    waiting: BTreeMap<u16, Instant>,
+    rtt_us: Option<u64>,
+    tries: u32,
+    full_tries: u32,
+    /// The longest packet that came back; 0 if none did.
+    passed: u16,
+    /// The shortest of the longer ones that did not, by the time when the next were due; 0 if there is none.
+    lost: u16,
+}
+
+/// The bookkeeping of one request.
+#[derive(Debug)]
+pub struct Crossings {
+    id: u64,
+    full: u16,
+    peers: BTreeMap<IpAddr, CrossingTally>,
+}
+
+impl Crossings {
+    /// Starts with the stand-ins to reach, and the MTU that containers use.
+    pub fn new(id: u64, full: u16, stations: impl IntoIterator<Item = IpAddr>) -> Self {
+        let peers = stations.into_iter().map(|station| (station, CrossingTally::default())).collect();
+        Self { id, full, peers }
+    }
+
+    /// The echo in a packet of this length.
+    pub fn echo(&self, length: u16) -> Echo {
+        Echo { reply: false, id: self.id, sequence: u32::from(length) }
+    }
+
+    /// What to send at `now`: stations and lengths.
+    pub fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
+        let full = self.full;
+        let mut searches = 0;
+        let mut due = Vec::new();
+        for (station, tally) in &mut self.peers {
+            let longer = tally.waiting.range(tally.passed.saturating_add(1)..).next();
+            tally.lost = longer.map_or(0, |(length, _)| *length);
+            let mut lengths = Vec::new();
+            if tally.passed == 0 && tally.tries < TRIES {
+                tally.tries += 1;
+                lengths.push(least(Family::of(*station)));
+            }
+            // Without an answer to a short one nothing is known about the long ones yet.
+            let is_worth_it = tally.passed > 0 || tally.tries <= FULL_TRIES;
+            if tally.passed < full && tally.full_tries < FULL_TRIES && is_worth_it {
+                tally.full_tries += u32::from(tally.passed > 0);
+                lengths.push(full);
+            } else if !tally.is_complete(full) && tally.passed > 0 && searches < SEARCHES {
+                searches += 1;
+                lengths.extend(tally.search());
+            }
+            for length in lengths {
+                tally.waiting.insert(length, now);
+                due.push((*station, length));
+            }
+        }
+        due
+    }
+
+    /// A reply of `length` bytes came from `station` at `now`.
+    pub fn received(&mut self, station: IpAddr, length: u16, now: Instant) {
+        let Some(tally) = self.peers.get_mut(&station) else { return };
+        let Some(sent) = tally.waiting.remove(&length) else { return };
+        let rtt_us = u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX);
+        tally.rtt_us.get_or_insert(rtt_us);
+        tally.passed = tally.passed.max(length);
+    }
+
+    /// A router has said that a packet of `length` bytes to `station` was too long. Containers are told as well, so that is as good
+    /// as an answer. Longer ones may be lost before they come to the router, and nobody is told.
+    pub fn told(&mut self, station: IpAddr, length: u16) {
+        if let Some(tally) = self.peers.get_mut(&station).filter(|tally| tally.passed > 0) {
+            tally.passed = tally.passed.max(length.min(self.full));
+        }
+    }
+
+    /// Whether nothing more can be learnt.
+    pub fn is_complete(&self) -> bool {
+        self.peers.values().all(|tally| tally.is_complete(self.full))
+    }
+
+    /// The result for each station.
+    pub fn finish(self) -> BTreeMap<IpAddr, Crossing> {
+        let crossing = |tally: CrossingTally| Crossing {
+            longest: tally.passed,
+            rtt_us: tally.rtt_us,
+            ..Crossing::default()
+        };
+        self.peers.into_iter().map(|(station, tally)| (station, crossing(tally))).collect()
+    }
+}
+
+impl CrossingTally {
+    fn is_complete(&self, full: u16) -> bool {
+        self.passed >= full || (self.passed > 0 && self.lost == self.passed + 1)
+    }
+
+    /// Lengths between the longest that passed and the shortest that was lost, evenly spread.
+    fn search(&self) -> Vec<u16> {
+        let step = self.lost.saturating_sub(self.passed).div_ceil(STEPS + 1).max(1);
+        (1..=STEPS)
+            .map(|n| self.passed.saturating_add(step * n))
+            .take_while(|length| *length < self.lost)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests")]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 6, 254));
+
+    /// Lets packets of up to `limit` bytes pass; returns the result and how often something was sent.
+    fn run(full: u16, limit: u16) -> (Crossing, u32) {
+        let mut crossings = Crossings::new(7, full, [PEER]);
+        let start = Instant::now();
+        let mut rounds = 0;
+        while !crossings.is_complete() && rounds < 20 {
+            let now = start + Duration::from_millis(100) * rounds;
+            let due = crossings.send(now);
+            if crossings.is_complete() {
+                break;
+            }
+            for (station, length) in due {
+                if length <= limit {
+                    crossings.received(station, length, now + Duration::from_micros(300));
+                }
+            }
+            rounds += 1;
+        }
+        (crossings.finish()[&PEER], rounds)
+    }
+
+    #[test]
+    fn a_sound_path_takes_one_round() {
+        assert_eq!(
+            run(1450, 1450),
+            (Crossing { longest: 1450, rtt_us: Some(300), ..Crossing::default() }, 1)
+        );
+        assert_eq!(run(1450, 0), (Crossing::default(), 20));
+    }
+
+    #[test]
+    fn who_is_told_of_a_smaller_mtu_loses_nothing() {
+        let mut crossings = Crossings::new(7, 1450, [PEER]);
+        let now = Instant::now();
+        crossings.send(now);
+        crossings.told(PEER, 1450);
+        assert!(!crossings.is_complete());
+        crossings.received(PEER, least(Family::V4), now);
+        crossings.told(PEER, 1354);
+        assert!(!crossings.is_complete(), "longer ones do not come as far as who tells");
+        crossings.told(PEER, 1450);
+        assert!(crossings.is_complete());
+        assert_eq!(crossings.finish()[&PEER].longest, 1450);
+    }
+
+    proptest! {
+        #[test]
+        fn the_longest_packet_is_found_soon(full in 600u16..9000, less in 1u16..500) {
+            let (crossing, rounds) = run(full, full - less);
+            prop_assert_eq!(crossing.longest, full - less);
+            prop_assert!(rounds <= 8, "{} rounds", rounds);
+        }
+    }
+}

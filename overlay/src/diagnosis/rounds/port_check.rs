@@ -1,0 +1,143 @@
+//! The test whether a host's tunnel port lets in what another host begins.
+//!
+//! WireGuard sends from the port that it listens on. So for a stateful firewall or NAT both directions are one flow, which either host opens
+//! for the other by sending: probes through the tunnel pass, and containers' packets are lost after an idle time. A datagram from a new source
+//! port belongs to no flow that anybody has opened.
+//!
+//! A datagram is an [`Echo`], and behind it the base of the sender's subnet in 16 bytes. NAT leaves that alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+use etherparse::UdpHeader;
+
+use crate::types::{Family, ipv4, ipv6, number};
+use crate::wire::mesh::{ECHO_BYTES, Echo};
+
+/// How many datagrams to a host that listens must stay unanswered before its port counts as closed.
+const TRIES: u32 = 3;
+
+/// A question to the tunnel's port, or its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortProbe {
+    pub reply: bool,
+    /// The request it belongs to.
+    pub id: u64,
+    /// The base of the sender's subnet.
+    pub from: IpAddr,
+}
+
+impl PortProbe {
+    pub fn encode(&self) -> Vec<u8> {
+        let sequence = u32::from(Family::of(self.from).bits());
+        let echo = Echo { reply: self.reply, id: self.id, sequence };
+        [&echo.encode()[..], &number(self.from).to_be_bytes()].concat()
+    }
+
+    /// Reads a datagram; `None` for anything that is not exactly one of ours.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (echo, from) = bytes.split_at_checked(ECHO_BYTES)?;
+        let (echo, from) = (Echo::decode(echo)?, u128::from_be_bytes(from.try_into().ok()?));
+        let from = match echo.sequence {
+            32 => IpAddr::V4(u32::try_from(from).ok()?.into()),
+            128 => IpAddr::V6(Ipv6Addr::from(from)),
+            _ => return None,
+        };
+        Some(Self { reply: echo.reply, id: echo.id, from })
+    }
+
+    /// Reads what a raw socket for UDP has received, which has its IP header only by IPv4. Also returns the source port.
+    pub fn from_raw(family: Family, packet: &[u8]) -> Option<(Self, u16)> {
+        let ip_header = if family == Family::V4 { usize::from(packet.first()? & 0x0f) * 4 } else { 0 };
+        let (header, payload) = UdpHeader::from_slice(packet.get(ip_header..)?).ok()?;
+        Some((Self::decode(payload)?, header.source_port))
+    }
+
+    /// With its UDP header, for a raw socket.
+    pub fn to_raw(&self, from: SocketAddr, to: SocketAddr) -> Option<Vec<u8>> {
+        let payload = self.encode();
+        let mut header = UdpHeader::without_ipv4_checksum(from.port(), to.port(), payload.len()).ok()?;
+        let (from, to) = (from.ip(), to.ip());
+        let checksum = match Family::of(from) {
+            Family::V4 => header.calc_checksum_ipv4_raw(ipv4(from).octets(), ipv4(to).octets(), &payload),
+            Family::V6 => header.calc_checksum_ipv6_raw(ipv6(from).octets(), ipv6(to).octets(), &payload),
+        };
+        header.checksum = checksum.ok()?;
+        Some([&header.to_bytes()[..], &payload].concat())
+    }
+}
+
+/// The bookkeeping of one test. Hosts are known by the bases of their subnets.
+#[derive(Debug)]
+pub struct PortTest {
+    /// Those that have not answered, and how often each was asked while it listened.
+    waiting: BTreeMap<IpAddr, u32>,
+    open: BTreeSet<IpAddr>,
+}
+
+impl PortTest {
+    pub fn new(hosts: impl IntoIterator<Item = IpAddr>) -> Self {
+        Self { waiting: hosts.into_iter().map(|host| (host, 0)).collect(), open: BTreeSet::new() }
+    }
+
+    /// The hosts to ask now. Silence means nothing before a host `is_listening`: it may get the request late.
+    pub fn send(&mut self, is_listening: impl Fn(IpAddr) -> bool) -> Vec<IpAddr> {
+        for (host, tries) in &mut self.waiting {
+            *tries += u32::from(is_listening(*host));
+        }
+        self.waiting.keys().copied().collect()
+    }
+
+    pub fn answered(&mut self, host: IpAddr) {
+        if self.waiting.remove(&host).is_some() {
+            self.open.insert(host);
+        }
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Whether the port is open, for the hosts of which that is known.
+    pub fn finish(self) -> BTreeMap<IpAddr, bool> {
+        let closed = self.waiting.into_iter().filter(|(_, tries)| *tries >= TRIES);
+        closed.map(|(host, _)| (host, false)).chain(self.open.into_iter().map(|host| (host, true))).collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_a_host_that_listens_has_a_closed_port() {
+        let [open, closed, late] = [1, 2, 3].map(|n| IpAddr::from([172, 17, n, 0]));
+        let mut test = PortTest::new([open, closed, late]);
+        assert_eq!(test.send(|_| false).len(), 3);
+        test.answered(open);
+        test.answered([10, 0, 0, 1].into());
+        for round in 0..TRIES {
+            assert_eq!(test.send(|host| host == closed || round > 0), [closed, late]);
+        }
+        assert_eq!(test.finish(), [(open, true), (closed, false)].into());
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_sent_is_read_back(reply: bool, id: u64, from: Ipv6Addr, v4: bool, port: u16) {
+            let from = if v4 { IpAddr::from([10, 0, from.octets()[0], 0]) } else { from.into() };
+            let probe = PortProbe { reply, id, from };
+            let raw = probe.to_raw((from, port).into(), (from, 51820).into()).unwrap();
+            let header: &[u8] = if v4 { &[0x45; 20] } else { &[] };
+            prop_assert_eq!(PortProbe::from_raw(Family::of(from), &[header, &raw].concat()), Some((probe, port)));
+        }
+
+        #[test]
+        fn noise_is_no_probe(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            prop_assert!(Family::ALL.iter().all(|family| PortProbe::from_raw(*family, &bytes).is_none()));
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Warns where kube-proxy runs and bridges keep packets from the packet filter. A pod's request to a Service is translated on its way; the
+//! answer of a pod behind the same bridge is not translated back then, and the client drops it.
+
+use std::path::Path;
+
+use super::program::run;
+use crate::filter::rules::nftables;
+use crate::host::kernel::sysctl;
+use crate::problem::repeated_warning::RepeatedWarning;
+use crate::types::Family;
+
+/// Whether the host has the rules of kube-proxy, in any of its modes.
+async fn has_rules(family: Family, iptables: Option<&Path>, nft: Option<&Path>) -> bool {
+    let table = ["list", "table", nftables::family(family), "kube-proxy"];
+    let chain = ["--wait", "-t", "nat", "-S", "KUBE-POSTROUTING"];
+    for (program, args) in [(nft, &table[..]), (iptables, &chain[..])] {
+        if let Some(program) = program
+            && run(program, args, None).await.is_ok_and(|listing| !listing.is_empty())
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Raises or resolves the warning.
+pub(super) async fn check(
+    warning: &mut RepeatedWarning,
+    family: Family,
+    iptables: Option<&Path>,
+    nft: Option<&Path>,
+) {
+    let (parameter, is_on) = sysctl::bridges_call_filter(family);
+    if is_on == Some(true) || !has_rules(family, iptables, nft).await {
+        warning.resolve();
+        return;
+    }
+    let (cause, load) = match is_on {
+        Some(_) => (format!("{parameter} is 0"), ""),
+        None => ("the module br_netfilter is not loaded".to_owned(), "modprobe br_netfilter && "),
+    };
+    warning.warn(&format!(
+        "pods get no answer from kube-proxy's Services with pods on this host, because {cause}: run `{load}sysctl -w {parameter}=1`, \
+         which lasts until the next boot"
+    ));
+}

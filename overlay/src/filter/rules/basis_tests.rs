@@ -1,0 +1,262 @@
+//! Both sets of rules: what they do with packets of all kinds, and that one takes the place of the other.
+
+use std::net::IpAddr;
+
+use super::basis::BasisChoice;
+use super::iptables::{covers, fix, is_named};
+use super::nftables;
+use super::tests::{apply, settle, wanted};
+use super::*;
+use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy};
+use crate::types::Subnet;
+
+const BY_SUBNET: Basis = Basis::Subnet { former: None };
+
+fn beside_a_lan() -> FirewallConfig {
+    FirewallConfig { basis: BY_SUBNET, ..wanted("172.17.71.0/24") }
+}
+
+/// What the first rule that matches says; the packet comes from `from` through `input`, and goes to `to` through `output`.
+fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
+    let address = |text: &str| Some(Subnet::host(text.parse::<IpAddr>().unwrap()));
+    let matches = |rule: &&String| {
+        let (mut words, mut negated) = (rule.split(' '), false);
+        while let Some(word) = words.next() {
+            let mut value = || words.next().unwrap();
+            let holds = match word {
+                "!" => {
+                    negated = true;
+                    continue;
+                }
+                "-s" => covers(value(), address(from)),
+                "-d" => covers(value(), address(to)),
+                "-i" => is_named(value(), input),
+                "-o" => is_named(value(), output),
+                "-j" => return true,
+                "--mark" => value().is_empty(),
+                "-m" | "--comment" => !value().is_empty(),
+                other => panic!("{other} in {rule}"),
+            };
+            if holds == std::mem::take(&mut negated) {
+                return false;
+            }
+        }
+        false
+    };
+    let decides = rules.iter().find(matches);
+    decides.and_then(|rule| rule.rsplit(' ').next()).unwrap_or_default().to_owned()
+}
+
+/// This host has the LANs 172.17.200.0/24 and 172.17.201.0/24 at eth1 and eth2.
+#[test]
+fn a_lan_inside_the_network_is_treated_like_one_outside() {
+    let chains = chains(&beside_a_lan(), None, &RuleListing::default());
+    let [here, there, lan, world] = ["172.17.71.2", "172.17.9.2", "172.17.200.5", "198.51.100.7"];
+    for (what, packet, is_accepted, is_masqueraded) in [
+        ("between containers here", [here, "docker0", "172.17.71.3", "docker0"], true, false),
+        ("to another host", [here, "docker0", there, "flannel.1"], true, false),
+        ("from another host", [there, "flannel.1", here, "docker0"], true, false),
+        ("to the LAN", [here, "docker0", lan, "eth1"], true, true),
+        ("to the world", [here, "docker0", world, "eth0"], true, true),
+        ("to a group in the LAN", [here, "docker0", "224.0.0.251", "eth1"], true, false),
+        ("from the LAN", [lan, "eth1", here, "docker0"], true, false),
+        ("from the world", [world, "eth0", here, "docker0"], true, false),
+        ("from the LAN through this host", [lan, "eth1", there, "flannel.1"], true, true),
+        ("from the world through this host", [world, "eth0", there, "flannel.1"], true, true),
+        ("back to the LAN", [there, "flannel.1", lan, "eth1"], true, false),
+        ("between LANs", [lan, "eth1", "172.17.201.5", "eth2"], false, false),
+        ("from the LAN to the world", [lan, "eth1", world, "eth0"], false, false),
+        ("from the world to the LAN", [world, "eth0", lan, "eth1"], false, false),
+        ("from this host to its containers", ["172.17.71.1", "", here, "docker0"], true, false),
+        ("from this host to others' containers", ["172.17.71.0", "", there, "flannel.1"], true, false),
+        ("from its address in the LAN to those", ["172.17.200.1", "", there, "flannel.1"], true, true),
+        ("from its address in the LAN to its containers", ["172.17.200.1", "", here, "docker0"], true, false),
+        ("from this host to the LAN", ["172.17.200.1", "", lan, "eth1"], false, false),
+    ] {
+        assert_eq!(verdict(&chains[0].rules, packet) == "MASQUERADE", is_masqueraded, "{what}");
+        assert_eq!(verdict(&chains[1].rules, packet) == "ACCEPT", is_accepted, "{what}");
+    }
+}
+
+#[test]
+fn nftables_has_the_same_rules_in_its_own_words() {
+    let want = beside_a_lan();
+    let text = nftables::ruleset(&want);
+    for rule in [
+        "ip daddr 172.17.71.0/24 oifname != \"flannel.1\" return",
+        "ip saddr 172.17.71.0/24 ip daddr != 224.0.0.0/4 masquerade",
+        "ip saddr != 172.17.71.0/24 ip daddr 172.17.0.0/16 oifname \"flannel.1\" masquerade",
+        "ip saddr 172.17.0.0/16 iifname \"flannel.1\" accept",
+    ] {
+        assert!(text.contains(&format!("\t{rule}\n")), "{rule} in {text}");
+    }
+    assert!(nftables::is_complete(&want, &text));
+    assert!(!nftables::is_complete(&wanted("172.17.71.0/24"), &text));
+    assert!(!nftables::is_complete(&want, &nftables::ruleset(&wanted("172.17.71.0/24"))));
+}
+
+/// Brings both tables up to date, given the rules of POSTROUTING and of FORWARD.
+fn settle_both(want: &FirewallConfig, [nat, filter]: [&str; 2]) -> [String; 2] {
+    [settle(want, "nat", nat, ""), settle(want, "filter", filter, "")]
+}
+
+/// The LAN is at the device by which the overlay's packets go, too.
+#[test]
+fn without_a_tunnel_containers_reach_a_lan_inside_the_network() {
+    let wanted = FirewallConfig { device: DeviceName::new("eth0"), ..beside_a_lan() };
+    let chains = chains(&wanted, None, &RuleListing::default());
+    let [here, there, lan] = ["172.17.71.2", "172.17.9.2", "172.17.200.5"];
+    for (packet, forward, postrouting) in [
+        ([here, "docker0", lan, "eth0"], "ACCEPT", "MASQUERADE"),
+        ([here, "docker0", there, "eth0"], "ACCEPT", "MASQUERADE"),
+        ([there, "eth0", here, "docker0"], "ACCEPT", "RETURN"),
+        ([lan, "eth0", "172.17.201.5", "eth0"], "", ""),
+    ] {
+        let [nat, filter] = [&chains[0], &chains[1]].map(|chain| verdict(&chain.rules, packet));
+        assert_eq!([filter.as_str(), nat.as_str()], [forward, postrouting], "{packet:?}");
+    }
+}
+
+#[test]
+fn one_set_stands_where_the_other_one_stood() {
+    let (alone, beside) = (wanted("172.17.71.0/24"), beside_a_lan());
+    let before =
+        settle_both(&alone, ["-A POSTROUTING -o eth7 -j ACCEPT\n", "-A FORWARD -i eth7 -j ACCEPT\n"]);
+    // What somebody has added since.
+    let [nat, filter] = &before;
+    let before = [format!("{nat}-A POSTROUTING -j SNAT\n"), format!("{filter}-A FORWARD -i eth8 -j DROP\n")];
+    let [nat, filter] = &before;
+    let after = settle_both(&beside, [nat, filter]);
+    for (text, (last, ours)) in after.iter().zip([("-j SNAT\n", 5), ("-i eth8 -j DROP\n", 4)]) {
+        assert!(
+            text.ends_with(last) && text.matches("--comment overlayd-172-17-0-0-16 ").count() == ours,
+            "{text}"
+        );
+    }
+    let [nat, filter] = &after;
+    assert_eq!(settle_both(&alone, [nat, filter]), before);
+    // Another subnet and another device since.
+    let moved = FirewallConfig {
+        subnet: "172.17.72.0/24".parse().unwrap(),
+        vni: Vni::try_from(7).unwrap(),
+        device: DeviceName::new("flannel.7"),
+        ..beside
+    };
+    let renamed = after
+        .clone()
+        .map(|text| text.replace("172.17.71.0", "172.17.72.0").replace("flannel.1", "flannel.7"));
+    assert_eq!(settle_both(&moved, [nat, filter]), renamed);
+    let off = FirewallConfig { ip_masq: false, forward: false, ..moved };
+    assert_eq!(settle_both(&off, [nat, filter]).map(|text| text.lines().count()), [2, 2]);
+}
+
+/// Before a rule that ends the chain, and behind what others have there.
+#[test]
+fn one_set_takes_the_place_of_the_other_before_a_reject() {
+    let foreign = "-P FORWARD DROP\n-A FORWARD -s 172.17.200.0/24 -j ACCEPT\n";
+    let reject = "-A FORWARD -j REJECT\n";
+    let before = settle(&wanted("172.17.71.0/24"), "filter", &format!("{foreign}{reject}"), "");
+    let after = settle(&beside_a_lan(), "filter", &before, "");
+    assert!(after.starts_with(foreign) && after.ends_with(reject) && after.lines().count() == 7, "{after}");
+    assert_eq!(settle(&wanted("172.17.71.0/24"), "filter", &after, ""), before);
+}
+
+#[test]
+fn rules_of_others_stay_however_alike_they_are() {
+    let others = |subnet: &str, network: &str, vni: u64| {
+        let network = network.parse().unwrap();
+        let want = FirewallConfig { network, vni: Vni::try_from(vni).unwrap(), ..wanted(subnet) };
+        [want, FirewallConfig { basis: BY_SUBNET, ..want }].map(|want| settle_both(&want, ["", ""]))
+    };
+    // For the own containers, for a LAN, and what is for the overlay's device.
+    let nat = "-A POSTROUTING -s 172.17.71.0/24 ! -d 224.0.0.0/4 -j MASQUERADE\n-A POSTROUTING -s 172.17.200.0/24 ! -d 224.0.0.0/4 -j \
+               MASQUERADE\n-A POSTROUTING -s 172.17.71.0/24 -d 172.17.0.0/16 -o flannel.1 -j RETURN\n";
+    let filter =
+        "-A FORWARD -s 172.17.0.0/16 -i flannel.1 -j ACCEPT\n-A FORWARD -s 172.17.200.0/24 -j ACCEPT\n";
+    let mut kept = vec![[nat.to_owned(), filter.to_owned()]];
+    // Other networks of this host: one around this one, and one inside it.
+    kept.extend(others("172.16.3.0/24", "172.16.0.0/12", 2));
+    kept.extend(others("172.17.130.0/24", "172.17.128.0/17", 3));
+    let alone = wanted("172.17.71.0/24");
+    for want in [alone, beside_a_lan()] {
+        let off = FirewallConfig { ip_masq: false, forward: false, ..want };
+        for [nat, filter] in &kept {
+            assert_eq!(settle_both(&off, [nat, filter]), [nat.clone(), filter.clone()]);
+            let [with_nat, with_filter] = settle_both(&want, [nat, filter]);
+            assert!(with_nat.starts_with(nat) && with_filter.starts_with(filter), "{with_nat}{with_filter}");
+        }
+    }
+}
+
+/// Follows packets through every state of the chains, from one set to the other and from one subnet to another.
+#[test]
+fn at_no_moment_is_a_packet_treated_wrongly() {
+    let [here, there, lan, world] = ["172.17.71.2", "172.17.9.2", "172.17.200.5", "198.51.100.7"];
+    let (alone, beside) = (wanted("172.17.71.0/24"), beside_a_lan());
+    for (from, to) in [(alone, beside), (beside, alone), (wanted("172.17.70.0/24"), alone)] {
+        let [nat, filter] = settle_both(&from, ["", ""]);
+        for (chain, text) in chains(&to, None, &RuleListing::default()).iter().zip([nat, filter]) {
+            let steps = fix(chain, &RuleListing::parse(&text));
+            for count in 0..=steps.len() {
+                let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+                apply(chain.chain, &steps[..count], &mut lines);
+                let now = RuleListing::parse(&lines.join("\n"))
+                    .rules(chain.chain)
+                    .iter()
+                    .map(|r| (*r).to_owned())
+                    .collect::<Vec<_>>();
+                for (packet, is_masqueraded) in [
+                    ([here, "docker0", there, "flannel.1"], false),
+                    ([there, "flannel.1", here, "docker0"], false),
+                    ([here, "docker0", world, "eth0"], true),
+                    ([world, "eth0", there, "flannel.1"], true),
+                    ([lan, "eth1", "172.17.201.5", "eth2"], false),
+                ] {
+                    let verdict = verdict(&now, packet);
+                    let is_right = if chain.table == "nat" {
+                        (verdict == "MASQUERADE") == is_masqueraded
+                    } else {
+                        verdict == "ACCEPT" || packet[0] == lan
+                    };
+                    assert!(is_right, "{verdict} {packet:?} after {count} of {steps:?}");
+                }
+            }
+        }
+    }
+}
+
+/// Docker has not been restarted since the host got another subnet.
+#[test]
+fn containers_in_the_former_subnet_go_on() {
+    let former = Some("172.17.70.0/24".parse().unwrap());
+    let want = FirewallConfig { basis: Basis::Subnet { former }, ..beside_a_lan() };
+    let chains = chains(&want, None, &RuleListing::default());
+    let [old, lan, world] = ["172.17.70.2", "172.17.200.5", "198.51.100.7"];
+    for (packet, is_masqueraded) in [
+        ([old, "docker0", world, "eth0"], true),
+        ([old, "docker0", lan, "eth1"], true),
+        ([old, "docker0", "172.17.9.2", "flannel.1"], true),
+        ([old, "docker0", "172.17.70.3", "docker0"], false),
+        ([world, "eth0", old, "docker0"], false),
+    ] {
+        assert_eq!(verdict(&chains[0].rules, packet) == "MASQUERADE", is_masqueraded, "{packet:?}");
+        assert_eq!(verdict(&chains[1].rules, packet), "ACCEPT", "{packet:?}");
+    }
+    let reached = |network: &str, interface: &str| Reached {
+        network: network.parse().unwrap(),
+        interface: interface.to_owned(),
+        by: ReachedBy::Address { is_gateway: true },
+    };
+    let rule_set = |bridge: &str, own: &str| {
+        let reached = [reached(bridge, "docker0"), reached("172.17.200.0/24", "eth1")];
+        BasisChoice::of(&HostNetworks::new(want.network, reached), own.parse().unwrap())
+    };
+    assert_eq!(rule_set("172.17.70.0/24", "172.17.71.0/24").basis, want.basis);
+    assert_eq!(rule_set("172.17.71.0/24", "172.17.71.0/24").basis, BY_SUBNET);
+    assert_eq!(rule_set("172.17.0.0/16", "172.17.71.0/24").basis, BY_SUBNET, "dockerd's own network");
+    assert_eq!(
+        rule_set("172.17.71.0/24", "172.17.71.0/24").explain(&want),
+        "172.17.200.0/24, the network of interface eth1, overlaps the overlay network 172.17.0.0/16: the packet filter rules \
+         are for the subnet 172.17.71.0/24 and the device flannel.1 only"
+    );
+}

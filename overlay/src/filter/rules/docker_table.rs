@@ -1,0 +1,362 @@
+//! Gets the overlay's packets past the table of nftables that dockerd 29 can keep (`--firewall-backend=nftables`). Input for `nft -f -` goes
+//! out, and the output of `nft list` comes in.
+//!
+//! dockerd drops there what reaches a container from elsewhere than its bridge, in two chains. An accept in another table does not
+//! override that. A rule of ours in the chains does, but dockerd fills a chain anew whenever it changes something there: the one at
+//! `raw` with each container that starts, which then cut off all others for a moment. So a table of ours does this:
+//!
+//! | dockerd's chain | drops packets by | what the overlay's packets have there |
+//! |---|---|---|
+//! | `raw-PREROUTING` | their destination, a container | another destination, `240.0.0.2` for `172.17.71.2`, from just before that chain until just after it |
+//! | `filter-FORWARD` | the bridge that they leave through | the mark that dockerd accepts, if it was given one (`--bridge-accept-fwmark`) |
+//!
+//! Without such a mark one rule is in `filter-FORWARD` itself, which dockerd fills only when it starts. IPv6 has the same tables and chains.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::{FirewallConfig, nftables};
+use crate::host::underlay::networks::is_overlay_device;
+use crate::types::{DeviceName, Family, Subnet, Vni};
+
+/// dockerd's table, in the families `ip` and `ip6`.
+pub const DOCKER_TABLE: &str = "docker-bridges";
+/// Where it drops what leaves through its bridges.
+const FORWARD: &str = "filter-FORWARD";
+/// What it calls the chains in which it does so: this, and the name of the bridge.
+const FORWARD_IN: &str = "filter-forward-in__";
+
+/// Where destinations are while dockerd's chain is asked: no host has an address there.
+fn elsewhere(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(240, 0, 0, 0).into(),
+        Family::V6 => Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0).into(),
+    }
+}
+
+/// The most bytes of a rule's comment.
+const COMMENT_BYTES: usize = 128;
+
+/// The name of our table. Each network of a host has its own.
+pub fn table(vni: Vni) -> String {
+    format!("overlayd-docker-{vni}")
+}
+
+/// A mark that dockerd accepts: a packet's has this value where the mask has ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    value: u32,
+    mask: u32,
+}
+
+impl Mark {
+    /// The one that dockerd was given, if it was given one, in its table as `nft list` prints it.
+    pub fn accepted(listing: &str) -> Option<Self> {
+        let chains = rules(listing);
+        let mut rules =
+            chains.iter().filter(|(chain, _)| chain.starts_with(FORWARD_IN)).flat_map(|(_, rules)| rules);
+        rules.find_map(|rule| Self::of_rule(rule))
+    }
+
+    /// `meta mark 0x00000001 ... accept ...`, or with a mask `meta mark & 0x00000003 == 0x00000001 ...`.
+    fn of_rule(rule: &str) -> Option<Self> {
+        let mut words = rule.strip_prefix("meta mark ")?.split(' ');
+        let mut number = || {
+            let word = words.find(|word| !matches!(*word, "&" | "and" | "=="))?;
+            word.strip_prefix("0x")
+                .map_or_else(|| word.parse(), |digits| u32::from_str_radix(digits, 16))
+                .ok()
+        };
+        let first = number()?;
+        let has_mask = rule.contains(" == ");
+        let (value, mask) = if has_mask { (number()?, first) } else { (first, u32::MAX) };
+        words.any(|word| word == "accept").then_some(Self { value, mask })
+    }
+}
+
+/// Our table. Each rule has a comment that says what it was made for, because `nft` prints the rest in other words, which depend on its
+/// version.
+pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+    let (ip, name) = (nftables::family(wanted.network.family()), table(wanted.vni));
+    let mut text = format!("add table {ip} {name}\ndelete table {ip} {name}\ntable {ip} {name} {{\n");
+    for (chain, priority, rule) in chains(wanted, mark) {
+        let hook = format!("type filter hook prerouting priority {priority}; policy accept;");
+        let comment = purpose(wanted, mark);
+        let _ = writeln!(text, "\tchain {chain} {{\n\t\t{hook}\n\t\t{rule} comment \"{comment}\"\n\t}}");
+    }
+    text.push_str("}\n");
+    text
+}
+
+/// The chains of our table: name, priority, and the one rule.
+fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32, String)> {
+    let FirewallConfig { network, subnet, .. } = wanted;
+    let (ip, elsewhere) = (nftables::family(network.family()), elsewhere(network.family()));
+    let from =
+        |devices: &[String]| format!("iifname {{ \"{}\" }} {ip} saddr {network}", devices.join("\", \""));
+    let all = devices(wanted);
+    let (entries, bridges) = all.split_at(wanted.entries().count());
+    let from_overlay = from(&all);
+    let host_part =
+        Subnet::containing(network.family().address(0), subnet.len()).map_or(elsewhere, Subnet::last);
+    let moved = |from: IpAddr, to: IpAddr| {
+        format!(
+            "{from_overlay} {ip} daddr {from}/{} {ip} daddr set {ip} daddr & {host_part} ^ {to}",
+            subnet.len()
+        )
+    };
+    let mut chains = vec![
+        // Those of `raw` have -300.
+        ("before-raw", -301, moved(subnet.base(), elsewhere)),
+        ("after-raw", -299, moved(elsewhere, subnet.base())),
+    ];
+    if let Some(Mark { value, mask }) = mark {
+        let marked =
+            if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
+        chains.push((
+            "marking",
+            -150,
+            format!("{} {ip} daddr {subnet} meta mark set {marked}", from(entries)),
+        ));
+        if !bridges.is_empty() {
+            // What stays on a bridge is left to dockerd (`--icc`).
+            let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
+            chains.push(("bridges", -150, format!("{} {to_another} meta mark set {marked}", from(bridges))));
+        }
+    }
+    chains
+}
+
+/// Those that bring the overlay's packets, and then the bridges that share the subnet.
+fn devices(wanted: &FirewallConfig) -> Vec<String> {
+    let bridges = wanted.bridges().iter().map(ToString::to_string);
+    wanted.entries().map(|device| device.to_string()).chain(bridges).collect()
+}
+
+fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+    let FirewallConfig { network, subnet, .. } = wanted;
+    let marked = mark.map(|Mark { value, mask }| format!(", mark {value}/{mask}")).unwrap_or_default();
+    let bridges = if wanted.is_divided { " and bridges" } else { "" };
+    let devices: Vec<String> = wanted.entries().map(|device| device.to_string()).collect();
+    let text = format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "));
+    if text.len() <= COMMENT_BYTES {
+        return text;
+    }
+    format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
+}
+
+/// Whether our table, as `nft list table` prints it, is the one that is wanted.
+pub fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
+    let (listed, wanted_chains) = (rules(listing), chains(wanted, mark));
+    let end = format!(" comment \"{}\"", purpose(wanted, mark));
+    let is_there = |chain| {
+        listed
+            .get(chain)
+            .is_some_and(|rules| matches!(rules[..], [rule] if without_handle(rule).0.ends_with(&end)))
+    };
+    listed.len() == wanted_chains.len() && wanted_chains.iter().all(|(chain, ..)| is_there(*chain))
+}
+
+/// What is to be changed in dockerd's table, given `nft -a list table`; empty if nothing is. Earlier versions had a rule in its other
+/// chain too.
+pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
+    let FirewallConfig { network, subnet, .. } = wanted;
+    let ip = nftables::family(network.family());
+    let of =
+        |device: DeviceName| format!("iifname \"{device}\" {ip} saddr {network} {ip} daddr {subnet} accept");
+    let to_another = |bridge: &&str| {
+        format!(
+            "iifname \"{bridge}\" oifname != \"{bridge}\" {ip} saddr {network} {ip} daddr {subnet} accept"
+        )
+    };
+    let ours: Vec<String> = wanted.entries().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
+    // Whichever device and subnet it was made for.
+    let is_ours = |rule: &str| {
+        lets_in(rule) && rule.contains(&format!(" {ip} saddr {network} {ip} daddr "))
+            || rule.starts_with(&format!("iifname \"{}\" {ip} saddr ", wanted.device))
+                && is_overlay_device(wanted.device.as_str())
+    };
+    let is_needed = wanted.docker && Mark::accepted(listing).is_none();
+    let mut changes = String::new();
+    for (chain, rules) in rules(listing) {
+        let is_needed = is_needed && chain == FORWARD;
+        // Other networks' rules of this kind may come first as well.
+        let first = rules.iter().map(|line| without_handle(line).0).take_while(|rule| lets_in(rule));
+        let first: Vec<&str> = first.collect();
+        let in_place =
+            |rule: &str| is_needed && ours.iter().any(|ours| ours == rule) && first.contains(&rule);
+        for (line, handle) in rules.iter().map(|line| without_handle(line)) {
+            if is_ours(line) && !in_place(line) {
+                let _ = writeln!(changes, "delete rule {ip} {DOCKER_TABLE} {chain} handle {handle}");
+            }
+        }
+        for rule in ours.iter().filter(|rule| is_needed && !in_place(rule)) {
+            let _ = writeln!(changes, "insert rule {ip} {DOCKER_TABLE} {chain} {rule}");
+        }
+    }
+    changes
+}
+
+/// Whether a rule has the form of those that let an overlay's packets in.
+fn lets_in(rule: &str) -> bool {
+    let has_source = rule.contains("\" ip saddr ") || rule.contains("\" ip6 saddr ");
+    rule.starts_with("iifname \"") && has_source && rule.ends_with(" accept")
+}
+
+/// `RULE # handle 7` in two parts.
+fn without_handle(line: &str) -> (&str, &str) {
+    line.rsplit_once(" # handle ").unwrap_or((line, ""))
+}
+
+/// The rules of each chain in what `nft list table` prints.
+pub(super) fn rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
+    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut current = None;
+    for line in listing.lines().map(str::trim) {
+        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
+        if let Some((name, _)) = opening {
+            current = Some(name);
+            chains.insert(name, vec![]);
+        } else if line == "}" {
+            current = None;
+        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
+            // The hook is printed in other words than it was given in, and cannot be changed in place.
+            if !line.is_empty() && !line.starts_with("type ") {
+                rules.push(line);
+            }
+        }
+    }
+    chains
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::super::tests::wanted;
+    use super::*;
+
+    const RULE: &str = "iifname \"flannel.1\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 accept";
+
+    /// dockerd's table with these rules first in the two chains, and this one where it drops.
+    fn listing(first: &str, accepting: &str) -> String {
+        format!(
+            "table ip docker-bridges {{ # handle 3\n\tmap m {{ # handle 9\n\t\ttype ifname : verdict\n\t}}\n\n\
+             \tchain filter-FORWARD {{ # handle 1\n\t\ttype filter hook forward priority filter; policy accept;\n{first}\
+             \t\toifname vmap @m # handle 5\n\t}}\n\n\tchain filter-forward-in__docker0 {{ # handle 2\n{accepting}\t\tcounter \
+             packets 0 bytes 0 drop # handle 6\n\t}}\n\n\tchain raw-PREROUTING {{ # handle 7\n\t\ttype filter hook prerouting \
+             priority raw; policy accept;\n{first}\t\tip daddr 172.17.71.2 iifname != \"docker0\" counter packets 0 bytes 0 drop \
+             # handle 8\n\t}}\n}}\n"
+        )
+    }
+
+    #[test]
+    fn dockerds_table_gets_a_rule_only_where_it_stays() {
+        let want = wanted("172.17.71.0/24");
+        let insert = format!("insert rule ip docker-bridges filter-FORWARD {RULE}\n");
+        assert_eq!(docker_changes(&want, &listing("", "")), insert);
+        // What an earlier version has left, behind another network's.
+        let ours = format!("\t\t{RULE} # handle 12\n");
+        let blue = ours.replace("flannel.1", "flannel.2").replace("172.17", "172.21").replace("12", "13");
+        let both = listing(&format!("{blue}{ours}"), "");
+        let [from_forward, from_raw] = ["filter-FORWARD", "raw-PREROUTING"]
+            .map(|chain| format!("delete rule ip docker-bridges {chain} handle 12\n"));
+        assert_eq!(docker_changes(&want, &both), from_raw);
+        let late = listing(&format!("\t\tcounter drop # handle 11\n{ours}"), "");
+        assert_eq!(docker_changes(&want, &late), format!("{from_forward}{insert}{from_raw}"));
+        let off = FirewallConfig { docker: false, ..want };
+        assert_eq!(docker_changes(&off, &both), format!("{from_forward}{from_raw}"));
+        assert_eq!(docker_changes(&off, &listing("", "")), "");
+        // dockerd accepts a mark.
+        let accepting = "\t\tmeta mark 0x00000001 counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\" # handle 14\n";
+        assert_eq!(docker_changes(&want, &listing("", accepting)), "");
+        assert_eq!(docker_changes(&want, &listing(&ours, accepting)), format!("{from_forward}{from_raw}"));
+    }
+
+    #[test]
+    fn ipv6_has_its_own_table_and_rule() {
+        let of = |network: &str, subnet: &str| FirewallConfig {
+            network: network.parse().unwrap(),
+            subnet: subnet.parse().unwrap(),
+            ..wanted("172.17.71.0/24")
+        };
+        let want = of("fd00:17::/48", "fd00:17:0:58::/64");
+        let text = ruleset(&want, None);
+        assert!(text.starts_with("add table ip6 ") && !text.contains(" ip "), "{text}");
+        assert!(text.contains(
+            "ip6 daddr 100::/64 ip6 daddr set ip6 daddr & ::ffff:ffff:ffff:ffff ^ fd00:17:0:58:: "
+        ));
+        let rule = "iifname \"flannel.1\" ip6 saddr fd00:17::/48 ip6 daddr fd00:17:0:58::/64 accept";
+        assert_eq!(
+            docker_changes(&want, &listing("", "")),
+            format!("insert rule ip6 docker-bridges filter-FORWARD {rule}\n")
+        );
+        assert!(!docker_changes(&want, &listing(&format!("\t\t{rule} # handle 12\n"), "")).contains(FORWARD));
+
+        let long =
+            of("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
+        let purposes = [1, 2].map(|value| purpose(&long, Some(Mark { value, mask: u32::MAX })));
+        assert!(purposes[0].len() <= COMMENT_BYTES && purposes[0] != purposes[1], "{purposes:?}");
+    }
+
+    #[test]
+    fn rules_follow_the_device() {
+        let want = wanted("172.17.71.0/24");
+        let eth0 = DeviceName::new("eth0");
+        let direct = FirewallConfig { uplink: Some(eth0), ..want };
+        let [tunnels, uplinks] = ["flannel.1", "eth0"].map(|device| RULE.replace("flannel.1", device));
+        let there = |rules: &[&String]| {
+            let lines = rules.iter().enumerate().map(|(n, rule)| format!("\t\t{rule} # handle {}\n", 20 + n));
+            listing(&lines.collect::<String>(), "").replacen("raw-PREROUTING", "other", 1)
+        };
+        let of_forward =
+            |text: &str| text.lines().filter(|line| !line.contains(" other ")).collect::<Vec<_>>().join("\n");
+        let both = there(&[&uplinks, &tunnels]);
+        assert_eq!(of_forward(&docker_changes(&direct, &both)), "");
+        // Without a tunnel, and then with another one.
+        let host_gw = FirewallConfig { device: eth0, ..want };
+        let delete = |handle| format!("delete rule ip docker-bridges filter-FORWARD handle {handle}");
+        assert_eq!(of_forward(&docker_changes(&host_gw, &both)), delete(21));
+        assert_eq!(of_forward(&docker_changes(&host_gw, &there(&[&uplinks]))), "");
+        assert_eq!(of_forward(&docker_changes(&want, &both)), delete(20));
+        assert!(!is_complete(&direct, None, &ruleset(&want, None)));
+    }
+
+    #[test]
+    fn the_mark_is_the_one_that_dockerd_was_given() {
+        let mark = |rule: &str| Mark::accepted(&listing("", &format!("\t\t{rule} # handle 14\n")));
+        let rest = "counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\"";
+        let (value, mask) = (1, u32::MAX);
+        assert_eq!(mark(&format!("meta mark 0x00000001 {rest}")), Some(Mark { value, mask }));
+        assert_eq!(
+            mark(&format!("meta mark & 0x00000003 == 0x00000001 {rest}")),
+            Some(Mark { value, mask: 3 })
+        );
+        assert_eq!(mark("meta mark 0x00000001 counter packets 0 bytes 0 drop"), None);
+        assert_eq!(mark("iifname \"docker0\" counter packets 0 bytes 0 accept"), None);
+    }
+
+    #[test]
+    fn our_table_is_written_anew_when_something_else_is_wanted() {
+        let want = wanted("172.17.71.0/24");
+        let mark = Some(Mark { value: 1, mask: 3 });
+        let text = ruleset(&want, mark);
+        for rule in [
+            "ip daddr 172.17.71.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 240.0.0.0 ",
+            "ip daddr 240.0.0.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 172.17.71.0 ",
+            "ip daddr 172.17.71.0/24 meta mark set meta mark & 4294967292 ^ 1 ",
+        ] {
+            assert!(text.contains(rule), "{text}");
+        }
+        assert!(is_complete(&want, mark, &text));
+        for (other, mark, listing) in [
+            (want, None, text.as_str()),
+            (wanted("172.17.72.0/24"), mark, &text),
+            (want, mark, ""),
+            (want, mark, &ruleset(&want, None)),
+        ] {
+            assert!(!is_complete(&other, mark, listing));
+        }
+    }
+}

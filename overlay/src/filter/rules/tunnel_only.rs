@@ -1,0 +1,371 @@
+//! The filter of an encrypted network: packets to and from its addresses pass only through the tunnel, whatever the routes say. Pure:
+//! input for `nft` and `iptables-restore` goes out, and their listings come in.
+//!
+//! One chain judges arriving packets by source and input interface, the other leaving ones by destination and output interface, after
+//! every routing decision and DNAT. Both have the same rules:
+//!
+//! | address | interface | verdict |
+//! |---|---|---|
+//! | outside the network | any | pass |
+//! | any | `lo`, the tunnel, the runtimes' bridges | pass |
+//! | a member of the store; a network in this host's subnet | the one that leads there | pass |
+//! | in one of the networks below where a host has leased or may lease, and the packet's other address is a container's here | any | drop |
+//! | in a network that the host is connected to | the one that leads there | pass |
+//! | in a leased subnet | any | drop |
+//! | in a network to which any routing table has a route | that route's | pass |
+//! | any other | any | drop |
+//!
+//! The addresses of a LAN or a route may be other machines' or those of a lease that this host has not heard of yet: no packet tells which.
+//! The host itself needs them, for ssh and for the tunnel's own packets. Its containers do without, and [`TunnelOnly::gap`] says so.
+//!
+//! Interfaces go by name, so the rules can be set before the interfaces exist.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::nftables;
+use crate::host::runtimes::RUNTIME_BRIDGES;
+use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use crate::leases::lease::alloc::Range;
+use crate::types::Subnet;
+
+/// The table of nftables, in the families `ip` and `ip6`.
+pub const TABLE: &str = "overlayd-tunnel-only";
+
+/// The interfaces, beside the runtimes' bridges, on which nothing readable leaves the host. `*` stands for any ending.
+const SAFE: [&str; 4] = ["flannel-wg", "flannel-wg-v6", "lo", "cni-*"];
+
+/// What the names of containers' interfaces begin with, where each has a route of its own instead of a bridge.
+const CONTAINER_PREFIXES: [&str; 2] = ["veth", "cali"];
+
+/// What differs between the two chains.
+struct Direction {
+    /// The chain's name in nftables, and the hook.
+    hook: &'static str,
+    /// Arriving packets are judged before connection tracking takes them for part of a connection, and leaving ones before
+    /// masquerading hides that they are a container's.
+    priority: i16,
+    /// The far address, the interface, and the address on this host.
+    nft_keys: [&'static str; 3],
+    /// Our chain in the table `mangle` of iptables, and the one that jumps to it.
+    chain: &'static str,
+    built_in: &'static str,
+    options: [&'static str; 3],
+}
+
+const DIRECTIONS: [Direction; 2] = [
+    Direction {
+        hook: "prerouting",
+        priority: -250,
+        nft_keys: ["saddr", "iifname", "daddr"],
+        chain: "OVERLAYD-TUNNEL-IN",
+        built_in: "PREROUTING",
+        options: ["-s", "-i", "-d"],
+    },
+    Direction {
+        hook: "postrouting",
+        priority: 90,
+        nft_keys: ["daddr", "oifname", "saddr"],
+        chain: "OVERLAYD-TUNNEL-OUT",
+        built_in: "POSTROUTING",
+        options: ["-d", "-o", "-s"],
+    },
+];
+
+/// Whether a chain of nftables or iptables belongs to this filter.
+pub fn is_ours(table: &str, chain: &str) -> bool {
+    table == TABLE || DIRECTIONS.iter().any(|direction| direction.chain == chain)
+}
+
+/// The filter for one address family, and what it is made from. It is saved for the next boot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelOnly {
+    pub network: Subnet,
+    /// This host's subnet.
+    own: Option<Subnet>,
+    /// The one that it had before, while containers are still there.
+    former: Option<Subnet>,
+    /// The first and the last address that hosts may lease; `None` for all.
+    leasable: Option<(IpAddr, IpAddr)>,
+    /// The other hosts' subnets; `None` until the store has listed them.
+    leased: Option<BTreeSet<Subnet>>,
+    /// The members of the store, each with its interface. No host takes a subnet around one.
+    #[serde(default)]
+    members: BTreeSet<(Subnet, String)>,
+    /// What the host must reach whatever the leases say, each with its interface.
+    connected: BTreeSet<(Subnet, String)>,
+    /// What it reaches by other routes.
+    routed: BTreeSet<(Subnet, String)>,
+}
+
+/// A rule for addresses of the network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rule {
+    /// These addresses, or all, pass on this interface.
+    Pass(Option<Subnet>, String),
+    /// These addresses, or all, are dropped.
+    Drop(Option<Subnet>),
+    /// The first addresses are dropped in packets from or to the second, which are containers' on this host.
+    Apart(Subnet, Subnet),
+}
+
+impl TunnelOnly {
+    /// The filter of a host of which nothing is known.
+    pub fn new(network: Subnet) -> Self {
+        let (members, connected, routed) = Default::default();
+        Self { network, own: None, former: None, leasable: None, leased: None, members, connected, routed }
+    }
+
+    /// Takes over where hosts may lease subnets; `None` if that is anywhere.
+    pub fn set_range(&mut self, range: Option<Range>) {
+        self.leasable =
+            range.and_then(|range| Some((range.min, Subnet::containing(range.max, range.len)?.last())));
+    }
+
+    /// Takes over this host's subnet, and those of the others if they are known.
+    pub fn set_leases(&mut self, own: Subnet, others: Option<BTreeSet<Subnet>>) {
+        self.own = Some(own);
+        self.leased = others.or(self.leased.take());
+    }
+
+    /// Takes over what the host reaches: its networks and routes, and the members of the store.
+    pub fn set_host(&mut self, reached: Vec<Reached>) {
+        let (members, others): (Vec<_>, Vec<_>) = reached.into_iter().partition(|r| r.by == ReachedBy::Store);
+        let networks = HostNetworks::new(self.network, others);
+        let inside = networks.taken().filter(|r| !networks.covering().contains(r));
+        let members =
+            members.iter().filter(|r| r.network.overlaps(self.network) && !is_overlay_device(&r.interface));
+        self.members = members.map(|r| (r.network, r.interface.clone())).collect();
+        self.former = self.own.and_then(|own| networks.former(own));
+        self.connected.clear();
+        self.routed.clear();
+        for Reached { network, interface, by } in inside {
+            let own = self.own.filter(|own| own.contains_subnet(*network));
+            let prefix = CONTAINER_PREFIXES.iter().find(|prefix| interface.starts_with(**prefix));
+            match (by, own, prefix) {
+                // Also a route into our own subnet, unless it leads to a container: somebody on that link may answer for it.
+                (ReachedBy::Route(Some(_)), ..)
+                | (ReachedBy::Route(None), None, _)
+                | (ReachedBy::Route(None), _, None) => self.routed.insert((*network, interface.clone())),
+                // One rule for all of them, which holds for the next container as well.
+                (_, Some(own), Some(prefix)) => self.connected.insert((own, format!("{prefix}*"))),
+                _ => self.connected.insert((*network, interface.clone())),
+            };
+        }
+    }
+
+    /// The rules, in their order.
+    pub fn rules(&self) -> Vec<Rule> {
+        let pass = |(network, interface): &(Subnet, String)| {
+            is_plain_name(interface).then(|| Rule::Pass(Some(*network), interface.clone()))
+        };
+        let safe = SAFE.into_iter().chain(RUNTIME_BRIDGES);
+        let mut rules: Vec<Rule> = safe.map(|name| Rule::Pass(None, name.to_owned())).collect();
+        let (here, around): (Vec<_>, Vec<_>) =
+            self.connected.iter().partition(|it: &&(Subnet, String)| self.is_own(it.0));
+        rules.extend(self.members.iter().chain(here).filter_map(pass));
+        let in_a_lan =
+            self.leased.iter().flatten().filter(|it| around.iter().any(|(to, _)| to.overlaps(**it)));
+        let closed: BTreeSet<Subnet> =
+            self.closed_to_containers().map(|(to, _)| *to).chain(in_a_lan.copied()).collect();
+        for containers in self.own.into_iter().chain(self.former) {
+            rules.extend(closed.iter().map(|to| Rule::Apart(*to, containers)));
+        }
+        rules.extend(around.into_iter().filter_map(pass));
+        // Without the leases a route to another network cannot be told from an old one to another host's containers.
+        if let Some(leased) = &self.leased {
+            let is_routed = |subnet: &&Subnet| self.routed.iter().any(|(to, _)| to.overlaps(**subnet));
+            rules.extend(leased.iter().chain(&self.own).filter(is_routed).map(|it| Rule::Drop(Some(*it))));
+            rules.extend(self.routed.iter().filter_map(pass));
+        }
+        rules.push(Rule::Drop(None));
+        rules
+    }
+
+    fn is_own(&self, addresses: Subnet) -> bool {
+        self.own.is_some_and(|own| own.contains_subnet(addresses))
+    }
+
+    /// The networks that pass for the host alone, because another host may lease a subnet there.
+    fn closed_to_containers(&self) -> impl Iterator<Item = &(Subnet, String)> {
+        self.connected.iter().chain(&self.routed).filter(|(to, interface)| {
+            let is_leasable =
+                self.leasable.is_none_or(|(first, last)| to.base() <= last && to.last() >= first);
+            is_leasable
+                && !self.is_own(*to)
+                && !SAFE.contains(&interface.as_str())
+                && is_plain_name(interface)
+        })
+    }
+
+    /// A warning if containers do not reach a network of the host's, because a host may yet lease its addresses.
+    pub fn gap(&self) -> Option<String> {
+        let (leased, _) = self.leased.as_ref().zip(self.leasable)?;
+        let is_free = |to: &Subnet| !leased.iter().any(|subnet| subnet.contains_subnet(*to));
+        let (to, interface) = self.closed_to_containers().find(|(to, _)| is_free(to))?;
+        let prefix = if to.base().is_ipv6() { "IPv6" } else { "" };
+        Some(format!(
+            "the route to {to} through {interface} leads past the tunnel, and hosts may lease subnets there. So only this host's own \
+             packets take it, unencrypted, and its containers' are dropped. If they need it, set {prefix}SubnetMin and {prefix}SubnetMax \
+             in the network config to a range without it, and restart overlayd on all hosts"
+        ))
+    }
+
+    /// Input for `nft -f -` that replaces the table in one transaction.
+    pub fn for_nft(&self) -> String {
+        let (network, rules) = (self.network, self.rules());
+        let ip = nftables::family(network.family());
+        let mut text = nftables::removal(network.family(), TABLE);
+        let _ = writeln!(text, "table {ip} {TABLE} {{");
+        for Direction { hook, priority, nft_keys: [address, interface, near], .. } in &DIRECTIONS {
+            let _ = writeln!(
+                text,
+                "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;"
+            );
+            let _ = writeln!(text, "{ip} {address} != {network} return");
+            let of =
+                |subnet: &Option<Subnet>| subnet.map_or(String::new(), |it| format!("{ip} {address} {it} "));
+            for rule in &rules {
+                let _ = match rule {
+                    Rule::Pass(subnet, name) => writeln!(text, "{}{interface} \"{name}\" return", of(subnet)),
+                    Rule::Drop(subnet) => writeln!(text, "{}counter drop", of(subnet)),
+                    Rule::Apart(far, own) => {
+                        writeln!(text, "{ip} {address} {far} {ip} {near} {own} counter drop")
+                    }
+                };
+            }
+            text.push_str("}\n");
+        }
+        text + "}\n"
+    }
+
+    /// Input for `iptables-restore --noflush` that does the same. `saved` is the table `mangle` as it is.
+    pub fn for_iptables(&self, saved: &str) -> String {
+        let (mut text, rules) = (emptied(saved), self.rules());
+        for Direction { chain, built_in, options: [address, interface, near], .. } in &DIRECTIONS {
+            let _ = writeln!(text, "-I {built_in} 1 -j {chain}");
+            let _ = writeln!(text, "-A {chain} ! {address} {} -j RETURN", self.network);
+            let of = |subnet: &Option<Subnet>| subnet.map_or(String::new(), |it| format!("{address} {it} "));
+            for rule in &rules {
+                let _ = match rule {
+                    Rule::Pass(subnet, name) => {
+                        writeln!(
+                            text,
+                            "-A {chain} {}{interface} {} -j RETURN",
+                            of(subnet),
+                            name.replace('*', "+")
+                        )
+                    }
+                    Rule::Drop(subnet) => writeln!(text, "-A {chain} {}-j DROP", of(subnet)),
+                    Rule::Apart(far, own) => {
+                        writeln!(text, "-A {chain} {address} {far} {near} {own} -j DROP")
+                    }
+                };
+            }
+        }
+        text + "COMMIT\n"
+    }
+}
+
+/// Whether both programs take the name for nothing but a name. The kernel allows quotes and semicolons too.
+fn is_plain_name(name: &str) -> bool {
+    let stem = name.strip_suffix('*').filter(|stem| CONTAINER_PREFIXES.contains(stem)).unwrap_or(name);
+    stem.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && stem.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
+}
+
+/// The beginning of input for `iptables-restore --noflush`, after which our chains are empty and nothing jumps to them.
+fn emptied(saved: &str) -> String {
+    let mut text = "*mangle\n".to_owned();
+    for Direction { chain, .. } in &DIRECTIONS {
+        let _ = writeln!(text, ":{chain} - [0:0]");
+    }
+    for Direction { chain, built_in, .. } in &DIRECTIONS {
+        let jump = format!("-j {chain}");
+        for _ in saved_rules(saved, built_in).filter(|(_, rule)| *rule == jump) {
+            let _ = writeln!(text, "-D {built_in} {jump}");
+        }
+    }
+    text
+}
+
+/// Input for `iptables-restore --noflush` that removes the filter; `None` if the table `mangle` has nothing of it.
+pub fn removal_from_iptables(saved: &str) -> Option<String> {
+    let [first, second] = DIRECTIONS.map(|direction| direction.chain);
+    let is_there = saved.contains(first) || saved.contains(second);
+    is_there.then(|| format!("{}-X {first}\n-X {second}\nCOMMIT\n", emptied(saved)))
+}
+
+/// The rules of a chain in the output of `iptables-save -c`, each with the packets that it has counted.
+fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64, &'a str)> {
+    saved.lines().filter_map(move |line| {
+        let (counters, rule) = line.strip_prefix('[')?.split_once("] -A ")?;
+        let rule = rule.strip_prefix(chain)?.strip_prefix(' ')?;
+        Some((counters.split(':').next()?.parse().ok()?, rule.trim_end()))
+    })
+}
+
+/// A filter that the kernel has: both chains are asked, are for the same network, and end by dropping.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Installed {
+    pub network: Subnet,
+    /// The rules of both chains as they are listed, without counters.
+    pub rules: Vec<String>,
+    pub dropped_in: u64,
+    pub dropped_out: u64,
+}
+
+/// One chain: its network, its rules, and the packets that it has dropped.
+type Chain = (Subnet, Vec<String>, u64);
+
+impl Installed {
+    fn of(read: impl Fn(&Direction) -> Option<Chain>) -> Option<Self> {
+        let (network, mut rules, dropped_in) = read(&DIRECTIONS[0])?;
+        let (other, more, dropped_out) = read(&DIRECTIONS[1])?;
+        rules.extend(more);
+        (network == other).then_some(Self { network, rules, dropped_in, dropped_out })
+    }
+
+    /// Reads the output of `nft list table`.
+    pub fn of_nft(listing: &str) -> Option<Self> {
+        if listing.contains("flags dormant") {
+            return None;
+        }
+        Self::of(|Direction { hook, .. }| {
+            let (_, chain) = listing.split_once(&format!("type filter hook {hook} "))?;
+            let lines = chain.lines().skip(1).map(str::trim).take_while(|line| *line != "}");
+            let (mut rules, mut dropped) = (Vec::new(), 0);
+            for line in lines {
+                match line.split_once("counter packets ") {
+                    Some((condition, counted)) if counted.ends_with(" drop") => {
+                        dropped += counted.split(' ').next()?.parse::<u64>().ok()?;
+                        rules.push(format!("{condition}drop"));
+                    }
+                    _ => rules.push(line.to_owned()),
+                }
+            }
+            let network = rules.first()?.strip_suffix(" return")?.split_once(" != ")?.1.parse().ok()?;
+            (rules.last()? == "drop").then_some((network, rules, dropped))
+        })
+    }
+
+    /// Reads the output of `iptables-save -c -t mangle`. A rule before the jump to our chain might accept anything.
+    pub fn of_iptables(saved: &str) -> Option<Self> {
+        Self::of(|Direction { chain, built_in, .. }| {
+            let is_first = saved_rules(saved, built_in).next()?.1.strip_prefix("-j ") == Some(*chain);
+            let rules: Vec<String> = saved_rules(saved, chain).map(|(_, rule)| rule.to_owned()).collect();
+            let drops = saved_rules(saved, chain).filter(|(_, rule)| rule.ends_with("-j DROP"));
+            let dropped = drops.map(|(packets, _)| packets).sum();
+            let network = rules.first()?.strip_prefix("! ")?.split(' ').nth(1)?.parse().ok()?;
+            (is_first && rules.last()? == "-j DROP").then_some((network, rules, dropped))
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "tunnel_only_tests.rs"]
+mod tests;

@@ -1,0 +1,345 @@
+//! Maintains the packet filter of an encrypted network ([`super::rules::tunnel_only`]), starting before the store answers,
+//! and saves it for the next boot. The filter stays when overlayd exits.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{debug, info, warn};
+
+use super::firewall::tunnel_only::{self, Installer};
+use super::rules::tunnel_only::TunnelOnly;
+use crate::config::Config;
+use crate::config::network::NetworkConfig;
+use crate::daemon::DaemonError;
+use crate::host::kernel::hooks;
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::notifications::WiringChanges;
+use crate::host::system::file;
+use crate::host::underlay::networks::{Reached, ReachedBy};
+use crate::leases::registry::addresses;
+use crate::leases::source::network_config::read_config;
+use crate::problem::recent_warnings::{log_lasting, withdraw};
+use crate::problem::repeated_warning::{RepeatedWarning, log_info};
+use crate::problem::stats;
+use crate::types::{Family, Subnet, Vni};
+use crate::wire::mesh::ProbeTarget;
+
+/// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
+const SPACING: Duration = Duration::from_millis(200);
+/// How often the names of the store's members are resolved.
+const LOOKUP: Duration = Duration::from_secs(30);
+
+/// Installs the filter of the previous run, if the network was encrypted then. For `-filter-only`, which runs before the
+/// host's network is up.
+///
+/// # Errors
+/// When it cannot be set.
+pub async fn set_saved_filter(config: &Config) -> Result<(), DaemonError> {
+    let mut state = State::load(config)?;
+    // Interfaces may not be up yet, so prefer what was saved about them.
+    if state.saved.is_empty() {
+        state.read_host().await;
+    }
+    for Kept { filter, .. } in &state.kept {
+        if tunnel_only::filtered_network(filter.network.family()).await.is_none() {
+            Installer::default().ensure(filter).await.map_err(DaemonError::Filter)?;
+        }
+    }
+    Ok(())
+}
+
+/// The filters of both families.
+#[derive(Clone)]
+pub(crate) struct TunnelFilter {
+    state: Arc<Mutex<State>>,
+    /// Notified when the leases, the store's addresses or the networks change.
+    changed: Arc<Notify>,
+}
+
+struct State {
+    netlink: Netlink,
+    file: PathBuf,
+    /// What the file holds.
+    saved: Vec<TunnelOnly>,
+    /// Empty if the network is not encrypted.
+    kept: Vec<Kept>,
+    members: BTreeSet<IpAddr>,
+    /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
+    is_owner: bool,
+    unsaved: RepeatedWarning,
+    /// What the log has said of routes that containers may not take, as far as it still holds.
+    gaps: Vec<String>,
+}
+
+struct Kept {
+    filter: TunnelOnly,
+    installer: Installer,
+    failing: RepeatedWarning,
+}
+
+impl Kept {
+    fn new(filter: TunnelOnly) -> Self {
+        Self { filter, installer: Installer::default(), failing: RepeatedWarning::default() }
+    }
+}
+
+impl TunnelFilter {
+    /// Sets the filter if the network was encrypted when overlayd ran last.
+    pub(crate) async fn resume(config: &Config) -> Result<Self, NetlinkError> {
+        let mut state = State::load(config)?;
+        state.read_host().await;
+        state.check().await;
+        Ok(Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() })
+    }
+
+    /// Sets or removes the filter, as the store's config asks. The process has claimed the network's VNI.
+    pub(crate) async fn configure(&self, config: &NetworkConfig, is_kubernetes: bool) {
+        let mut state = self.state.lock().await;
+        let networks = encrypted(config);
+        let had_one = !state.kept.is_empty() || !state.saved.is_empty();
+        state.keep_for(&networks);
+        state.is_owner = true;
+        // Kubernetes gives out subnets without regard to the range.
+        let ranges = [Some(config.range), config.ipv6.map(|(_, range)| range)]
+            .map(|range| range.filter(|_| !is_kubernetes));
+        for Kept { filter, .. } in &mut state.kept {
+            filter.set_range(ranges.into_iter().flatten().find(|range| filter.network.contains(range.min)));
+        }
+        state.read_host().await;
+        // An encrypted network counts as VNI 1, so with that VNI a filter without a saved record must be ours.
+        if had_one || config.backend.vni() == Vni::DEFAULT {
+            for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
+                if let Err(error) = tunnel_only::remove(family, had_one).await {
+                    warn!(
+                        "the filter of an encrypted network stays, and drops containers' {family} packets: {error}"
+                    );
+                }
+            }
+        }
+        state.check().await;
+        self.changed.notify_one();
+    }
+
+    /// Puts the rules for this host's subnet into the kernel, before containers get addresses there.
+    pub(crate) async fn restore_routes(&self, own: Subnet) {
+        let mut state = self.state.lock().await;
+        let Some(kept) = state.kept.iter_mut().find(|kept| kept.filter.network.contains_subnet(own)) else {
+            return;
+        };
+        kept.filter.set_leases(own, None);
+        state.read_host().await;
+        state.check().await;
+    }
+
+    /// Keeps the filter of one family up to date with the leased subnets.
+    pub(crate) async fn follow(self, own: Subnet, mut targets: watch::Receiver<Option<Vec<ProbeTarget>>>) {
+        loop {
+            let mut state = self.state.lock().await;
+            let Some(kept) = state.kept.iter_mut().find(|kept| kept.filter.network.contains_subnet(own))
+            else {
+                return;
+            };
+            kept.filter.set_leases(own, targets.borrow_and_update().as_deref().map(leased));
+            drop(state);
+            self.changed.notify_one();
+            if targets.changed().await.is_err() {
+                return;
+            }
+            sleep(SPACING).await;
+        }
+    }
+
+    /// Checks the filter at this interval, and at once when rules or interfaces change.
+    pub(crate) async fn keep(self, every: Duration, endpoints: Vec<String>) {
+        // Most networks never have one.
+        while self.state.lock().await.kept.is_empty() {
+            self.changed.notified().await;
+        }
+        let (rules_changed, rule_changes) = mpsc::channel(1);
+        tokio::join!(
+            hooks::watch(rules_changed),
+            self.follow_interfaces(),
+            self.follow_store(&endpoints),
+            self.check_forever(every, rule_changes),
+        );
+    }
+
+    async fn follow_interfaces(&self) {
+        let Ok(changes) = WiringChanges::open() else { return };
+        loop {
+            changes.next().await;
+            changes.forget();
+            self.changed.notify_one();
+        }
+    }
+
+    async fn follow_store(&self, endpoints: &[String]) {
+        loop {
+            let members = addresses(endpoints).await;
+            if !members.is_empty() {
+                self.state.lock().await.members = members;
+                self.changed.notify_one();
+            }
+            sleep(LOOKUP).await;
+        }
+    }
+
+    async fn check_forever(&self, every: Duration, mut rule_changes: mpsc::Receiver<()>) {
+        let mut due = interval(every);
+        due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let may_be_another_host = tokio::select! {
+                _ = due.tick() => true,
+                () = self.changed.notified() => true,
+                Some(()) = rule_changes.recv() => false,
+            };
+            let mut state = self.state.lock().await;
+            if may_be_another_host {
+                state.read_host().await;
+            }
+            state.check().await;
+            drop(state);
+            sleep(SPACING).await;
+        }
+    }
+}
+
+/// The networks that need the filter.
+fn encrypted(config: &NetworkConfig) -> Vec<Subnet> {
+    config.networks().filter(|_| config.backend.is_encrypted()).collect()
+}
+
+/// The leased subnets, except one that contains a host's underlay address: it has no containers, and the tunnel needs that
+/// address.
+fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
+    let hosts: BTreeSet<IpAddr> = targets.iter().map(|target| target.public_ip).collect();
+    let subnets = targets.iter().map(|target| target.subnet);
+    subnets.filter(|subnet| hosts.range(subnet.base()..=subnet.last()).next().is_none()).collect()
+}
+
+impl State {
+    /// The saved network config decides whether there is a filter, because earlier releases saved nothing else.
+    fn load(config: &Config) -> Result<Self, NetlinkError> {
+        let file = config.kept("filter.json");
+        let text = file::read(&file, true).unwrap_or_default();
+        let saved: Vec<TunnelOnly> = serde_json::from_str(&text).unwrap_or_default();
+        let mut state = Self {
+            netlink: Netlink::open()?,
+            file,
+            kept: saved.iter().cloned().map(Kept::new).collect(),
+            saved,
+            members: BTreeSet::new(),
+            is_owner: false,
+            unsaved: RepeatedWarning::default(),
+            gaps: Vec::new(),
+        };
+        if let Some(network) = read_config(&config.kept("config.json")) {
+            state.keep_for(&encrypted(&network));
+        }
+        Ok(state)
+    }
+
+    fn keep_for(&mut self, networks: &[Subnet]) {
+        self.kept.retain(|kept| networks.contains(&kept.filter.network));
+        for network in networks {
+            if !self.kept.iter().any(|kept| kept.filter.network == *network) {
+                self.kept.push(Kept::new(TunnelOnly::new(*network)));
+            }
+        }
+    }
+
+    /// Reads the host's own networks inside the overlay networks. If that fails, the rules stay as they are.
+    async fn read_host(&mut self) {
+        for Kept { filter, .. } in &mut self.kept {
+            match reached(&self.netlink.of(filter.network.family()), filter.network, &self.members).await {
+                Ok(reached) => filter.set_host(reached),
+                Err(error) => debug!("{error}"),
+            }
+        }
+    }
+
+    async fn check(&mut self) {
+        for Kept { filter, installer, failing } in &mut self.kept {
+            let network = filter.network;
+            if !self.is_owner
+                && tunnel_only::filtered_network(network.family()).await.is_some_and(|other| other != network)
+            {
+                continue;
+            }
+            match installer.ensure(filter).await {
+                Ok(true) => {
+                    stats::count_repair("rule");
+                    log_info(&format!(
+                        "another program had removed or changed the filter that keeps {network} in the tunnel: it is set again"
+                    ));
+                }
+                Ok(false) => {}
+                Err(why) => {
+                    failing.warn(&why);
+                    continue;
+                }
+            }
+            if failing.resolve() {
+                info!("the filter that keeps {network} in the tunnel is set");
+            }
+        }
+        if self.is_owner {
+            self.save();
+            self.warn_of_gaps();
+        }
+    }
+
+    fn warn_of_gaps(&mut self) {
+        let now: Vec<String> = self.kept.iter().filter_map(|kept| kept.filter.gap()).collect();
+        self.gaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
+        now.iter().filter(|line| !self.gaps.contains(line)).for_each(|line| log_lasting(line));
+        self.gaps = now;
+    }
+
+    fn save(&mut self) {
+        if self.kept.iter().map(|kept| &kept.filter).eq(&self.saved) {
+            return;
+        }
+        let filters: Vec<TunnelOnly> = self.kept.iter().map(|kept| kept.filter.clone()).collect();
+        let outcome = match serde_json::to_string(&filters) {
+            _ if filters.is_empty() => file::remove(&self.file),
+            Ok(text) => file::write_atomically(&self.file, &text),
+            Err(error) => Err(error.into()),
+        };
+        match outcome {
+            Ok(()) => {
+                self.saved = filters;
+                self.unsaved.resolve();
+            }
+            Err(error) => self.unsaved.warn(&format!(
+                "the next boot begins with an outdated packet filter, because {} cannot be written: {error}",
+                self.file.display()
+            )),
+        }
+    }
+}
+
+/// The host's networks and its routes in all tables, and the interfaces to those `members` of the store that have addresses of `network`.
+async fn reached(
+    netlink: &Netlink,
+    network: Subnet,
+    members: &BTreeSet<IpAddr>,
+) -> Result<Vec<Reached>, NetlinkError> {
+    let mut host = netlink.host_state(None, Some(network)).await?;
+    // A policy route for the whole network would take the packets for every new host, until its lease is known here.
+    host.networks
+        .extend(host.policy_routes.drain(..).filter(|route| !route.network.contains_subnet(network)));
+    for member in members.iter().filter(|member| network.contains(**member)) {
+        let index = netlink.interface_towards(*member).await?;
+        if let Some(interface) = host.interfaces.iter().find(|interface| Some(interface.index) == index) {
+            let interface = interface.name.clone();
+            host.networks.push(Reached { network: Subnet::host(*member), interface, by: ReachedBy::Store });
+        }
+    }
+    Ok(host.networks)
+}

@@ -1,0 +1,234 @@
+//! Keeps two networks of one host from using the same VNI, and so the same device: the second would take the first
+//! one's peers away.
+//!
+//! Who has a VNI is written into the name of an abstract Unix socket. It belongs to the network namespace, as the device
+//! does, and goes with the process. Anybody may make such a socket, but only who can make devices can have the VNI:
+//! whoever connects to a socket learns from the kernel whose it is.
+
+use std::fmt;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener as StdListener};
+use std::time::Duration;
+
+use tokio::net::UnixListener;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use super::underlay::iface::Interface;
+use crate::backend::device::retry_while_taken;
+use crate::datapath::kernel::shared_files;
+use crate::datapath::kernel::socket_holder::{self, SocketHolder};
+use crate::types::{Vni, number};
+
+/// Longest name of an abstract socket.
+const NAME_BYTES: usize = 107;
+
+/// Another process has the VNI.
+#[derive(Debug, PartialEq, Eq)]
+pub struct VniTaken {
+    vni: Vni,
+    /// Our network, by its key prefix in the store.
+    network: String,
+    /// The other's, if it can be found out.
+    other: Option<String>,
+    holder: SocketHolder,
+}
+
+impl std::error::Error for VniTaken {}
+
+impl fmt::Display for VniTaken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { vni, network, other, holder } = self;
+        match other {
+            Some(other) if other == network => {
+                write!(f, "{holder} serves the network {network} on this host already: stop one of the two")
+            }
+            other => write!(
+                f,
+                "the network {network} has the VNI {vni}, which the network {} of this host uses ({holder}): set another \
+                 Backend.VNI in one of the two configs (only the Type vxlan has one), and restart overlayd on all hosts",
+                other.as_deref().unwrap_or("(unknown)")
+            ),
+        }
+    }
+}
+
+/// The right to use a VNI on this host, while it lives.
+#[derive(Debug)]
+pub struct VniClaim {
+    _name: Option<UnixDatagram>,
+    _lock: JoinSet<()>,
+}
+
+impl VniClaim {
+    /// Claims a VNI for a network, which is named by its key prefix in the store.
+    ///
+    /// # Errors
+    /// When another process has it, and keeps it.
+    pub async fn take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
+        retry_while_taken(|| Self::try_take(vni, network), |_| true).await
+    }
+
+    fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
+        // The name first, so that whoever is refused can read it.
+        let named = bind(&shown(vni, network)).ok();
+        let lock = lock_name(vni);
+        let mut tasks = JoinSet::new();
+        match listen(&lock) {
+            Ok(listener) => {
+                tasks.spawn(answer(listener));
+                Ok(Self { _name: named, _lock: tasks })
+            }
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                let holder = socket_holder::of_abstract_socket(&lock);
+                if !shared_files::is_ours(&lock) {
+                    warn!("{holder} claims the VNI {vni} without being root: ignoring it");
+                    return Ok(Self { _name: named, _lock: tasks });
+                }
+                let names = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+                let network = network.to_owned();
+                // Our own name is there as well, unless the other one has the same.
+                let other = others(&names, vni, named.is_some().then_some(&network));
+                Err(VniTaken { vni, network, other, holder })
+            }
+            Err(error) => {
+                warn!("cannot check whether another network of this host uses the VNI {vni}: {error}");
+                Ok(Self { _name: named, _lock: tasks })
+            }
+        }
+    }
+}
+
+/// Whether the containers of another network are behind this bridge: one that an overlayd of this host serves, and not `own`.
+pub fn is_of_another_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
+    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+    serves_another(bridge, own, interfaces, &sockets)
+}
+
+/// The devices of networks, other than `own`, that an overlayd of this host serves.
+pub fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
+    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+    served(own, interfaces, &sockets).collect()
+}
+
+fn served<'i>(own: Vni, interfaces: &'i [Interface], sockets: &str) -> impl Iterator<Item = &'i Interface> {
+    let own = own.to_string();
+    interfaces.iter().filter(move |device| {
+        let vni = device.name.strip_prefix("flannel.").filter(|vni| *vni != own);
+        let lock = vni.map(|vni| format!("@{}", lock_name(vni)));
+        lock.is_some_and(|lock| sockets.lines().any(|line| line.ends_with(&lock)))
+    })
+}
+
+fn serves_another(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
+    let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else { return false };
+    // The first address of a subnet is the device's, the second one the bridge's.
+    let mut others = served(own, interfaces, sockets).flat_map(|device| &device.addresses);
+    others.any(|base| {
+        bridge.addresses.iter().any(|address| number(*address).checked_sub(1) == Some(number(*base)))
+    })
+}
+
+fn listen(name: &str) -> io::Result<UnixListener> {
+    let listener = StdListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+/// Takes the connections of those who ask whose the socket is.
+async fn answer(listener: UnixListener) {
+    loop {
+        if listener.accept().await.is_err() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+fn bind(name: &str) -> io::Result<UnixDatagram> {
+    UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)
+}
+
+/// The name that only one process can have for each VNI.
+fn lock_name(vni: impl fmt::Display) -> String {
+    format!("weft/vni/{vni}")
+}
+
+/// The name that tells which network has the VNI.
+fn shown(vni: Vni, network: &str) -> String {
+    let mut name = format!("weft/network/{vni}{network}");
+    let end = (0..=NAME_BYTES.min(name.len())).rev().find(|at| name.is_char_boundary(*at));
+    name.truncate(end.unwrap_or(0));
+    name
+}
+
+/// The network, other than `own`, that has this VNI, in the kernel's table of Unix sockets.
+fn others(table: &str, vni: Vni, own: Option<&String>) -> Option<String> {
+    let start = format!("@{}", shown(vni, "/"));
+    let names = table.lines().filter_map(|line| line.find(&start).map(|at| &line[at + start.len() - 1..]));
+    names.map(str::to_owned).find(|name| Some(name) != own)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bridge_of_another_network_is_known_while_that_is_served() {
+        let interface = |name: &str, address: [u8; 4]| Interface {
+            index: 1,
+            name: name.to_owned(),
+            mtu: 1450,
+            addresses: vec![address.into()],
+        };
+        let interfaces = [
+            interface("flannel.1", [172, 17, 5, 0]),
+            interface("flannel.2", [172, 21, 9, 0]),
+            interface("docker0", [172, 17, 5, 1]),
+        ];
+        let vni = |number: u64| Vni::try_from(number).unwrap();
+        let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n";
+        assert!(serves_another("docker0", vni(2), &interfaces, sockets));
+        assert!(!serves_another("docker0", vni(1), &interfaces, sockets), "it is ours");
+        assert!(!serves_another("docker0", vni(2), &interfaces, ""), "docker has to start anew");
+        assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
+    }
+
+    #[tokio::test]
+    async fn a_vni_is_one_networks_and_the_refusal_names_both() {
+        let vni = Vni::try_from(0x00ff_fff1).unwrap();
+        let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();
+        let me = format!("process {}", std::process::id());
+        let refusal = VniClaim::try_take(vni, "/blue/network").unwrap_err().to_string();
+        let words = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network of this host uses \
+            (process ";
+        assert!(refusal.starts_with(words) && refusal.contains(&me), "{refusal}");
+        assert!(refusal.contains("another Backend.VNI in one of the two configs"), "{refusal}");
+        let twice = VniClaim::try_take(vni, "/coreos.com/network").unwrap_err().to_string();
+        assert!(
+            twice.starts_with(me.as_str()) && twice.contains("serves the network /coreos.com/network"),
+            "{twice}"
+        );
+        VniClaim::try_take(Vni::try_from(0x00ff_fff2).unwrap(), "/blue/network").unwrap();
+        drop(claim);
+        VniClaim::take(vni, "/blue/network").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_socket_that_is_no_overlayds_keeps_nobody_out() {
+        let vni = Vni::try_from(0x00ff_fff4).unwrap();
+        let _planted = bind(&lock_name(vni)).unwrap();
+        VniClaim::try_take(vni, "/blue/network").unwrap();
+    }
+
+    #[tokio::test]
+    async fn long_names_are_cut() {
+        let vni = Vni::try_from(0x00ff_fff3).unwrap();
+        let long = format!("/{}", "ä".repeat(200));
+        let _claim = VniClaim::try_take(vni, &long).unwrap();
+        let refusal = VniClaim::try_take(vni, "/blue").unwrap_err().to_string();
+        assert!(refusal.contains("which the network /ääää"), "{refusal}");
+    }
+}

@@ -1,0 +1,172 @@
+//! Gives container runtimes this host's subnet through CNI, where `-cni-conf` asks for it.
+//!
+//! overlayd normally writes its CNI list to that file. With `-cni-state-dir`, root owns that file, which then refers to
+//! overlayd's list in the state directory.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use super::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+use super::kernel::netlink::Netlink;
+use super::runtimes::slices::DOCKER_BRIDGE;
+use super::system::file::{read, remove, write_atomically};
+use crate::config::Config;
+use crate::config::network::NetworkConfig;
+use crate::daemon::DaemonError;
+use crate::leases::source::network_config::read_config;
+use crate::problem::repeated_warning::{RepeatedWarning, log_warn};
+use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
+
+/// How often the lists are checked, and a bridge that still has an earlier subnet.
+const CHECK: Duration = Duration::from_secs(5);
+
+/// Where overlayd writes its list, if it does.
+fn own_list(config: &Config) -> Option<PathBuf> {
+    let file = config.cni_conf.as_ref()?;
+    Some(config.cni_state_dir.as_ref().map_or_else(|| file.clone(), |dir| own_list_path(dir, file)))
+}
+
+/// The list survives a reboot, but the lease may not, nor does the packet filter of an encrypted network. So the plugin waits for
+/// `subnet.env`, which is written when both are there.
+fn render(config: &Config, network: &CniNetwork) -> String {
+    let file = &config.subnet_file;
+    network.render_waiting_for(&std::path::absolute(file).unwrap_or_else(|_| file.clone()))
+}
+
+/// Writes the configuration, if one is asked for, and keeps it. Returns the name of the bridge that the container runtime will have.
+///
+/// # Errors
+/// When the file cannot be written.
+pub(crate) fn offer(
+    config: &Config,
+    network: CniNetwork,
+    tasks: &mut JoinSet<()>,
+) -> Result<String, DaemonError> {
+    let Some((file, own)) = config.cni_conf.clone().zip(own_list(config)) else {
+        return Ok(DOCKER_BRIDGE.to_owned());
+    };
+    let text = render(config, &network);
+    write_atomically(&own, &text).map_err(|error| DaemonError::CniConf { path: own.clone(), error })?;
+    info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
+    if file != own {
+        tasks.spawn(watch_roots_list(file, own.clone()));
+    }
+    tasks.spawn(keep(own, text));
+    tasks.spawn(free_bridge(Netlink::open()?, network));
+    Ok(network.bridge())
+}
+
+/// While the store is unreachable, lets containers start in the subnet that `subnet.env` names, as Docker's do.
+pub(crate) fn restore(config: &Config) {
+    let Some(own) = own_list(config) else { return };
+    let Some(NetworkConfig { backend, .. }) = read_config(&config.kept("config.json")) else { return };
+    let subnet_env = read(&config.subnet_file, true).unwrap_or_default();
+    let Some(network) = CniNetwork::of(&subnet_env, backend.vni()) else { return };
+    if let Err(why) = repair(&own, &render(config, &network)) {
+        warn!("{why}");
+    }
+}
+
+/// Removes the configuration, so that containers wait until this host has a subnet. Unlike `subnet.env`, it would survive a
+/// reboot.
+pub(crate) fn withdraw(config: &Config) {
+    if let Some(path) = own_list(config)
+        && let Err(error) = remove(&path)
+    {
+        warn!("flag -cni-conf: {}: {error}", path.display());
+    }
+}
+
+async fn keep(own: PathBuf, text: String) {
+    let mut failing = RepeatedWarning::default();
+    loop {
+        sleep(CHECK).await;
+        match repair(&own, &text) {
+            Ok(()) => drop(failing.resolve()),
+            Err(why) => failing.warn(&why),
+        }
+    }
+}
+
+fn repair(own: &Path, text: &str) -> Result<(), String> {
+    if read(own, false).is_ok_and(|found| found == text) {
+        return Ok(());
+    }
+    let path = own.display();
+    write_atomically(own, text).map_err(|error| {
+        format!("the CNI list {path} is missing or changed, and cannot be written: {error}")
+    })?;
+    log_warn(&format!("the CNI list {path} was missing or changed: wrote it again"));
+    Ok(())
+}
+
+/// Warns while the list that runtimes read differs from what `cli cni-list` writes. Only root can repair that.
+async fn watch_roots_list(file: PathBuf, own: PathBuf) {
+    let (wanted, path) = (roots_list(&file, &own), file.display());
+    let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
+    let mut wrong = RepeatedWarning::default();
+    let mut was_open = false;
+    loop {
+        let found = fs::read(&file);
+        was_open |= found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
+        match found {
+            Ok(text) if serde_json::from_slice::<Value>(&text).is_ok_and(|list| list == wanted) => {
+                wrong.resolve();
+            }
+            Ok(_) => wrong.warn(&format!(
+                "the CNI list {path} has been changed, so new containers may not get this host's subnet: {cure}"
+            )),
+            Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
+                "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
+            )),
+            // For example, the directory was deleted, and containerd has recreated it for root alone.
+            Err(error) if was_open => wrong.warn(&format!(
+                "the CNI list {path} can no longer be read, and may be missing ({}): {cure}",
+                error.kind()
+            )),
+            // Runtimes run as root, so they may still be able to read it.
+            Err(error) => {
+                debug!("{path} cannot be checked: {error}");
+                wrong.resolve();
+            }
+        }
+        sleep(CHECK).await;
+    }
+}
+
+/// Removes the runtimes' bridge if it still has the address of an earlier subnet, as soon as no container is there.
+async fn free_bridge(netlink: Netlink, network: CniNetwork) {
+    let bridge = network.bridge();
+    let subnets: Vec<_> = [network.subnet].into_iter().chain(network.ipv6).collect();
+    let mut waiting = RepeatedWarning::default();
+    loop {
+        match netlink.free_bridge(&bridge, &subnets).await {
+            Ok(None) => return,
+            Ok(Some(EarlierAddress { address, has_containers: false })) => {
+                return info!(
+                    "removed the bridge {bridge}, which had the earlier address {address} and no containers: the next container makes it anew"
+                );
+            }
+            Ok(Some(earlier)) => {
+                let harm = if earlier.blocks_new_containers() {
+                    "no new container starts on this host"
+                } else {
+                    "some containers have IPv6 addresses that other hosts do not reach"
+                };
+                waiting.warn(&format!(
+                    "{harm} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
+                    earlier.address
+                ));
+            }
+            Err(error) => waiting.warn(&format!("{bridge}: {error}")),
+        }
+        sleep(CHECK).await;
+    }
+}

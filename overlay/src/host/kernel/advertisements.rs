@@ -1,0 +1,81 @@
+//! Keeps the host's routes from router advertisements when it begins to forward IPv6, as container runtimes make it do. With the default
+//! `accept_ra=1` the kernel then deletes them, on every interface, and ignores further advertisements.
+
+use std::collections::BTreeSet;
+
+use netlink_packet_route::address::AddressHeaderFlags;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkMessage};
+use netlink_packet_route::route::RouteProtocol;
+use tracing::{info, warn};
+
+use super::decode::{interface, output_interface};
+use super::host::kind;
+use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
+use super::sysctl;
+use crate::host::underlay::networks::is_overlay_device;
+use crate::types::Family;
+
+impl Netlink {
+    /// Sets `accept_ra=2` at `uplink`, and at the other interfaces that listen to routers. Logs what it does and what fails.
+    pub async fn keep_router_advertisements(&self, uplink: Option<&str>) {
+        let listening = self.of(Family::V6).listening_to_routers().await;
+        let mut names = listening.unwrap_or_else(|error| {
+            warn!("IPv6 routes from router advertisements may be lost when containers start: {error}");
+            BTreeSet::new()
+        });
+        names.extend(uplink.map(str::to_owned));
+        for name in names {
+            let setting = format!("net/ipv6/conf/{name}/accept_ra=2");
+            match sysctl::keep_router_advertisements(&name) {
+                Ok(true) => info!(
+                    "set {setting}, so that {name} keeps its advertised routes while the host forwards IPv6"
+                ),
+                Ok(false) => {}
+                Err(error) => warn!(
+                    "{name} loses its advertised routes when the host forwards IPv6 ({error}): run `sysctl -w {setting}`"
+                ),
+            }
+        }
+    }
+
+    /// The interfaces that have an address or a route from a router, and the network cards that would take one now. Never those of containers,
+    /// which could pose as routers.
+    async fn listening_to_routers(&self) -> Result<BTreeSet<String>, NetlinkError> {
+        let links = self.links().await?;
+        let addresses = self.addresses().await?;
+        let overlay = links.iter().map(interface).filter(|i| is_overlay_device(&i.name)).map(|i| i.index);
+        let routes = self.routes_except(overlay.collect()).await?;
+
+        let advertised = routes.iter().filter(|route| route.header.protocol == RouteProtocol::Ra);
+        let expiring = addresses.iter().filter(|message| {
+            !message.header.flags.contains(AddressHeaderFlags::Permanent)
+                && self.address(message).is_some_and(|(address, _)| !is_made_by_itself(address))
+        });
+        let has_heard: BTreeSet<u32> = advertised
+            .filter_map(output_interface)
+            .chain(expiring.map(|message| message.header.index))
+            .collect();
+
+        let is_of_containers = |link: &LinkMessage| {
+            let controller = LinkAttribute::Controller(link.header.index);
+            let mut ports = links.iter().filter(|port| port.attributes.contains(&controller));
+            kind(link) == Some(&InfoKind::Bridge)
+                && ports.all(|port| matches!(kind(port), Some(InfoKind::Veth | InfoKind::Tun)))
+        };
+        // Just after a boot its router may not have answered yet.
+        let is_waiting = |link: &LinkMessage| {
+            matches!(kind(link), None | Some(InfoKind::Bond | InfoKind::Vlan))
+                && !link.header.flags.contains(LinkFlags::Loopback)
+                && sysctl::is_ipv6_router(&interface(link).name) == Some(false)
+        };
+        let listens = |link: &&LinkMessage| {
+            (has_heard.contains(&link.header.index) || is_waiting(link)) && !is_of_containers(link)
+        };
+        Ok(links
+            .iter()
+            .filter(listens)
+            .map(|link| interface(link).name)
+            .filter(|name| !is_overlay_device(name))
+            .collect())
+    }
+}

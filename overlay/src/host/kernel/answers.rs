@@ -1,0 +1,182 @@
+//! Reads the kernel's answers about routes, neighbours and FDB entries, of which there may be tens of thousands: only what
+//! [`crate::backend::plan`] compares, and without copies. No I/O. The counterpart of [`requests`](super::requests).
+
+use std::net::IpAddr;
+
+use crate::backend::plan::{Route, RouteTunnel};
+use crate::types::{Family, Subnet, VtepMac};
+
+// Of linux/netlink.h.
+pub(super) const ERROR: u16 = 2;
+pub(super) const DONE: u16 = 3;
+
+/// `LWTUNNEL_ENCAP_IP6`.
+pub(super) const TUNNEL_OVER_IPV6: u16 = 4;
+
+const TABLE_MAIN: u32 = 254;
+const ONLINK: u32 = 4;
+const CLONED: u32 = 0x200;
+const PROTOCOL_KERNEL: u8 = 2;
+const INET6: u8 = 10;
+const PERMANENT: u16 = 0x80;
+/// `NLA_TYPE_MASK`.
+const KIND: u16 = 0x3fff;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct AnswerMessage<'a> {
+    pub(super) kind: u16,
+    /// The request's number.
+    pub(super) number: u32,
+    /// What follows the header.
+    pub(super) body: &'a [u8],
+}
+
+impl AnswerMessage<'_> {
+    /// The error of an [`ERROR`] message, as a positive number; 0 for an acknowledgement.
+    pub(super) fn error(&self) -> i32 {
+        number(self.body, 0).map_or(0, |error| -error.cast_signed())
+    }
+}
+
+/// The messages of what was received at once. Ends at the first that is not whole.
+pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = AnswerMessage<'_>> {
+    std::iter::from_fn(move || {
+        let length = usize::try_from(number(bytes, 0)?).ok()?;
+        let body = bytes.get(..length)?.get(16..)?;
+        let message = AnswerMessage { kind: short(bytes, 4)?, number: number(bytes, 8)?, body };
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// A permanent neighbour or FDB entry of the device of index `device`: `struct ndmsg` and its attributes. The state is a
+/// set of bits: what `bridge fdb add` makes is `NOARP` as well as permanent.
+pub(super) fn neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
+    any_neighbour(body, device).filter(|_| short(body, 8).is_some_and(|state| state & PERMANENT != 0))
+}
+
+/// The same in any state. One that has not answered has no hardware address.
+pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
+    if number(body, 4)? != device {
+        return None;
+    }
+    let (mut mac, mut ip) = (None, None);
+    for (kind, value) in attributes(body, 12) {
+        match kind {
+            1 => ip = address(value),
+            2 => mac = <[u8; 6]>::try_from(value).ok().and_then(|bytes| VtepMac::try_from(bytes).ok()),
+            _ => {}
+        }
+    }
+    Some((mac?, ip?))
+}
+
+/// A route of the main table through the device of index `device`: `struct rtmsg` and its attributes. Those that the kernel makes for IPv6
+/// addresses, and what it remembers of single destinations, are left out.
+pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
+    if interface(body)? != device {
+        return None;
+    }
+    let mut table = u32::from(*body.get(4)?);
+    let family = if *body.first()? == INET6 { Family::V6 } else { Family::V4 };
+    let is_the_kernels = *body.get(5)? == PROTOCOL_KERNEL || number(body, 8)? & CLONED != 0;
+    if family == Family::V6 && is_the_kernels {
+        return None;
+    }
+    let (mut to, mut gateway, mut next_hop) = (family.unspecified(), None, None);
+    for (kind, value) in attributes(body, 12) {
+        match kind {
+            1 => to = address(value)?,
+            5 => gateway = address(value),
+            15 => table = number(value, 0)?,
+            30 => next_hop = number(value, 0),
+            _ => {}
+        }
+    }
+    let onlink = number(body, 8)? & ONLINK != 0;
+    let to = Subnet::new(to, *body.get(1)?).filter(|_| table == TABLE_MAIN)?;
+    Some(Route { to, gateway, onlink, next_hop, tos: *body.get(3)?, tunnel: tunnel(body) })
+}
+
+/// `RTA_ENCAP`, if `RTA_ENCAP_TYPE` says that it is a tunnel over IPv6.
+fn tunnel(route: &[u8]) -> Option<RouteTunnel> {
+    let tunnel = attribute(route, 12, 22)
+        .filter(|_| attribute(route, 12, 21) == Some(&TUNNEL_OVER_IPV6.to_ne_bytes()))?;
+    let end = |kind| <[u8; 16]>::try_from(attribute(tunnel, 0, kind)?).ok().map(Into::into);
+    Some(RouteTunnel {
+        vni: u64::from_be_bytes(*attribute(tunnel, 0, 1)?.first_chunk()?),
+        to: end(2)?,
+        from: end(3)?,
+    })
+}
+
+/// The interface of a route that has one.
+pub(super) fn interface(body: &[u8]) -> Option<u32> {
+    attribute(body, 12, 4).and_then(|value| number(value, 0))
+}
+
+/// The number of a next hop object that we have made for the device of index `device`: its gateway is the number.
+pub(super) fn next_hop(body: &[u8], device: u32) -> Option<u32> {
+    let value = |wanted| attribute(body, 8, wanted);
+    let id = number(value(1)?, 0)?;
+    let is_ours = number(value(5)?, 0)? == device && address(value(6)?)? == Family::V4.address(id.into());
+    is_ours.then_some(id)
+}
+
+/// The attribute of this kind after the `head` bytes of a structure.
+pub(super) fn attribute(body: &[u8], head: usize, wanted: u16) -> Option<&[u8]> {
+    attributes(body, head).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+/// The attributes after the `head` bytes of `struct ndmsg`, `rtmsg`, `nhmsg` or `nfgenmsg`; their kinds without the flags.
+pub(super) fn attributes(body: &[u8], head: usize) -> impl Iterator<Item = (u16, &[u8])> {
+    let mut rest = body.get(head..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let length = usize::from(short(rest, 0)?);
+        let attribute = (short(rest, 2)? & KIND, rest.get(4..length)?);
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(attribute)
+    })
+}
+
+fn address(value: &[u8]) -> Option<IpAddr> {
+    let ipv6 = || <[u8; 16]>::try_from(value).ok().map(IpAddr::from);
+    <[u8; 4]>::try_from(value).ok().map(IpAddr::from).or_else(ipv6)
+}
+
+pub(super) fn number(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+fn short(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn errors_are_told_from_acknowledgements() {
+        let answer = |request: u32, error: i32| {
+            let kind = [ERROR.to_ne_bytes(), [0; 2]].concat();
+            let numbers = [request.to_ne_bytes(), [0; 4], error.to_ne_bytes()].concat();
+            [36_u32.to_ne_bytes().to_vec(), kind, numbers, vec![0; 16]].concat()
+        };
+        let all = [answer(4, -22), answer(5, 0)].concat();
+        let read: Vec<(u16, u32, i32)> = messages(&all).map(|m| (m.kind, m.number, m.error())).collect();
+        assert_eq!(read, [(ERROR, 4, 22), (ERROR, 5, 0)]);
+    }
+
+    proptest! {
+        #[test]
+        fn noise_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+            for message in messages(&bytes) {
+                let _ = message.error();
+            }
+            let _ = (neighbour(&bytes, 0), route(&bytes, 0), interface(&bytes), next_hop(&bytes, 0));
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Converts rtnetlink messages into the types of [`crate::backend::plan`] and [`crate::host::underlay::iface`]. No I/O.
+
+use std::net::IpAddr;
+
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::link::{
+    InfoData, InfoIpTunnel, InfoTun, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage};
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_core::Nla;
+
+use crate::backend::plan::{KindState, LinkState, Route, TapState, VxlanState};
+use crate::host::underlay::iface::Interface;
+use crate::types::{Family, Subnet, VtepMac};
+
+pub(super) fn interface(link: &LinkMessage) -> Interface {
+    let mut interface =
+        Interface { index: link.header.index, name: String::new(), mtu: 0, addresses: Vec::new() };
+    for attribute in &link.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => interface.name.clone_from(name),
+            LinkAttribute::Mtu(mtu) => interface.mtu = *mtu,
+            _ => {}
+        }
+    }
+    interface
+}
+
+pub(super) fn link_state(link: &LinkMessage) -> LinkState {
+    let mut state = LinkState {
+        index: link.header.index,
+        kind: KindState::Other("device".to_owned()),
+        mac: None,
+        mtu: 0,
+        up: link.header.flags.contains(LinkFlags::Up),
+        promiscuous: false,
+    };
+    let mut queue_length = 0;
+    for attribute in &link.attributes {
+        match attribute {
+            LinkAttribute::Mtu(mtu) => state.mtu = *mtu,
+            LinkAttribute::TxQueueLen(length) => queue_length = *length,
+            LinkAttribute::Promiscuity(watchers) => state.promiscuous = *watchers > 0,
+            LinkAttribute::Address(bytes) => {
+                let bytes = <[u8; 6]>::try_from(bytes.as_slice()).ok();
+                state.mac = bytes.and_then(|b| VtepMac::try_from(b).ok());
+            }
+            LinkAttribute::LinkInfo(infos) => {
+                // The kind comes before its options.
+                for info in infos {
+                    match info {
+                        LinkInfo::Kind(kind) => state.kind = KindState::Other(kind.to_string()),
+                        LinkInfo::Data(InfoData::Vxlan(options)) => {
+                            state.kind = KindState::Vxlan(vxlan_state(options));
+                        }
+                        LinkInfo::Data(InfoData::Tun(options)) => state.kind = tun_state(options),
+                        LinkInfo::Data(InfoData::IpTunnel(options)) if state.kind.name() == "ipip" => {
+                            state.kind = KindState::IpIp(options.iter().find_map(|option| match option {
+                                InfoIpTunnel::Local(ip) if !ip.is_unspecified() => Some(*ip),
+                                _ => None,
+                            }));
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    if let KindState::Tap(tap) = &mut state.kind {
+        tap.queue_length = queue_length;
+    }
+    state
+}
+
+/// `IFLA_TUN_*` of Linux's `if_link.h`, as kernels from 4.17 report them: numbers of 8 bits, the counts of queues
+/// of 32.
+fn tun_state(options: &[InfoTun]) -> KindState {
+    const TYPE: u16 = 3;
+    const VNET_HDR: u16 = 5;
+    const PERSIST: u16 = 6;
+    const MULTI_QUEUE: u16 = 7;
+    const NUM_QUEUES: u16 = 8;
+    const NUM_DISABLED_QUEUES: u16 = 9;
+    const IFF_TAP: u8 = 2; // of linux/if_tun.h
+
+    let mut tap = TapState::default();
+    let mut is_tap = false;
+    for option in options {
+        let mut value = vec![0; option.value_len()];
+        option.emit_value(&mut value);
+        let first = value.first().copied().unwrap_or_default();
+        let number = <[u8; 4]>::try_from(value).map_or(0, u32::from_ne_bytes);
+        match option.kind() {
+            TYPE => is_tap = first == IFF_TAP,
+            VNET_HDR => tap.vnet_hdr = first != 0,
+            PERSIST => tap.persist = first != 0,
+            MULTI_QUEUE => tap.multi_queue = first != 0,
+            NUM_QUEUES | NUM_DISABLED_QUEUES => tap.queues = tap.queues.saturating_add(number),
+            _ => {}
+        }
+    }
+    if is_tap { KindState::Tap(tap) } else { KindState::Other("tun".to_owned()) }
+}
+
+fn vxlan_state(options: &[InfoVxlan]) -> VxlanState {
+    let mut state = VxlanState::default();
+    for option in options {
+        match option {
+            InfoVxlan::Id(vni) => state.vni = *vni,
+            InfoVxlan::Port(port) => state.port = *port,
+            InfoVxlan::Link(index) => state.parent = *index,
+            InfoVxlan::Local(ip) => state.local = Some((*ip).into()),
+            InfoVxlan::Local6(ip) => state.local = Some((*ip).into()),
+            InfoVxlan::Group(ip) => state.group = Some((*ip).into()),
+            InfoVxlan::Group6(ip) => state.group = Some((*ip).into()),
+            InfoVxlan::Gbp => state.gbp = true,
+            InfoVxlan::Learning(on) => state.learning = *on,
+            InfoVxlan::L2Miss(on) => state.l2miss = *on,
+            InfoVxlan::CollectMetadata(on) => state.external = *on,
+            _ => {}
+        }
+    }
+    state
+}
+
+/// The address of this host in a message, and the length of its network.
+pub(super) fn local_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
+    let find = |want_local: bool| {
+        message.attributes.iter().find_map(|attribute| match attribute {
+            AddressAttribute::Local(ip) if want_local => Some(*ip),
+            AddressAttribute::Address(ip) if !want_local => Some(*ip),
+            _ => None,
+        })
+    };
+    find(true).or_else(|| find(false)).map(|ip| (ip, message.header.prefix_len))
+}
+
+/// The same, but for temporary IPv6 addresses, which a host changes every day, and those that another host turned out to have.
+pub(super) fn lasting_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
+    // In IPv6 the same bit says that an address is temporary (IFA_F_TEMPORARY).
+    let fleeting = AddressHeaderFlags::Secondary | AddressHeaderFlags::Dadfailed;
+    local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(fleeting))
+}
+
+pub(super) fn is_main(route: &RouteMessage) -> bool {
+    let table = route.attributes.iter().find_map(|a| match a {
+        RouteAttribute::Table(table) => Some(*table),
+        _ => None,
+    });
+    table.unwrap_or(route.header.table.into()) == u32::from(RouteHeader::RT_TABLE_MAIN)
+}
+
+/// The beginning of a route to this network.
+pub(super) fn route_to(network: Subnet) -> RouteMessageBuilder<IpAddr> {
+    let to = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network.base(), network.len());
+    to.expect("a prefix is never longer than an address")
+}
+
+pub(super) fn output_interface(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Oif(index) => Some(*index),
+        RouteAttribute::MultiPath(hops) => hops.first().map(|hop| hop.interface_index),
+        _ => None,
+    })
+}
+
+pub(super) fn route(message: &RouteMessage) -> Option<Route> {
+    let ip = |address: &RouteAddress| match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::from(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::from(*ip)),
+        _ => None,
+    };
+    let family = if message.header.address_family == AddressFamily::Inet6 { Family::V6 } else { Family::V4 };
+    let (mut to, mut gateway, mut next_hop) = (family.unspecified(), None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => to = ip(address)?,
+            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::NhId(id) => next_hop = Some(*id),
+            _ => {}
+        }
+    }
+    let onlink = message.header.flags.contains(RouteFlags::Onlink);
+    let (to, tos) = (Subnet::new(to, message.header.destination_prefix_length)?, message.header.tos);
+    Some(Route { to, gateway, onlink, next_hop, tos, tunnel: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use netlink_packet_route::link::InfoKind;
+    use rtnetlink::packet_core::DefaultNla;
+
+    use super::*;
+
+    fn tun(options: &[(u16, &[u8])]) -> KindState {
+        let data = options.iter().map(|(kind, value)| InfoTun::Other(DefaultNla::new(*kind, value.to_vec())));
+        let mut link = LinkMessage::default();
+        link.attributes.push(LinkAttribute::LinkInfo(vec![
+            LinkInfo::Kind(InfoKind::Tun),
+            LinkInfo::Data(InfoData::Tun(data.collect())),
+        ]));
+        link_state(&link).kind
+    }
+
+    #[test]
+    fn taps_are_told_from_other_tunnels() {
+        let queues = |n: u32| n.to_ne_bytes();
+        let tap =
+            tun(&[(3, &[2]), (4, &[0]), (5, &[1]), (6, &[1]), (7, &[1]), (8, &queues(2)), (9, &queues(1))]);
+        assert_eq!(
+            tap,
+            KindState::Tap(TapState {
+                multi_queue: true,
+                persist: true,
+                vnet_hdr: true,
+                queues: 3,
+                ..TapState::default()
+            })
+        );
+        assert_eq!(tun(&[(3, &[2]), (8, &[1])]), KindState::Tap(TapState::default()));
+        assert_eq!(tun(&[(3, &[1]), (7, &[1])]), KindState::Other("tun".into()));
+        assert_eq!(tun(&[(3, &[])]), KindState::Other("tun".into()));
+    }
+}

@@ -1,0 +1,89 @@
+//! Hears of changes to the host's packet filter.
+
+use std::io;
+
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use nix::libc;
+use tokio::sync::mpsc::Sender;
+use tracing::debug;
+
+use super::answers::{AnswerMessage, attribute, messages};
+use super::nftables::{PROBES, PROTOCOL, TABLE};
+use super::notifications::notify;
+
+/// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`: the group that hears of changes.
+const CHANGES: u32 = 7;
+/// `NFT_MSG_NEWGEN`, which follows the changes that were made together.
+const END: u16 = (10 << 8) | 0xf;
+
+/// Notifies `changed` whenever a rule of nftables is added, changed or removed, until the receiver is dropped. Ends at once where the
+/// kernel has no nftables. The tables of `iptables-legacy` change unheard.
+pub(crate) async fn watch(changed: Sender<()>) {
+    if let Err(error) = listen(&changed).await {
+        debug!("no notifications from the kernel about packet filter rules: {error}");
+    }
+}
+
+async fn listen(changed: &Sender<()>) -> io::Result<()> {
+    let mut socket = TokioSocket::new(PROTOCOL)?;
+    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    socket.socket_mut().add_membership(CHANGES)?;
+    loop {
+        let has_changed = match socket.recv_from_full().await {
+            Ok((bytes, _)) => messages(&bytes).any(is_change),
+            // Notifications were lost, so there were some.
+            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
+            Err(error) => return Err(error),
+        };
+        if has_changed && !notify(changed) {
+            return Ok(());
+        }
+    }
+}
+
+/// The tables that trace probes drop nothing, whichever overlayd has made them. A change is a reason to probe, so two on one host would
+/// otherwise keep each other probing.
+fn is_change(message: AnswerMessage<'_>) -> bool {
+    let traces = attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(PROBES.as_bytes()));
+    message.kind != END && !traces
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Command;
+    use std::time::Duration;
+
+    use nix::sched::{CloneFlags, unshare};
+    use tokio::sync::mpsc;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::host::kernel::trace::{TraceScope, Tracing};
+    use crate::types::{Family, Vni, Wrapping};
+
+    #[test]
+    fn rules_are_a_change_and_the_probes_of_any_overlayd_are_none() {
+        let nft = |command| assert!(Command::new("nft").arg(command).status().expect("nft").success());
+        let inspect = async move {
+            let (changed, mut changes) = mpsc::channel(1);
+            tokio::spawn(watch(changed));
+            tokio::task::yield_now().await;
+            let (vni, family, wrapping) = (Vni::DEFAULT, Family::V4, Wrapping::Udp(8472));
+            drop(
+                Tracing::start(&TraceScope { vni, family, wrapping, devices: &["lo"], station: None })
+                    .unwrap(),
+            );
+            nft("add table inet overlayd-probes-2 { chain in { udp dport 8473 meta nftrace set 1; }; }");
+            nft("delete table inet overlayd-probes-2");
+            assert!(timeout(Duration::from_millis(200), changes.recv()).await.is_err());
+            nft("add table inet filter");
+            assert_eq!(timeout(Duration::from_secs(10), changes.recv()).await, Ok(Some(())));
+        };
+        let in_a_namespace = || {
+            unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(inspect);
+        };
+        std::thread::spawn(in_a_namespace).join().unwrap();
+    }
+}

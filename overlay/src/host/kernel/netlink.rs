@@ -1,0 +1,403 @@
+//! Reads links, addresses, routes, rules, neighbours and FDB entries over rtnetlink.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Stats64};
+use netlink_packet_route::route::RouteMessage;
+use nix::errno::Errno;
+use rtnetlink::packet_core::Parseable;
+use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
+
+use super::bulk::Bulk;
+use super::decode::{
+    interface, lasting_address, link_state, local_address, output_interface, route, route_to,
+};
+use super::own_routes::OwnRoute;
+use super::requests::List;
+use super::{answers, sysctl};
+use crate::backend::plan::{KindState, LinkState, Observed};
+use crate::host::underlay::iface::Interface;
+use crate::types::{Family, Subnet, VtepMac};
+
+/// A netlink request that failed.
+#[derive(Debug, thiserror::Error)]
+pub enum NetlinkError {
+    /// The kernel refused. `what` says what was asked.
+    #[error("{what}: {}{}", errno.desc(), hint(*errno))]
+    Kernel { what: String, errno: Errno },
+    /// The kernel refused some entries of peers; the others are in place.
+    #[error("{device}: {}", in_words(refused))]
+    Entries {
+        device: String,
+        /// What was asked for, and the kernel's answer.
+        refused: Vec<(String, Errno)>,
+    },
+    /// The answer could not be had or understood.
+    #[error("{what}: {why}")]
+    Other { what: String, why: String },
+    #[error("netlink socket: {0}")]
+    Socket(#[from] std::io::Error),
+}
+
+/// Whether it is a link-local address, which every IPv6 device gives itself.
+pub(super) fn is_made_by_itself(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+fn hint(errno: Errno) -> &'static str {
+    match errno {
+        Errno::EPERM | Errno::EACCES => " (overlayd needs CAP_NET_ADMIN: run it as root)",
+        Errno::EOPNOTSUPP => " (the kernel may lack the module for that)",
+        _ => "",
+    }
+}
+
+/// The first few by name, the others by number.
+fn in_words(refused: &[(String, Errno)]) -> String {
+    const NAMED: usize = 5;
+    let named =
+        refused.iter().take(NAMED).map(|(what, errno)| format!("{what}: {}{}", errno.desc(), hint(*errno)));
+    let others = refused.len().checked_sub(NAMED + 1).map(|others| format!("and {} more", others + 1));
+    named.chain(others).collect::<Vec<_>>().join("; ")
+}
+
+impl NetlinkError {
+    pub(crate) fn errno(&self) -> Option<Errno> {
+        match self {
+            Self::Kernel { errno, .. } => Some(*errno),
+            Self::Entries { .. } | Self::Other { .. } | Self::Socket(_) => None,
+        }
+    }
+}
+
+pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
+    move |error| match error {
+        rtnetlink::Error::NetlinkError(message) => {
+            NetlinkError::Kernel { what: what.into(), errno: Errno::from_raw(-message.raw_code()) }
+        }
+        other => NetlinkError::Other { what: what.into(), why: other.to_string() },
+    }
+}
+
+async fn list_addresses(request: AddressGetRequest) -> Result<Vec<AddressMessage>, NetlinkError> {
+    request.execute().try_collect().await.map_err(failed("list addresses"))
+}
+
+/// A netlink socket of the network namespace in which it was opened, for what there is of one address family.
+#[derive(Clone)]
+pub struct Netlink {
+    pub(super) family: Family,
+    pub(super) handle: Handle,
+    /// For the entries of peers, of which there may be thousands.
+    pub(super) bulk: Bulk,
+    /// The kernel's name for VXLAN devices; tests use another name, to simulate a kernel without them.
+    vxlan: InfoKind,
+}
+
+impl Netlink {
+    /// Opens the socket. Must be called within a tokio runtime, which then serves it.
+    ///
+    /// # Errors
+    /// When no socket can be had.
+    pub fn open() -> Result<Self, NetlinkError> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        tokio::spawn(connection);
+        Ok(Self { family: Family::V4, handle, bulk: Bulk::open()?, vxlan: InfoKind::Vxlan })
+    }
+
+    /// The same for addresses, routes and neighbours of this family.
+    #[must_use]
+    pub fn of(&self, family: Family) -> Self {
+        Self { family, ..self.clone() }
+    }
+
+    /// The address of this family that a message tells of, with the length of its network.
+    pub(super) fn address(&self, message: &AddressMessage) -> Option<(IpAddr, u8)> {
+        local_address(message).filter(|(ip, _)| Family::of(*ip) == self.family)
+    }
+
+    /// Simulates a kernel without VXLAN devices, for tests.
+    #[must_use]
+    pub fn without_vxlan(self) -> Self {
+        Self { vxlan: InfoKind::Other("weft-none".to_owned()), ..self }
+    }
+
+    pub(super) async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
+        self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))
+    }
+
+    /// Those of all interfaces, of both families.
+    pub(super) async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
+        list_addresses(self.handle.address().get()).await
+    }
+
+    /// Those of one interface, of both families.
+    pub(super) async fn addresses_of(&self, interface: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
+        list_addresses(self.handle.address().get().set_link_index_filter(interface)).await
+    }
+
+    /// All interfaces with their addresses.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn interfaces(&self) -> Result<Vec<Interface>, NetlinkError> {
+        let links = self.links().await?;
+        let mut interfaces: Vec<Interface> = links.iter().map(interface).collect();
+        let addresses = self.addresses().await?;
+        for message in &addresses {
+            if let (Some((ip, _)), Some(interface)) =
+                (lasting_address(message), interfaces.iter_mut().find(|i| i.index == message.header.index))
+            {
+                interface.addresses.push(ip);
+            }
+        }
+        Ok(interfaces)
+    }
+
+    /// The interface through which the kernel would send to `address`.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked. `None` without a route, or with one that refuses packets.
+    pub async fn interface_towards(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
+        Ok(self.way_to(address).await?.as_ref().and_then(output_interface))
+    }
+
+    /// The route that the kernel takes to `address`, if there is one.
+    pub(super) async fn way_to(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetlinkError> {
+        let query = route_to(Subnet::host(address)).build();
+        let what = format!("route to {address}");
+        match self.handle.route().get(query).execute().try_next().await.map_err(failed(what)) {
+            Ok(route) => Ok(route),
+            Err(e) if e.errno().is_some() => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// The stations that the kernel knows behind the device called `name`, with their hardware addresses.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn neighbours(&self, name: &str) -> Result<Vec<(VtepMac, IpAddr)>, NetlinkError> {
+        let Some(link) = self.link(name).await? else { return Ok(Vec::new()) };
+        let neighbour = move |body: &[u8]| answers::any_neighbour(body, link.index);
+        Ok(self.bulk.list((List::Neighbours, self.family), neighbour).await?)
+    }
+
+    /// Everything about the device called `name`.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked; a device that does not exist is no error.
+    pub async fn observe(&self, name: &str) -> Result<Observed, NetlinkError> {
+        let family = self.family;
+        let has_next_hops = family == Family::V4 && sysctl::shows_next_hops();
+        let Some(link) = self.link(name).await? else {
+            return Ok(Observed { has_next_hops, ..Observed::default() });
+        };
+        let index = link.index;
+
+        let addresses = self.addresses_of(index).await?;
+        let neighbour = move |body: &[u8]| answers::neighbour(body, index);
+        let neighbours = self.bulk.list((List::Neighbours, family), neighbour).await?;
+        let fdb = match link.kind {
+            KindState::Vxlan(_) => self.bulk.list((List::Fdb, family), neighbour).await?,
+            _ => Vec::new(), // none of theirs has a destination
+        };
+        let routes = self.bulk.list((List::Routes, family), move |body| answers::route(body, index)).await?;
+        let next_hops = if has_next_hops {
+            self.bulk.list((List::NextHops, family), move |body| answers::next_hop(body, index)).await?
+        } else {
+            Vec::new()
+        };
+        Ok(Observed {
+            link: Some(link),
+            addresses: addresses
+                .iter()
+                .filter_map(|message| self.address(message))
+                .filter(|(ip, _)| !is_made_by_itself(*ip))
+                .collect(),
+            routes: routes.into_iter().collect(),
+            neighbours: neighbours.into_iter().map(|(mac, ip)| (ip, mac)).collect(),
+            fdb: fdb.into_iter().collect(),
+            next_hops: next_hops.into_iter().collect(),
+            has_next_hops,
+        })
+    }
+
+    /// Whether an interface has this address.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
+        Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
+    }
+
+    /// Whether any table has a route to exactly this network.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
+        Ok(self.of(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
+    }
+
+    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
+    /// it local. A TUN or TAP has a carrier only while a process serves it.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
+        let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
+        if holders.is_empty() {
+            // A lookup would find the bridge's anycast route to the same IPv6 address first.
+            let routes = self.of(Family::of(address)).routes().await?;
+            return Ok(routes.iter().any(|route| OwnRoute::of(route) == Some(OwnRoute::Here(address))));
+        }
+        let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
+        let links = self.links().await?;
+        Ok(links
+            .iter()
+            .filter(is_holder)
+            .any(|link| link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)))
+    }
+
+    /// The device called `name`, if there is one.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn link(&self, name: &str) -> Result<Option<LinkState>, NetlinkError> {
+        Ok(self.find(name).await?.as_ref().map(link_state))
+    }
+
+    /// What the kernel has counted at the device called `name`, if there is one.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn counts(&self, name: &str) -> Result<Option<Stats64>, NetlinkError> {
+        let link = self.find(name).await?;
+        Ok(link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
+            LinkAttribute::Stats64(counts) => Some(*counts),
+            _ => None,
+        }))
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<LinkMessage>, NetlinkError> {
+        let what = format!("look up {name}");
+        let mut links = self.handle.link().get().match_name(name).execute();
+        match links.try_next().await.map_err(failed(what)) {
+            Err(e) if e.errno() == Some(Errno::ENODEV) => Ok(None),
+            answer => answer,
+        }
+    }
+
+    /// Whether there is a device of this index.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn has_link(&self, index: u32) -> Result<bool, NetlinkError> {
+        let mut links = self.handle.link().get().match_index(index).execute();
+        match links.try_next().await.map_err(failed(format!("look up interface {index}"))) {
+            Ok(link) => Ok(link.is_some()),
+            Err(e) if e.errno() == Some(Errno::ENODEV) => Ok(false),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Deletes the device `name`, if it is there.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub async fn delete_link(&self, name: &str) -> Result<(), NetlinkError> {
+        let Some(link) = self.link(name).await? else { return Ok(()) };
+        match self.handle.link().del(link.index).execute().await.map_err(failed(format!("delete {name}"))) {
+            Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
+    /// Takes down the device `name`, if it is there. Its UDP port is free then.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
+        let Some(link) = self.link(name).await? else { return Ok(()) };
+        let down = LinkUnspec::new_with_index(link.index).down().build();
+        self.handle.link().change(down).execute().await.map_err(failed(format!("take down {name}")))
+    }
+
+    /// Whether the kernel has VXLAN devices. Loads the module if there is one.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked, or does not let us make devices.
+    pub async fn has_vxlan(&self) -> Result<bool, NetlinkError> {
+        self.has_kind(self.vxlan.clone()).await
+    }
+
+    /// Asks for a device of this kind without the options that it requires. A kernel that has the kind refuses the
+    /// options (`vxlan_validate`, EINVAL), one that has not refuses the kind. No device is created in either case.
+    async fn has_kind(&self, kind: InfoKind) -> Result<bool, NetlinkError> {
+        let what = format!("ask for {kind} devices");
+        let mut message = LinkMessage::default();
+        message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)]));
+        match self.handle.link().add(message).execute().await.map_err(failed(what)) {
+            Err(e) if e.errno() == Some(Errno::EINVAL) => Ok(true),
+            Err(e) if e.errno() == Some(Errno::EOPNOTSUPP) => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
+    /// All routes but those through these interfaces: the overlay's own may be thousands.
+    pub(super) async fn routes_except(
+        &self,
+        interfaces: BTreeSet<u32>,
+    ) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let read = move |body: &[u8]| {
+            let is_wanted = answers::interface(body).is_none_or(|index| !interfaces.contains(&index));
+            is_wanted.then(|| RouteMessage::parse(body).ok()).flatten()
+        };
+        Ok(self.bulk.list((List::Routes, self.family), read).await?)
+    }
+
+    /// Where the routes through this interface lead.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn destinations(&self, interface: u32) -> Result<Vec<Subnet>, NetlinkError> {
+        let read = move |body: &[u8]| {
+            let is_wanted = answers::interface(body) == Some(interface);
+            let message = is_wanted.then(|| RouteMessage::parse(body).ok()).flatten()?;
+            route(&message).filter(|route| !route.is_reserving()).map(|route| route.to)
+        };
+        Ok(self.bulk.list((List::Routes, self.family), read).await?)
+    }
+
+    pub(super) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let mut query = RouteMessage::default();
+        query.header.address_family = match self.family {
+            Family::V4 => AddressFamily::Inet,
+            Family::V6 => AddressFamily::Inet6,
+        };
+        self.handle.route().get(query).execute().try_collect().await.map_err(failed("list routes"))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_kernel_says_which_kinds_of_device_it_has() {
+        let netlink = Netlink::open().unwrap();
+        let devices = async || {
+            let all = netlink.interfaces().await.unwrap();
+            all.iter().filter(|i| i.name.starts_with("vxlan")).count()
+        };
+        let before = devices().await;
+        assert!(netlink.has_vxlan().await.unwrap(), "these tests need root and the vxlan module");
+        assert!(!netlink.clone().without_vxlan().has_vxlan().await.unwrap());
+        assert_eq!(devices().await, before, "the question made a device");
+    }
+}

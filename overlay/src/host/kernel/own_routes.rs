@@ -1,0 +1,225 @@
+//! Routes of ours that do not hang on a device of ours: those through the uplink to other hosts' subnets. The kernel keeps with each route who
+//! made it, so they are known by [`PROTOCOL`], also after a restart.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use nix::errno::Errno;
+
+use super::decode::{is_main, output_interface, route, route_to};
+use super::netlink::{Netlink, NetlinkError, failed};
+use crate::backend::plan::Route;
+use crate::types::{Family, Subnet};
+
+/// `ip route` shows it as `proto 70`. No routing program is known to use it.
+pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OwnRoute {
+    /// Packets for the subnet go to this host. `is_far` says that the host is reached through the device although no network of the device
+    /// has its address.
+    ToPeer { subnet: Subnet, host: IpAddr, device: u32, is_far: bool },
+    /// Packets for this address are for this host, although no device has it.
+    Here(IpAddr),
+    /// No packet takes it, see [`Route::reserving`].
+    Reserving { network: Subnet, device: u32 },
+    /// Packets for the network that have no other route are refused, and do not leave for the host's router.
+    Guard(Subnet),
+    /// Packets for this host's subnet that have no other route are dropped. A bridge's route to the same subnet comes first.
+    Blackhole(Subnet),
+}
+
+impl fmt::Display for OwnRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ToPeer { subnet, host, .. } => write!(f, "the route to {subnet} through {host}"),
+            Self::Here(address) => write!(f, "the address {address}"),
+            Self::Reserving { network, .. } => write!(f, "the route that keeps {network} free"),
+            Self::Guard(network) => write!(f, "the route that refuses packets for {network}"),
+            Self::Blackhole(subnet) => write!(f, "the blackhole route for {subnet}"),
+        }
+    }
+}
+
+impl OwnRoute {
+    fn message(&self) -> RouteMessage {
+        let route = |to| route_to(to).protocol(PROTOCOL);
+        match *self {
+            Self::ToPeer { subnet, host, device, is_far } => {
+                let mut message = route(subnet).output_interface(device).build();
+                message.attributes.push(RouteAttribute::Gateway(host.into()));
+                if is_far {
+                    message.header.flags |= RouteFlags::Onlink;
+                }
+                message
+            }
+            Self::Here(address) => route(Subnet::host(address))
+                .table_id(LOCAL_TABLE)
+                .kind(RouteType::Local)
+                .scope(RouteScope::Host)
+                .output_interface(LOOPBACK)
+                .build(),
+            Self::Reserving { network, device } => {
+                let mut message = route(network).scope(RouteScope::Link).output_interface(device).build();
+                message.header.tos = Route::reserving(network).tos;
+                message
+            }
+            Self::Guard(network) => route(network).kind(RouteType::Unreachable).priority(u32::MAX).build(),
+            Self::Blackhole(subnet) => {
+                route(subnet).kind(RouteType::BlackHole).priority(u32::MAX - 1).build()
+            }
+        }
+    }
+
+    /// `None` for a route that somebody else has made.
+    pub(super) fn of(message: &RouteMessage) -> Option<Self> {
+        if message.header.protocol != PROTOCOL {
+            return None;
+        }
+        let found = route(message)?;
+        if message.header.kind == RouteType::Unreachable {
+            return Some(Self::Guard(found.to));
+        }
+        if message.header.kind == RouteType::BlackHole {
+            return Some(Self::Blackhole(found.to));
+        }
+        let device = output_interface(message)?;
+        if message.header.kind == RouteType::Local {
+            return Some(Self::Here(found.to.base()));
+        }
+        Some(match found.gateway {
+            Some(host) => Self::ToPeer { subnet: found.to, host, device, is_far: found.onlink },
+            None => Self::Reserving { network: found.to, device },
+        })
+    }
+}
+
+/// Whether the kernel takes a route without a metric to the same subnet for the same route.
+fn has_default_metric(route: &Route, message: &RouteMessage) -> bool {
+    let default = if route.to.family() == Family::V4 { 0 } else { 1024 };
+    let differs = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric != default);
+    route.tos == 0 && !message.attributes.iter().any(differs)
+}
+
+fn of_routes(refused: Vec<(String, Errno)>) -> NetlinkError {
+    NetlinkError::Entries { device: "routes".to_owned(), refused }
+}
+
+/// The table of this host's own addresses.
+const LOCAL_TABLE: u32 = 255;
+
+/// The index of `lo` in every network namespace.
+const LOOPBACK: u32 = 1;
+
+impl Netlink {
+    /// Makes these routes, and removes all others that an overlayd has made inside `networks`. What else leads to one of their subnets through
+    /// the same host is a flanneld's: it goes as well if it is not wanted. Returns how many changes that took.
+    ///
+    /// # Errors
+    /// What the kernel refuses; the others are made.
+    pub async fn keep_routes(
+        &self,
+        networks: &[Subnet],
+        wanted: &BTreeSet<OwnRoute>,
+        is_flannels: impl Fn(&Route) -> bool,
+    ) -> Result<usize, NetlinkError> {
+        let to_peers = wanted.iter().filter_map(|route| match route {
+            OwnRoute::ToPeer { subnet, .. } => Some(*subnet),
+            _ => None,
+        });
+        let to_peers: BTreeSet<Subnet> = to_peers.collect();
+        // Ours takes its place in one step, so that no packet finds neither.
+        let is_replaced = |route: &Route, message: &RouteMessage| {
+            to_peers.contains(&route.to) && has_default_metric(route, message)
+        };
+        let mut found = BTreeSet::new();
+        let (mut made, mut refused) = (0, Vec::new());
+        for message in self.routes().await? {
+            if let Some(own) = OwnRoute::of(&message) {
+                let is_in_them =
+                    |route: Route| networks.iter().any(|network| network.contains_subnet(route.to));
+                let is_stale = route(&message).is_some_and(is_in_them) && !wanted.contains(&own);
+                if !is_stale {
+                    found.insert(own);
+                    continue;
+                }
+            } else if !is_main(&message)
+                || !route(&message).is_some_and(|route| is_flannels(&route) && !is_replaced(&route, &message))
+            {
+                continue;
+            }
+            made += 1;
+            let what =
+                route(&message).map_or_else(String::new, |route| format!("remove the route to {}", route.to));
+            match self.handle.route().del(message).execute().await.map_err(failed(what.clone())) {
+                Err(error) if error.errno() != Some(Errno::ESRCH) => {
+                    refused.push((what, error.errno().unwrap_or(Errno::EIO)));
+                }
+                _ => {}
+            }
+        }
+        let missing: BTreeSet<OwnRoute> = wanted.difference(&found).copied().collect();
+        match self.add_routes(&missing).await {
+            Ok(()) => {}
+            Err(NetlinkError::Entries { refused: more, .. }) => refused.extend(more),
+            Err(error) => return Err(error),
+        }
+        if refused.is_empty() { Ok(made + missing.len()) } else { Err(of_routes(refused)) }
+    }
+
+    /// Makes these routes.
+    ///
+    /// # Errors
+    /// What the kernel refuses; the others are made.
+    pub async fn add_routes(&self, routes: &BTreeSet<OwnRoute>) -> Result<(), NetlinkError> {
+        let mut refused = Vec::new();
+        for route in routes {
+            let request = self.handle.route().add(route.message()).replace().execute().await;
+            if let Err(error) = request.map_err(failed(route.to_string())) {
+                refused.push((format!("set {route}"), error.errno().unwrap_or(Errno::EIO)));
+            }
+        }
+        if refused.is_empty() { Ok(()) } else { Err(of_routes(refused)) }
+    }
+
+    /// Whether the kernel sends packets for `address` there directly, and not through a router; by which interface.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn is_next_to(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
+        let answer = self.way_to(address).await?;
+        Ok(answer
+            .filter(|message| route(message).is_some_and(|route| route.gateway.is_none()))
+            .as_ref()
+            .and_then(output_interface))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read_back() {
+        let subnet: Subnet = "172.17.5.0/24".parse().unwrap();
+        let host = [10, 0, 0, 5].into();
+        for route in [
+            OwnRoute::ToPeer { subnet, host, device: 3, is_far: false },
+            OwnRoute::ToPeer { subnet, host, device: 3, is_far: true },
+            OwnRoute::Here(subnet.base()),
+            OwnRoute::Reserving { network: subnet, device: 3 },
+            OwnRoute::Guard(subnet),
+            OwnRoute::Blackhole(subnet),
+        ] {
+            assert_eq!(OwnRoute::of(&route.message()), Some(route));
+        }
+        let mut of_others = OwnRoute::Here(host).message();
+        of_others.header.protocol = RouteProtocol::Boot;
+        assert_eq!(OwnRoute::of(&of_others), None);
+    }
+}

@@ -1,0 +1,319 @@
+//! The bytes of the requests for peers' entries: routes, neighbours, FDB entries and next hop objects. No I/O.
+//!
+//! The messages are those of flannel v0.10. They are written here, and not with the library that makes all others,
+//! because there may be tens of thousands of them, and because it does not know next hop objects:
+//!
+//! ```text
+//!   header   length (4)  type (2)  flags (2)  sequence number (4)  port (4)      man 7 netlink
+//!   body     struct ndmsg, rtmsg or nhmsg                                        man 7 rtnetlink
+//!   then     attributes: length (2)  type (2)  value, padded to 4 bytes
+//! ```
+
+use std::net::IpAddr;
+
+use super::answers::TUNNEL_OVER_IPV6;
+use crate::backend::plan::{Change, Route, RouteTunnel};
+use crate::types::{Family, Octets};
+
+// Of linux/rtnetlink.h.
+const NEW_ROUTE: u16 = 24;
+const DELETE_ROUTE: u16 = 25;
+const NEW_NEIGHBOUR: u16 = 28;
+const DELETE_NEIGHBOUR: u16 = 29;
+const LIST_ROUTES: u16 = 26;
+const LIST_NEIGHBOURS: u16 = 30;
+const NEW_NEXT_HOP: u16 = 104;
+const DELETE_NEXT_HOP: u16 = 105;
+const LIST_NEXT_HOPS: u16 = 106;
+const LIST_QUEUES: u16 = 38;
+const LIST_FILTERS: u16 = 46;
+const TABLE_MAIN: u8 = 254;
+const PROTOCOL_BOOT: u8 = 3;
+const TYPE_UNICAST: u8 = 1;
+const SCOPE_LINK: u8 = 253;
+const ONLINK: u32 = 4;
+
+// Of linux/netlink.h. Without NLM_F_ACK the kernel answers only what it refuses.
+const REQUEST: u16 = 0x001;
+const REPLACE: u16 = 0x100;
+const EXCLUSIVE: u16 = 0x200;
+const CREATE: u16 = 0x400;
+const DUMP: u16 = 0x300;
+pub(super) const NESTED: u16 = 0x8000;
+
+// Of linux/neighbour.h.
+const PERMANENT: u16 = 0x80;
+const SELF: u8 = 0x02;
+
+const INET: u8 = 2;
+const INET6: u8 = 10;
+const BRIDGE: u8 = 7;
+
+/// Requests that are sent one after the other.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    bytes: Vec<u8>,
+    /// Where each request begins.
+    starts: Vec<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum List {
+    /// Routes of all tables.
+    Routes,
+    Neighbours,
+    Fdb,
+    /// IPv4 next hop objects.
+    NextHops,
+    /// The queueing disciplines of all devices.
+    Queues,
+    /// The filters of a device, at this parent.
+    Filters {
+        device: u32,
+        parent: u32,
+    },
+}
+
+/// As the kernel calls a family.
+pub(super) fn code(family: Family) -> u8 {
+    match family {
+        Family::V4 => INET,
+        Family::V6 => INET6,
+    }
+}
+
+impl List {
+    /// The request, of this number, for what there is of this family.
+    pub(super) fn request(self, number: u32, family: Family) -> Vec<u8> {
+        let (kind, family, rest): (u16, u8, &[u8]) = match self {
+            Self::Routes => (LIST_ROUTES, code(family), &[0; 8]),
+            Self::Neighbours => (LIST_NEIGHBOURS, code(family), &[0; 8]),
+            Self::Fdb => (LIST_NEIGHBOURS, BRIDGE, &[0; 8]),
+            Self::NextHops => (LIST_NEXT_HOPS, INET, &[0; 4]),
+            Self::Queues => (LIST_QUEUES, 0, &[0; 16]),
+            Self::Filters { device, parent } => {
+                (LIST_FILTERS, 0, &[device, 0, parent, 0].map(u32::to_ne_bytes).concat())
+            }
+        };
+        let mut requests = Requests::default();
+        requests.start(kind, DUMP, number);
+        requests.body(&[family, 0, 0, 0]);
+        requests.body(rest);
+        requests.attributes(&[]);
+        requests.bytes
+    }
+}
+
+impl Requests {
+    pub(super) fn is_empty(&self) -> bool {
+        self.starts.is_empty()
+    }
+
+    /// The requests in pieces of at most `count`, each to be sent at once.
+    pub(super) fn pieces(&self, count: usize) -> impl Iterator<Item = &[u8]> {
+        let ends = self.starts.iter().skip(count).step_by(count).copied().chain([self.bytes.len()]);
+        let starts = self.starts.iter().step_by(count).copied();
+        starts.zip(ends).map(|(start, end)| &self.bytes[start..end])
+    }
+
+    /// Adds the request that makes `change` to an entry of the device of index `device`. The kernel's refusal will carry
+    /// `number`. Changes to the device itself are not made here.
+    pub(super) fn push(&mut self, number: u32, device: u32, change: &Change) {
+        match change {
+            Change::SetNeighbour(ip, mac) => {
+                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
+                self.neighbour(code(Family::of(*ip)), device, 0, TYPE_UNICAST);
+                self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
+            }
+            Change::RemoveNeighbour(ip) => {
+                self.start(DELETE_NEIGHBOUR, 0, number);
+                self.neighbour(code(Family::of(*ip)), device, 0, 0);
+                self.attributes(&[(1, &Octets::of(*ip))]);
+            }
+            Change::SetFdb(mac, ip) => {
+                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
+                self.neighbour(BRIDGE, device, SELF, 0);
+                self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
+            }
+            Change::RemoveFdb(mac, ip) => {
+                self.start(DELETE_NEIGHBOUR, 0, number);
+                self.neighbour(BRIDGE, device, SELF, 0);
+                self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
+            }
+            Change::SetRoute(route) => {
+                self.start(NEW_ROUTE, CREATE | REPLACE, number);
+                self.route(device, route);
+            }
+            Change::RemoveRoute(route) => {
+                self.start(DELETE_ROUTE, 0, number);
+                self.route(device, route);
+                if let Some(id) = route.next_hop.filter(|_| route.has_own_next_hop()) {
+                    self.push(number, device, &Change::RemoveNextHop(id));
+                }
+                // See `Netlink::apply_entries`.
+                if matches!(route.gateway, Some(IpAddr::V6(_))) {
+                    self.push(number, device, &Change::RemoveRoute(Route::to_gateway(route.to)));
+                }
+            }
+            Change::RemoveNextHop(id) => {
+                self.start(DELETE_NEXT_HOP, 0, number);
+                self.body(&[0; 8]);
+                self.attributes(&[(1, &id.to_ne_bytes())]);
+            }
+            _ => debug_assert!(false, "{change:?} is no change to an entry"),
+        }
+    }
+
+    /// Adds the request that creates a next hop object, refused if the number is taken.
+    pub(super) fn create_next_hop(&mut self, number: u32, device: u32, id: u32, gateway: IpAddr) {
+        self.start(NEW_NEXT_HOP, CREATE | EXCLUSIVE, number);
+        // struct nhmsg: family, scope, protocol, reserved, flags.
+        self.body(&[INET, 0, PROTOCOL_BOOT, 0]);
+        self.body(&ONLINK.to_ne_bytes());
+        self.attributes(&[(1, &id.to_ne_bytes()), (5, &device.to_ne_bytes()), (6, &Octets::of(gateway))]);
+    }
+
+    fn start(&mut self, kind: u16, flags: u16, number: u32) {
+        self.starts.push(self.bytes.len());
+        self.body(&[0; 4]); // the length, which the attributes set
+        self.body(&kind.to_ne_bytes());
+        self.body(&(REQUEST | flags).to_ne_bytes());
+        self.body(&number.to_ne_bytes());
+        self.body(&[0; 4]);
+    }
+
+    fn body(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// `struct ndmsg`: family, 3 bytes of padding, interface, state, flags, type.
+    fn neighbour(&mut self, family: u8, device: u32, flags: u8, kind: u8) {
+        self.body(&[family, 0, 0, 0]);
+        self.body(&device.to_ne_bytes());
+        self.body(&PERMANENT.to_ne_bytes());
+        self.body(&[flags, kind]);
+    }
+
+    /// `struct rtmsg`: family, lengths of destination and source, TOS, table, protocol, scope, type, flags.
+    fn route(&mut self, device: u32, route: &Route) {
+        let scope = if route.gateway.is_none() && route.next_hop.is_none() { SCOPE_LINK } else { 0 };
+        let family = code(route.to.family());
+        self.body(&[family, route.to.len(), 0, route.tos, TABLE_MAIN, PROTOCOL_BOOT, scope, TYPE_UNICAST]);
+        let to = Octets::of(route.to.base());
+        if let Some(id) = route.next_hop {
+            self.body(&[0; 4]);
+            return self.attributes(&[(1, &to), (30, &id.to_ne_bytes())]);
+        }
+        self.body(&if route.onlink { ONLINK } else { 0 }.to_ne_bytes());
+        let device = device.to_ne_bytes();
+        let (gateway, tunnel) = (route.gateway.map(Octets::of), route.tunnel.map(tunnel));
+        let over_ipv6 = TUNNEL_OVER_IPV6.to_ne_bytes();
+        let mut attributes: Vec<(u16, &[u8])> = vec![(1, &to), (4, &device)];
+        attributes.extend(gateway.as_deref().map(|gateway| (5, gateway)));
+        if let Some(tunnel) = &tunnel {
+            attributes.extend([(21, &over_ipv6[..]), (NESTED + 22, tunnel)]);
+        }
+        self.attributes(&attributes);
+    }
+
+    /// Writes the attributes and with them ends the request.
+    fn attributes(&mut self, attributes: &[(u16, &[u8])]) {
+        append(&mut self.bytes, attributes);
+        let start = self.starts.last().copied().unwrap_or_default();
+        let length = u32::try_from(self.bytes.len() - start).unwrap_or(u32::MAX);
+        self.bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
+    }
+}
+
+pub(super) fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
+    for (kind, value) in attributes {
+        let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
+        bytes.extend(length.to_ne_bytes());
+        bytes.extend(kind.to_ne_bytes());
+        bytes.extend(*value);
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+}
+
+/// The attributes `LWTUNNEL_IP6_ID`, `_DST`, `_SRC` and `_FLAGS`.
+fn tunnel(RouteTunnel { vni, from, to }: RouteTunnel) -> Vec<u8> {
+    // Other hosts' devices take no IPv6 packets without one.
+    const WITH_CHECKSUM: [u8; 2] = [0, 1];
+    let mut bytes = Vec::new();
+    append(
+        &mut bytes,
+        &[(1, &vni.to_be_bytes()), (2, &to.octets()), (3, &from.octets()), (6, &WITH_CHECKSUM)],
+    );
+    bytes
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use netlink_packet_route::RouteNetlinkMessage;
+    use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+
+    use super::*;
+    use crate::host::kernel::answers::{AnswerMessage, messages, neighbour, route};
+    use crate::host::kernel::decode::{self, output_interface};
+    use crate::types::VtepMac;
+
+    const DEVICE: u32 = 3;
+
+    fn written(change: &Change) -> Vec<u8> {
+        let mut requests = Requests::default();
+        requests.push(7, DEVICE, change);
+        requests.bytes
+    }
+
+    #[test]
+    fn what_is_written_is_read_back() {
+        let mac = VtepMac::locally_administered([2, 0, 0, 0, 0, 9]);
+        for ip in ["10.1.2.0", "fd00:1:2::"].map(|ip| ip.parse().unwrap()) {
+            for change in [Change::SetNeighbour(ip, mac), Change::SetFdb(mac, ip), Change::RemoveFdb(mac, ip)]
+            {
+                let bytes = written(&change);
+                let read: Vec<AnswerMessage<'_>> = messages(&bytes).collect();
+                assert_eq!((read.len(), read[0].number), (1, 7));
+                assert_eq!(neighbour(read[0].body, DEVICE), Some((mac, ip)));
+                assert_eq!(neighbour(read[0].body, DEVICE + 1), None);
+            }
+        }
+        let to_peer = Route::to_peer("10.1.2.0/24".parse().unwrap());
+        let reserving = Route::reserving("10.0.0.0/8".parse().unwrap());
+        let by_ipv6 = Route::to_peer("fd00:1:2::/64".parse().unwrap());
+        for (change, same) in [
+            (Change::SetRoute(to_peer), to_peer),
+            (Change::SetRoute(by_ipv6), by_ipv6),
+            (Change::RemoveRoute(to_peer), to_peer),
+            (Change::SetRoute(reserving), reserving),
+        ] {
+            let bytes = written(&change);
+            assert_eq!(route(messages(&bytes).next().unwrap().body, DEVICE), Some(same));
+            // And by the library.
+            let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes).unwrap();
+            let NetlinkPayload::InnerMessage(
+                RouteNetlinkMessage::NewRoute(entry) | RouteNetlinkMessage::DelRoute(entry),
+            ) = message.payload
+            else {
+                panic!("{message:?}")
+            };
+            assert_eq!((output_interface(&entry), decode::route(&entry)), (Some(DEVICE), Some(same)));
+        }
+        // A next hop object goes with its route.
+        let by_object = written(&Change::RemoveRoute(Route::by_next_hop(to_peer.to)));
+        let kinds: Vec<u16> = messages(&by_object).map(|m| m.kind).collect();
+        assert_eq!(kinds, [DELETE_ROUTE, DELETE_NEXT_HOP]);
+    }
+
+    #[test]
+    fn requests_are_cut_into_pieces_without_loss() {
+        let mut requests = Requests::default();
+        assert_eq!(requests.pieces(2).map(<[u8]>::len).sum::<usize>(), 0);
+        for _ in 0..5 {
+            requests.push(7, 3, &Change::RemoveNeighbour([127, 0, 0, 1].into()));
+        }
+        let sizes: Vec<usize> = requests.pieces(2).map(<[u8]>::len).collect();
+        assert_eq!(sizes, [72, 72, 36]);
+    }
+}

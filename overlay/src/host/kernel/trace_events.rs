@@ -1,0 +1,130 @@
+//! Reads what the kernel says of a traced packet (`NFT_MSG_TRACE`). No I/O: [`trace`](super::trace) listens.
+
+use std::net::IpAddr;
+
+use super::answers::{AnswerMessage, attribute};
+use super::nftables;
+use super::traced::{RuleId, TraceEvent, TracedPacket, icmp};
+use crate::types::Family;
+
+/// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_TRACE`.
+const TRACE: u16 = (10 << 8) | 0x11;
+
+/// The types of ICMP by which IPv6 asks for a hardware address, and answers.
+pub(super) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
+
+/// Reads a message; `None` if it is another one.
+pub(super) fn event(message: &AnswerMessage<'_>) -> Option<TraceEvent> {
+    let body = message.body;
+    let value = |kind| attribute(body, 4, kind);
+    let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_be_bytes);
+    let text = |kind| value(kind).map(nftables::text);
+    if message.kind != TRACE {
+        return None;
+    }
+    // `NFT_TRACETYPE_POLICY` is 1, `NFT_TRACETYPE_RULE` 3. `NF_DROP` is 0, `NF_STOLEN` 2, and `NF_QUEUE` 3 with the number of the queue.
+    let is_policy = number(value(4)?)? == 1;
+    let verdict = if is_policy { number(value(16)?) } else { number(attribute(value(5)?, 0, 1)?) };
+    let handle = value(3).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok()).map(u64::from_be_bytes);
+    let family = nftables::family_name(*body.first()?)?;
+    let rule = RuleId { family, table: text(1)?, chain: text(2)?, handle: handle.filter(|_| !is_policy) };
+    let is_dropped = verdict.is_some_and(|verdict| verdict < 1 << 31 && matches!(verdict & 0xff, 0 | 2 | 3));
+    let leaves = value(12).is_some();
+    let packet = value(8).map(|header| packet(header, value(9).unwrap_or_default(), leaves));
+    Some(TraceEvent { id: number(value(6)?)?, packet, rule, is_dropped })
+}
+
+fn packet(network: &[u8], transport: &[u8], leaves: bool) -> TracedPacket {
+    fn addresses<const N: usize>(bytes: Option<&[u8]>) -> Option<[IpAddr; 2]>
+    where
+        IpAddr: From<[u8; N]>,
+    {
+        let (from, rest) = bytes?.split_first_chunk::<N>()?;
+        Some([*from, *rest.first_chunk()?].map(IpAddr::from))
+    }
+    let (family, ip, protocol) = match network.first().map(|first| first >> 4) {
+        Some(4) => (Family::V4, addresses::<4>(network.get(12..)), network.get(9)),
+        Some(6) => (Family::V6, addresses::<16>(network.get(8..)), network.get(6)),
+        // ARP.
+        _ => (Family::V4, None, None),
+    };
+    let protocol = protocol.copied().unwrap_or_default();
+    let port =
+        |at| transport.get(at..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u16::from_be_bytes);
+    let is_discovery = protocol == icmp(Family::V6)
+        && transport.first().is_some_and(|kind| NEIGHBOUR_DISCOVERY.contains(kind));
+    let ports = if protocol == icmp(family) { [0; 2] } else { [port(0), port(2)] };
+    TracedPacket { leaves, family, ip: ip.filter(|_| !is_discovery), protocol, ports }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::answers::messages;
+    use super::*;
+
+    /// A message with these attributes of a chain of the family `ip`, numbers in network order.
+    fn message(attributes: &[(u16, &[u8])]) -> Vec<u8> {
+        let attribute = |(kind, value): &(u16, &[u8])| {
+            let length = u16::try_from(4 + value.len()).unwrap_or_default();
+            let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+            bytes
+        };
+        let attributes: Vec<u8> = attributes.iter().flat_map(attribute).collect();
+        let length = u32::try_from(20 + attributes.len()).unwrap_or_default();
+        let head = [&length.to_ne_bytes()[..], &TRACE.to_ne_bytes(), &[0; 10], &[nftables::IPV4, 0, 0, 0]];
+        [head.concat(), attributes].concat()
+    }
+
+    #[test]
+    fn a_rule_that_drops_is_told_from_one_that_does_not() {
+        let mut header = [0; 20];
+        header[0] = 0x45;
+        header[12..].copy_from_slice(&[10, 0, 0, 1, 10, 0, 0, 2]);
+        let read = |kind: u32, verdict: i32, policy: u32| {
+            let verdict = [&[8, 0, 1, 0][..], &verdict.to_be_bytes()].concat();
+            let bytes = message(&[
+                (1, b"filter\0"),
+                (2, b"FORWARD\0"),
+                (3, &7_u64.to_be_bytes()),
+                (4, &kind.to_be_bytes()),
+                (5, &verdict),
+                (6, &[0, 0, 0, 9]),
+                (8, &header),
+                (9, &[0x21, 0x19, 0x20, 0x18]),
+                (16, &policy.to_be_bytes()),
+            ]);
+            messages(&bytes).find_map(|message| event(&message))
+        };
+        let packet = TracedPacket {
+            leaves: false,
+            family: Family::V4,
+            ip: Some([[10, 0, 0, 1].into(), [10, 0, 0, 2].into()]),
+            ports: [8473, 8216],
+            protocol: 0,
+        };
+        let rule =
+            |handle| RuleId { family: "ip", table: "filter".to_owned(), chain: "FORWARD".to_owned(), handle };
+        let expected = |handle, is_dropped| {
+            Some(TraceEvent { id: 9, packet: Some(packet), rule: rule(handle), is_dropped })
+        };
+        assert_eq!(read(3, 0, 1), expected(Some(7), true));
+        assert_eq!(read(3, 3, 1), expected(Some(7), true), "a program decides, if there is one");
+        assert_eq!(read(3, 1, 0), expected(Some(7), false));
+        assert_eq!(read(3, -3, 0), expected(Some(7), false), "a jump");
+        assert_eq!(read(1, 0, 0), expected(None, true));
+        assert_eq!(read(1, 0, 1), expected(None, false));
+    }
+
+    proptest! {
+        #[test]
+        fn noise_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 20..200)) {
+            let length = u32::try_from(bytes.len()).unwrap_or_default();
+            bytes[..4].copy_from_slice(&length.to_ne_bytes());
+            bytes[4..6].copy_from_slice(&TRACE.to_ne_bytes());
+            let _ = messages(&bytes).filter_map(|message| event(&message)).count();
+        }
+    }
+}

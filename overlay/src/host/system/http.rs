@@ -1,0 +1,57 @@
+//! A small HTTP server, for ports that answer by the path alone.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tracing::debug;
+
+use crate::problem::repeated_warning::RepeatedWarning;
+
+/// Connections served at the same time; more wait.
+const CONNECTIONS: usize = 64;
+
+/// Serves until the task is aborted. The log calls the server `name`.
+pub(crate) async fn serve<R, F>(listener: TcpListener, name: &'static str, respond: R)
+where
+    R: Fn(String) -> F + Clone + Send + 'static,
+    F: Future<Output = Response<Full<Bytes>>> + Send + 'static,
+{
+    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let mut failing = RepeatedWarning::default();
+    loop {
+        let Ok(slot) = slots.clone().acquire_owned().await else { return };
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => {
+                failing.resolve();
+                stream
+            }
+            Err(error) => {
+                failing.warn(&format!("{name}: {error}"));
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let respond = respond.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            respond(request.uri().path().to_owned()).map(Ok::<_, Infallible>)
+        });
+        tokio::spawn(async move {
+            let connection = hyper::server::conn::http1::Builder::new()
+                .timer(TokioTimer::new())
+                .serve_connection(TokioIo::new(stream), service);
+            if let Err(error) = connection.await {
+                debug!("{name}: {error}");
+            }
+            drop(slot);
+        });
+    }
+}

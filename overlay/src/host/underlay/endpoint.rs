@@ -1,0 +1,343 @@
+//! Decides which interface and addresses this host uses on the underlay, and when they must change. No I/O and no clock.
+//!
+//! [`iface::select`](super::iface::select) picks the interface. `-public-ip` affects the choice too:
+//!
+//! | `-public-ip` is | packets leave from |
+//! |---|---|
+//! | not given | the address of the interface, which is advertised |
+//! | an address of this host, and no `-iface...` flag is given | that address and its interface |
+//! | another address of the chosen interface | that address, unless `-iface` names one |
+//! | elsewhere (NAT) | the address of the interface |
+//! | a free address in the interface's network, or without an `-iface...` flag in that of any | an error: what is sent there does not arrive |
+//!
+//! A host may have its address on `lo` or a dummy device, and uplinks without addresses (BGP unnumbered). Its address is
+//! then the one that `-public-ip` or `-iface` names, or the default route's source. The interface is still an uplink.
+//!
+//! While overlayd runs, [`Watch`] compares the host with the endpoint in use. The address is kept as long as it exists, with
+//! two exceptions: the address that `-public-ip` asks for appears, or a deprecated address gets a successor. When the
+//! address is gone, the flags are applied again.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::iface::{External, Interface, InterfaceChoice, InterfaceError, external, select};
+use super::networks::{Reached, ReachedBy};
+use crate::types::Family;
+
+/// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and
+/// routes one by one.
+const SETTLED: Duration = Duration::from_secs(1);
+/// The same, if the new address is on another interface and the current interface still exists. A rebooting switch takes a
+/// while, and the other hosts may not reach the second uplink.
+const ELSEWHERE: Duration = Duration::from_secs(30);
+/// How long the address that the flags ask for may be missing while its interface has another one.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone)]
+pub struct EndpointFlags {
+    /// `-iface`, `-iface-regex`, `-iface-can-reach`.
+    pub interface: InterfaceChoice,
+    /// `-public-ip`, or `-public-ipv6` for that family.
+    pub public_ip: Option<IpAddr>,
+    /// The address family of the underlay.
+    pub family: Family,
+}
+
+impl Default for EndpointFlags {
+    fn default() -> Self {
+        Self { interface: InterfaceChoice::default(), public_ip: None, family: Family::V4 }
+    }
+}
+
+/// A snapshot of this host's interfaces, addresses and routes.
+#[derive(Debug, Clone, Default)]
+pub struct HostInterfaces {
+    pub interfaces: Vec<Interface>,
+    /// The interfaces that are up.
+    pub up: BTreeSet<u32>,
+    /// Those of them that have a carrier.
+    pub carrier: BTreeSet<u32>,
+    /// The interfaces that only hold addresses: loopback and dummy devices.
+    pub holders: BTreeSet<u32>,
+    /// The interface of the default route.
+    pub default: Option<u32>,
+    /// All interfaces that have a default route.
+    pub uplinks: BTreeSet<u32>,
+    /// The source address that the default route names.
+    pub source: Option<IpAddr>,
+    /// The IPv6 addresses whose preferred lifetime is over.
+    pub deprecated: BTreeSet<IpAddr>,
+    /// The interface that leads to `-iface-can-reach`.
+    pub reach: Option<u32>,
+    /// The networks that the host reaches.
+    pub networks: Vec<Reached>,
+    /// The networks that it reaches through routing tables other than `main`.
+    pub policy_routes: Vec<Reached>,
+}
+
+/// This host's interface and addresses on the underlay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The interface, and the address from which packets leave.
+    pub external: External,
+    /// The address to which the other hosts send.
+    pub public_ip: IpAddr,
+}
+
+/// Chooses the endpoint. An interface that is down is chosen only if no other fits.
+///
+/// # Errors
+/// When no interface fits.
+pub fn choose(wishes: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
+    let up: Vec<Interface> = host.interfaces.iter().filter(|i| host.up.contains(&i.index)).cloned().collect();
+    choose_among(&up, wishes, host).or_else(|_| choose_among(&host.interfaces, wishes, host))
+}
+
+fn choose_among(
+    interfaces: &[Interface],
+    wishes: &EndpointFlags,
+    host: &HostInterfaces,
+) -> Result<Endpoint, InterfaceError> {
+    let select = |choice: &InterfaceChoice| select_uplink(choice, interfaces, wishes, host);
+    let Some(public_ip) = wishes.public_ip else {
+        let external = select(&wishes.interface)?;
+        return Ok(Endpoint { public_ip: external.address, external });
+    };
+    let holder = interfaces.iter().find(|i| i.addresses.contains(&public_ip));
+    let is_free = wishes.interface.is_empty();
+    if let Some(carrier) = holder.filter(|i| is_free && !host.holders.contains(&i.index)) {
+        let by_address = InterfaceChoice { names: vec![public_ip.to_string()], ..InterfaceChoice::default() };
+        let external = select(&by_address)?;
+        debug_assert_eq!(external.index, carrier.index);
+        return Ok(Endpoint { external, public_ip });
+    }
+    let mut external = select(&wishes.interface)?;
+    match holder {
+        Some(holder) if holder.index == external.index || host.holders.contains(&holder.index) => {
+            let is_named = wishes.interface.names.contains(&external.address.to_string());
+            if !is_named {
+                external.address = public_ip;
+            }
+        }
+        _ => {}
+    }
+    Ok(Endpoint { external, public_ip })
+}
+
+/// As [`select`], but also handles a host whose address is not on its uplink.
+fn select_uplink(
+    choice: &InterfaceChoice,
+    interfaces: &[Interface],
+    wishes: &EndpointFlags,
+    host: &HostInterfaces,
+) -> Result<External, InterfaceError> {
+    let select =
+        |interfaces: &[Interface]| select(choice, wishes.family, interfaces, host.default, host.reach);
+    let is_holder = |interface: &Interface| host.holders.contains(&interface.index);
+    let chosen = select(interfaces).or_else(|error| {
+        let is_held =
+            |address: &IpAddr| interfaces.iter().any(|i| is_holder(i) && i.addresses.contains(address));
+        let Some(address) = wishes.public_ip.or(host.source).filter(is_held) else { return Err(error) };
+        let mut lent = interfaces.to_vec();
+        for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(wishes.family)) {
+            interface.addresses.push(address);
+        }
+        select(&lent).map_err(|_| error)
+    })?;
+    let leads_nowhere = host.holders.contains(&chosen.index) && !chosen.address.is_loopback();
+    match interfaces.iter().find(|i| Some(i.index) == host.default && !is_holder(i)) {
+        Some(uplink) if leads_nowhere => external(uplink, chosen.address),
+        _ => Ok(chosen),
+    }
+}
+
+/// Checks that packets sent to the endpoint can arrive. An address in another network may be translated to ours by NAT; one
+/// in the interface's own network cannot.
+///
+/// # Errors
+/// When `-public-ip` is in one of the host's networks, but is not the host's address.
+pub fn check(
+    wishes: &EndpointFlags,
+    endpoint: &Endpoint,
+    host: &HostInterfaces,
+) -> Result<(), InterfaceError> {
+    let Endpoint { external, public_ip } = endpoint;
+    if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) {
+        return Ok(());
+    }
+    let is_there = |r: &&Reached| {
+        matches!(r.by, ReachedBy::Address { .. })
+            && (r.interface == external.name || wishes.interface.is_empty())
+            && r.network.contains(*public_ip)
+    };
+    host.networks.iter().find(is_there).map_or(Ok(()), |reached| {
+        let (public_ip, interface) = (*public_ip, reached.interface.clone());
+        Err(InterfaceError::PublicIp { public_ip, interface, network: reached.network })
+    })
+}
+
+/// What to do about the endpoint in use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EndpointVerdict {
+    Good,
+    /// No packets can pass, for this reason. Check again soon.
+    Waiting(String),
+    /// Use this one from now on.
+    Changed(Endpoint),
+    /// The flags name something that is gone, and the operator must change them.
+    Failed(InterfaceError),
+}
+
+/// Tracks the endpoint in use.
+#[derive(Debug)]
+pub struct Watch {
+    in_use: Endpoint,
+    /// Since when no packets have been able to pass.
+    gone: Option<Instant>,
+    /// Since when no interface has had its address.
+    lost: Option<Instant>,
+    /// What would be chosen now, and since when.
+    next: Option<(Endpoint, Instant)>,
+}
+
+impl Watch {
+    /// Starts with an endpoint that was just chosen.
+    pub fn new(in_use: Endpoint) -> Self {
+        Self { in_use, gone: None, lost: None, next: None }
+    }
+
+    pub fn in_use(&self) -> &Endpoint {
+        &self.in_use
+    }
+
+    /// Whether the host has its address at `now`, or lost it only a moment ago. After that, another machine may get it.
+    pub fn has_address(&self, now: Instant) -> bool {
+        self.lost.is_none_or(|since| now.duration_since(since) < SETTLED)
+    }
+
+    /// Compares the endpoint with the host as it is at `now`.
+    pub fn judge(&mut self, wishes: &EndpointFlags, host: &HostInterfaces, now: Instant) -> EndpointVerdict {
+        let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
+        self.lost = if is_held { None } else { self.lost.or(Some(now)) };
+        let next = choose(wishes, host).and_then(|next| check(wishes, &next, host).map(|()| next));
+        let trouble = self.trouble(host).or_else(|| self.lost_route(wishes, host, next.as_ref().ok()?));
+        let Some(trouble) = trouble else {
+            self.gone = None;
+            let is_asked_for = |next: &Endpoint| {
+                let is_free =
+                    wishes.interface.is_empty() && next.external.address != self.in_use.external.address;
+                is_free && wishes.public_ip == Some(next.external.address)
+            };
+            let Some(next) = next.ok().filter(|next| is_asked_for(next) || self.is_successor(host, next))
+            else {
+                self.next = None;
+                return EndpointVerdict::Good;
+            };
+            let since = self.since(&next, now);
+            if now.duration_since(since) >= SETTLED {
+                return EndpointVerdict::Changed(next);
+            }
+            self.next = Some((next, since));
+            return EndpointVerdict::Good;
+        };
+        let gone = *self.gone.get_or_insert(now);
+        match next {
+            // `-public-ip` asks for the lost address. Wait until it returns, or the operator changes the flag.
+            Ok(next)
+                if wishes.public_ip == Some(self.in_use.external.address)
+                    && next.external.address != self.in_use.external.address =>
+            {
+                self.next = None;
+                EndpointVerdict::Waiting(trouble)
+            }
+            Ok(next) if next != self.in_use => {
+                let since = self.since(&next, now);
+                let (new, old) = (&next.external, &self.in_use.external);
+                let may_come_back =
+                    new.name != old.name && new.address != old.address && self.interface(host).is_some();
+                if now.duration_since(since) >= if may_come_back { ELSEWHERE } else { SETTLED } {
+                    return EndpointVerdict::Changed(next);
+                }
+                self.next = Some((next, since));
+                EndpointVerdict::Waiting(trouble)
+            }
+            Ok(_) => {
+                self.next = None;
+                EndpointVerdict::Waiting(trouble)
+            }
+            Err(error) => {
+                self.next = None;
+                let is_one = |address: &IpAddr| Family::of(*address) == wishes.family;
+                let is_replaced =
+                    self.interface(host).is_some_and(|interface| interface.addresses.iter().any(is_one));
+                if is_replaced && now.duration_since(gone) >= PATIENCE {
+                    return EndpointVerdict::Failed(error);
+                }
+                EndpointVerdict::Waiting(format!("{trouble}; {error}"))
+            }
+        }
+    }
+
+    /// Whether `next` replaces a deprecated address, as happens when the provider changes the IPv6 prefix.
+    fn is_successor(&self, host: &HostInterfaces, next: &Endpoint) -> bool {
+        let (old, new) = (&self.in_use.external, &next.external);
+        // During a provider outage only a unique local address is left, which other sites cannot reach.
+        let is_local = |address: IpAddr| matches!(address, IpAddr::V6(ip) if ip.is_unique_local());
+        host.deprecated.contains(&old.address)
+            && !host.deprecated.contains(&new.address)
+            && new.name == old.name
+            && is_local(new.address) == is_local(old.address)
+    }
+
+    /// Why an unnumbered uplink is unusable despite its carrier: the default route has moved to `next`.
+    fn lost_route(&self, wishes: &EndpointFlags, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
+        let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
+        (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
+            .then(|| format!("the default route no longer leads through {}", uplink.name))
+    }
+
+    /// Since when `next` has been the best choice.
+    fn since(&self, next: &Endpoint, now: Instant) -> Instant {
+        match &self.next {
+            Some((before, since)) if before == next => *since,
+            _ => now,
+        }
+    }
+
+    /// The interface in use. Its index survives a rename; its name survives being deleted and recreated.
+    fn interface<'a>(&self, host: &'a HostInterfaces) -> Option<&'a Interface> {
+        let External { index, name, .. } = &self.in_use.external;
+        let by_index = host.interfaces.iter().find(|i| i.index == *index);
+        by_index.or_else(|| host.interfaces.iter().find(|i| i.name == *name))
+    }
+
+    /// Whether the address in use is on `interface`, or on a loopback or dummy device.
+    fn is_held(&self, host: &HostInterfaces, interface: &Interface) -> bool {
+        host.interfaces.iter().any(|i| {
+            (i.index == interface.index || host.holders.contains(&i.index))
+                && i.addresses.contains(&self.in_use.external.address)
+        })
+    }
+
+    /// Why no packets can pass; `None` if they can.
+    fn trouble(&self, host: &HostInterfaces) -> Option<String> {
+        let External { address, name, .. } = &self.in_use.external;
+        let Some(interface) = self.interface(host) else {
+            return Some(format!("the external interface {name} is gone"));
+        };
+        if !self.is_held(host, interface) {
+            return Some(format!("{name} no longer has the address {address}"));
+        }
+        if !host.up.contains(&interface.index) {
+            return Some(format!("the external interface {name} is down"));
+        }
+        (!host.carrier.contains(&interface.index))
+            .then(|| format!("the external interface {name} has no carrier"))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
+#[path = "endpoint_tests.rs"]
+mod tests;

@@ -1,0 +1,388 @@
+//! Monitors the host: whether it still has its underlay address, and which networks it reaches without the overlay.
+//! [`endpoint`](super::underlay::endpoint) and [`networks`](super::underlay::networks) decide what follows from that.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use tracing::{info, warn};
+
+use super::claim::of_other_networks;
+use super::kernel::netlink::{Netlink, NetlinkError};
+use super::kernel::sysctl;
+use super::underlay::endpoint::{
+    Endpoint, EndpointFlags, EndpointVerdict, HostInterfaces, Watch, check, choose,
+};
+use super::underlay::iface::{Interface, public_ip_flag};
+use super::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use crate::backend::Backend;
+use crate::config::Config;
+use crate::daemon::DaemonError;
+use crate::leases::registry::addresses;
+use crate::problem::recent_warnings::{log_lasting, withdraw};
+use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::stats;
+use crate::types::{Family, Peer, Routing, Subnet, Vni};
+use crate::wire::env::Previous;
+
+/// How long an inspection of the host stays valid during a burst of leases. With thousands of routes, inspecting takes
+/// longer than programming a new peer.
+const FRESH: Duration = Duration::from_millis(250);
+
+/// After this long without an answer, the store may have moved. An idle store is asked once a minute.
+const AWAY: Duration = Duration::from_secs(70);
+
+/// The monitor for one address family.
+pub(crate) struct HostWatch {
+    netlink: Netlink,
+    wishes: EndpointFlags,
+    /// Whether Kubernetes assigns the hosts' subnets.
+    are_assigned: bool,
+    watch: Watch,
+    /// The overlay network, once the config is known.
+    network: Subnet,
+    vni: Vni,
+    routing: Routing,
+    store: Vec<Reached>,
+    /// The addresses at which the store has answered.
+    members: BTreeSet<IpAddr>,
+    networks: HostNetworks,
+    /// When an inspection last found nothing wrong.
+    last_good: Option<Instant>,
+    /// Set while no packets can pass.
+    cut_off: RepeatedWarning,
+    /// Set while our own subnet hides one of the host's networks.
+    hidden: RepeatedWarning,
+    /// The logged warnings about overlaps with the overlay network that still hold. `None` until the peers are known.
+    overlaps: Option<Vec<String>>,
+}
+
+impl HostWatch {
+    /// Chooses the interface and addresses to use for this family.
+    pub(crate) async fn new(
+        netlink: &Netlink,
+        config: &Config,
+        family: Family,
+    ) -> Result<(Self, Endpoint), DaemonError> {
+        Self::over(netlink, config, family, family).await
+    }
+
+    /// As [`Self::new`], where packets of `family` are encapsulated in packets of the family `underlay`.
+    pub(crate) async fn over(
+        netlink: &Netlink,
+        config: &Config,
+        family: Family,
+        underlay: Family,
+    ) -> Result<(Self, Endpoint), DaemonError> {
+        let wishes = EndpointFlags {
+            interface: config.interface.clone(),
+            public_ip: config.public_ip(underlay),
+            family: underlay,
+        };
+        let host = netlink.of(underlay).host_state(wishes.interface.can_reach, None).await?;
+        let endpoint = choose(&wishes, &host)?;
+        let Endpoint { external, public_ip } = &endpoint;
+        info!("Using interface with name {} and address {}", external.name, external.address);
+        if wishes.public_ip.is_some() {
+            info!("Using {public_ip} as external address");
+        } else {
+            info!("Defaulting external address to interface address ({public_ip})");
+        }
+        if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) && *public_ip != external.address {
+            log_lasting(&format!(
+                "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
+                 drop them: give -iface {public_ip}, or leave out -iface",
+                public_ip_flag(underlay),
+                external.address
+            ));
+        }
+        if family == Family::V6 {
+            // A container cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
+            let is_settled = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
+            netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
+        }
+        let host_watch = Self {
+            netlink: netlink.of(family),
+            wishes,
+            are_assigned: false,
+            watch: Watch::new(endpoint.clone()),
+            network: Subnet::all(family),
+            vni: Vni::DEFAULT,
+            routing: Routing::Tunnel,
+            store: Vec::new(),
+            members: BTreeSet::new(),
+            networks: HostNetworks::default(),
+            last_good: None,
+            cut_off: RepeatedWarning::default(),
+            hidden: RepeatedWarning::default(),
+            overlaps: None,
+        };
+        Ok((host_watch, endpoint))
+    }
+
+    /// Removes the previous run's routes into `network` that hide a network to which the host is now connected, because the
+    /// store may be there.
+    pub(crate) async fn withdraw(&self, network: Subnet) {
+        let host = match self.netlink.host_state(None, None).await {
+            Ok(host) => host,
+            Err(error) => return warn!("{error}"),
+        };
+        let connected = HostNetworks::new(network, host.networks.iter().cloned());
+        let hides = |subnet: Subnet| {
+            let taken = connected.taken().filter(|r| !connected.covering().contains(r));
+            network.contains_subnet(subnet) && taken.into_iter().any(|r| r.network.overlaps(subnet))
+        };
+        let withdrawn = match self.netlink.withdraw_routes(&host, hides).await {
+            Ok(withdrawn) => withdrawn,
+            Err(error) => return warn!("{error}"),
+        };
+        for (_, subnet) in withdrawn {
+            warn!(%subnet, "deleted the overlay's route to {subnet}: this host is connected to a network there");
+            match self.netlink.restore_route(&host, subnet).await {
+                Ok(true) => info!(%subnet, "put back the interface's own route to {subnet}"),
+                Ok(false) => {}
+                Err(error) => warn!("{error}"),
+            }
+        }
+    }
+
+    /// Removes the previous run's routes that cover the store's address. The store does not answer, and may have moved to an
+    /// address in another host's subnet. Returns the routes, because the store may also be a container there.
+    pub(crate) async fn remove_routes_to_store(&self, endpoints: &[String]) -> Vec<(Interface, Subnet)> {
+        let host = match self.netlink.host_state(None, None).await {
+            Ok(host) => host,
+            Err(error) => {
+                warn!("{error}");
+                return Vec::new();
+            }
+        };
+        // After a reboot there are no such routes, and resolving names can be slow.
+        if !host.interfaces.iter().any(|interface| is_overlay_device(&interface.name)) {
+            return Vec::new();
+        }
+        let members = addresses(endpoints).await;
+        let leads_there = |subnet: Subnet| members.iter().any(|member| subnet.contains(*member));
+        let withdrawn = self.netlink.withdraw_routes(&host, leads_there).await;
+        let withdrawn = withdrawn.inspect_err(|error| warn!("{error}")).unwrap_or_default();
+        for (device, subnet) in &withdrawn {
+            let device = &device.name;
+            warn!(%subnet, "the store does not answer, and has an address in {subnet}: trying without the overlay's route \
+                through {device}");
+        }
+        withdrawn
+    }
+
+    /// Restores the routes that [`Self::remove_routes_to_store`] removed, when that did not help.
+    pub(crate) async fn restore_routes(&self, routes: Vec<(Interface, Subnet)>) {
+        for (device, subnet) in routes {
+            match self.netlink.restore_peer(&device, subnet).await {
+                Ok(()) => {
+                    info!(%subnet, "put back the route to {subnet}: the store does not answer without it either");
+                }
+                Err(error) => warn!("{error}"),
+            }
+        }
+    }
+
+    /// The network that this host would lose if containers used the subnet from before the reboot.
+    pub(crate) async fn hidden_by(&self, before: &Previous) -> Option<Reached> {
+        let (network, own) = before.network.zip(before.subnet)?;
+        let host = self.netlink.host_state(None, Some(network)).await.ok()?;
+        HostNetworks::new(network, host.networks).hidden_by_own(own).cloned()
+    }
+
+    /// Finds the host's own networks inside the overlay `network`. Call it right after the store has answered.
+    ///
+    /// # Errors
+    /// When the host's address has changed while it waited for the store.
+    pub(crate) async fn survey(
+        &mut self,
+        network: Subnet,
+        backend: &dyn Backend,
+        endpoints: &[String],
+        are_assigned: bool,
+    ) -> Result<&HostNetworks, DaemonError> {
+        (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
+        self.are_assigned = are_assigned;
+        let host = self.host().await?;
+        let endpoint = choose(&self.wishes, &host)?;
+        if endpoint != *self.watch.in_use() {
+            return Err(DaemonError::Moved(Box::new(endpoint)));
+        }
+        self.store.clear();
+        self.members = addresses(endpoints).await;
+        for address in self.members.clone() {
+            self.store.extend(self.member(&host, address).await?);
+        }
+        self.find_networks(host).await?;
+        Ok(&self.networks)
+    }
+
+    /// Checks that the other hosts can reach this one.
+    ///
+    /// # Errors
+    /// When nothing can arrive at `-public-ip`.
+    pub(crate) async fn check(&self) -> Result<(), DaemonError> {
+        let host = self.host().await?;
+        Ok(check(&self.wishes, self.watch.in_use(), &host)?)
+    }
+
+    /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
+    /// Once there are none, it looks no more.
+    pub(crate) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
+        if self.overlaps.as_ref().is_some_and(Vec::is_empty) {
+            return;
+        }
+        let before = self.overlaps.take().unwrap_or_default();
+        let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
+        before.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
+        now.iter().filter(|line| !before.contains(line)).for_each(|line| log_lasting(line));
+        self.overlaps = Some(now);
+    }
+
+    /// How the host reaches a member of the store.
+    async fn member(&self, host: &HostInterfaces, address: IpAddr) -> Result<Option<Reached>, NetlinkError> {
+        let index = self.netlink.interface_towards(address).await?;
+        let interface = host.interfaces.iter().find(|i| Some(i.index) == index).map(|i| i.name.clone());
+        Ok(interface.map(|interface| Reached {
+            network: Subnet::host(address),
+            interface,
+            by: ReachedBy::Store,
+        }))
+    }
+
+    /// If the store has been silent for long, checks whether it has moved to an address that a peer's route hides.
+    ///
+    /// # Errors
+    /// When it has.
+    pub(crate) async fn follow_store(
+        &self,
+        endpoints: &[String],
+        peers: &BTreeMap<Subnet, Peer>,
+    ) -> Result<(), DaemonError> {
+        if stats::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
+            return Ok(());
+        }
+        let now = addresses(endpoints).await;
+        for address in now.difference(&self.members) {
+            if let Some(subnet) = peers.keys().find(|subnet| subnet.contains(*address)) {
+                return Err(DaemonError::StoreMoved { address: *address, subnet: *subnet });
+            }
+        }
+        Ok(())
+    }
+
+    /// Inspects the host now. Returns whether it has its address, so that packets can pass.
+    ///
+    /// # Errors
+    /// When the host has another address to use, needs other flags, or needs another subnet and has no containers yet.
+    pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, DaemonError> {
+        self.last_good = None;
+        let host = match self.host().await {
+            Ok(host) => host,
+            Err(error) => {
+                self.cut_off.warn(&format!("this host's addresses and routes cannot be read: {error}"));
+                return Ok(false);
+            }
+        };
+        let verdict = self.watch.judge(&self.wishes, &host, Instant::now());
+        if let Err(error) = self.find_networks(host).await {
+            warn!("{error}");
+        }
+        match self.networks.hidden_by_own(own) {
+            // Lease another subnet, unless that network covers the whole overlay.
+            Some(reached)
+                if verdict == EndpointVerdict::Good
+                    && !self.networks.has_containers(own)
+                    && !reached.network.contains_subnet(self.network) =>
+            {
+                return Err(DaemonError::Overlap { own, reached: reached.clone() });
+            }
+            Some(reached) => {
+                let cure = if reached.network.contains_subnet(self.network) {
+                    "Write a Network that no host uses to the network config"
+                } else {
+                    "To give them another one, restart overlayd and then the container runtime"
+                };
+                self.hidden.warn(&format!(
+                    "this host's own subnet {own} overlaps {reached}, which cannot be reached while containers use the subnet. \
+                     {cure}"
+                ));
+            }
+            None => drop(self.hidden.resolve()),
+        }
+        match verdict {
+            EndpointVerdict::Good => {
+                if self.cut_off.resolve() {
+                    info!("this host has its address again");
+                }
+                self.last_good = Some(Instant::now());
+                Ok(true)
+            }
+            EndpointVerdict::Waiting(why) => {
+                self.cut_off.warn(&format!("no packets can pass: {why}"));
+                Ok(false)
+            }
+            EndpointVerdict::Changed(endpoint) => Err(DaemonError::Moved(Box::new(endpoint))),
+            EndpointVerdict::Failed(error) => Err(error.into()),
+        }
+    }
+
+    /// The interface that packets to other hosts leave by, and this host's addresses.
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        self.watch.in_use()
+    }
+
+    /// Whether the host had its address at the last inspection.
+    pub(crate) fn has_address(&self) -> bool {
+        self.watch.has_address(Instant::now())
+    }
+
+    /// Whether an inspection a moment ago found nothing wrong.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.last_good.is_some_and(|then| then.elapsed() < FRESH)
+    }
+
+    /// Discards the last inspection, because an interface or address has changed.
+    pub(crate) fn invalidate(&mut self) {
+        self.last_good = None;
+    }
+
+    /// The host's networks at the last inspection.
+    pub(crate) fn networks(&self) -> &HostNetworks {
+        &self.networks
+    }
+
+    async fn host(&self) -> Result<HostInterfaces, NetlinkError> {
+        let (can_reach, underlay) = (self.wishes.interface.can_reach, self.wishes.family);
+        let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
+        if underlay != self.network.family() {
+            let HostInterfaces { default, uplinks, source, .. } =
+                self.netlink.of(underlay).host_state(None, None).await?;
+            host = HostInterfaces { default, uplinks, source, ..host };
+        }
+        Ok(host)
+    }
+
+    async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
+        let mut others = Vec::new();
+        for device in of_other_networks(self.vni, &host.interfaces) {
+            let reached = |by| move |network| Reached { network, interface: device.name.clone(), by };
+            others
+                .extend(device.addresses.iter().copied().map(Subnet::host).map(reached(ReachedBy::Overlay)));
+            let peers = self.netlink.destinations(device.index).await?.into_iter();
+            others.extend(
+                peers.filter(|peer| *peer != Subnet::host(peer.base())).map(reached(ReachedBy::OverlayPeer)),
+            );
+        }
+        // Where the operator routes the overlay, routes into it are expected.
+        let is_foreign =
+            |r: &Reached| self.routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+        let reached =
+            host.networks.into_iter().filter(is_foreign).chain(self.store.iter().cloned()).chain(others);
+        self.networks = HostNetworks::new(self.network, reached);
+        Ok(())
+    }
+}

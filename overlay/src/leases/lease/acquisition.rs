@@ -1,0 +1,255 @@
+//! Decides which subnet this host asks for: the one in its existing lease, the one from the previous run, or a free one.
+
+use std::time::Instant;
+
+use tracing::{info, warn};
+
+use super::alloc::{self, Range};
+use super::{Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, peers};
+use crate::host::underlay::networks::HostNetworks;
+use crate::types::{HostId, Subnet};
+use crate::wire::lease::{Lease, LeaseName, TTL_S};
+
+impl Keeper {
+    /// Handles a reply while this host has no lease.
+    pub(super) fn acquire_reply(
+        &mut self,
+        request: LeaseRequest,
+        reply: Reply,
+        now: Instant,
+    ) -> Result<(), LeaseError> {
+        let is_drawn = matches!(request, LeaseRequest::Create(_));
+        let is_new = is_drawn || matches!(request, LeaseRequest::Rename { .. });
+        match (request, reply) {
+            (_, Reply::Listed { leases, claimed }) => {
+                // By the modified index, to catch an old lease that the other host has taken over since.
+                let is_duplicate = |lease: &&Lease| self.is_duplicate(lease, lease.modified_index);
+                if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_duplicate) {
+                    return Err(LeaseError::Duplicate { subnet: *subnet, public_ip: value.public_ip });
+                }
+                let newest = leases.iter().map(|lease| lease.modified_index).max();
+                self.examined.get_or_insert(newest.unwrap_or_default());
+                self.pending = Some(self.choose(&leases, &claimed)?);
+            }
+            (
+                LeaseRequest::Create(subnet)
+                | LeaseRequest::Update { subnet, .. }
+                | LeaseRequest::Rename { name: LeaseName { subnet, .. }, .. },
+                Reply::Written { modified_index, ttl_s },
+            ) => {
+                if is_new {
+                    self.created_index = modified_index;
+                }
+                if is_drawn {
+                    info!(%subnet, "Allocated lease ({subnet}) to current node ({})", self.settings.value.public_ip);
+                }
+                if is_new && self.ipv6.is_some() {
+                    self.pending = Some(LeaseRequest::List);
+                    return Ok(());
+                }
+                self.adopt(subnet, modified_index, ttl_s, now);
+                self.correct(self.had_address);
+            }
+            // The key has changed since the list was read: list again.
+            (request, Reply::Conflict) => {
+                if request == self.settings.previous.map_or(LeaseRequest::List, LeaseRequest::Create) {
+                    // Another host took the subnet, or its key holds an invalid value: ask for another.
+                    self.settings.previous = None;
+                }
+                self.rounds += 1;
+                if self.rounds >= MAX_ROUNDS {
+                    return Err(LeaseError::MaxRetries);
+                }
+                self.pending = Some(LeaseRequest::List);
+            }
+            (_, Reply::Refused(why)) => return Err(LeaseError::Refused(why)),
+            (_, Reply::Unavailable(why)) => {
+                if self.logged.admit(&why, now) {
+                    warn!("Failed to acquire lease, trying again in {} s: {why}", self.retry.as_secs());
+                }
+                self.retry_after(now);
+            }
+            // Deleted, or already gone (flannel exits in that case): list again.
+            _ => self.pending = Some(LeaseRequest::List),
+        }
+        Ok(())
+    }
+
+    /// The request that follows a listing of all leases.
+    fn choose(&mut self, leases: &[Lease], claimed: &[Subnet]) -> Result<LeaseRequest, LeaseError> {
+        let KeeperSettings { range, previous, .. } = self.settings;
+        let public_ip = self.settings.value.public_ip;
+        // After an address change our lease still has the old address, and is recognized by our VTEP address. That lease is
+        // preferred, because another host's lease may still have our new address. After a reboot without any address the
+        // VTEP address differs too, and the lease is recognized by the lost address that it records.
+        let is_ours = |l: &&Lease| {
+            let is_known = || match self.settings.id {
+                HostId::Address => self.settings.has_moved && l.value.host_id() == Ok(HostId::Address),
+                _ => self.has_our_id(&l.value) || l.value.lost_address() == Some(public_ip),
+            };
+            l.value.public_ip == public_ip || Some(l.subnet) == previous && is_known()
+        };
+        let mut ours: Vec<&Lease> = leases.iter().filter(is_ours).collect();
+        let is_dual = self.settings.ipv6.is_some();
+        ours.sort_by_key(|l| (Some(l.subnet) != previous, l.subnet, is_dual && l.rest.is_empty()));
+        // A host that is adding its IPv6 subnet has two keys for a moment.
+        let is_others = |l: &Lease| ours.iter().all(|own| own.name() != l.name());
+        let is_first = |own: &Lease| {
+            let are_older = leases.iter().filter(|l| l.created_index < own.created_index && is_others(l));
+            !is_dual || !are_older.into_iter().any(|l| l.subnet.overlaps(own.subnet))
+        };
+        if let Some(lease) = ours.iter().find(|l| self.is_usable(l.subnet) && is_first(l)) {
+            let subnet = lease.subnet;
+            if lease.value.public_ip == public_ip {
+                info!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}), reusing");
+            } else {
+                info!(%subnet, "Found lease ({subnet}) matching previously leased subnet, reusing");
+            }
+            // Remember it, in case a request is carried out only in part and its reply is lost.
+            self.settings.previous = Some(subnet);
+            let left = ours.iter().find(|l| is_dual && l.subnet == subnet && l.name() != lease.name());
+            if let Some(left) = left {
+                return Ok(LeaseRequest::Delete { name: left.name(), prev_index: left.modified_index });
+            }
+            return self.take_over(lease, leases);
+        }
+        for lease in ours {
+            let subnet = lease.subnet;
+            let hidden = self.settings.host.hidden_by_own(subnet).filter(|_| range.fits(subnet));
+            if let Some(reached) = hidden {
+                let what = if lease.ttl_s.is_some() { "deleting" } else { "ignoring this reservation" };
+                warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {reached}, {what}");
+                if lease.ttl_s.is_none() {
+                    continue;
+                }
+                // Fail before deleting if no other subnet is free. Otherwise this host's containers would be cut off for
+                // nothing.
+                self.draw(&self.pool(), leases, claimed)?;
+            } else {
+                info!(
+                    %subnet,
+                    "Found lease ({subnet}) for current IP ({public_ip}) but not compatible with current config, deleting"
+                );
+            }
+            return Ok(LeaseRequest::Delete { name: lease.name(), prev_index: lease.modified_index });
+        }
+        let subnet = match previous.filter(|subnet| self.is_free(*subnet, leases, claimed)) {
+            Some(previous) => previous,
+            None => self.draw(&self.pool(), leases, claimed)?,
+        };
+        self.ipv6 = self.choose_ipv6(leases, None)?;
+        Ok(LeaseRequest::Create(subnet))
+    }
+
+    /// The request that writes our value into our existing lease.
+    fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
+        let (subnet, prev_index, ttl_s) = (lease.subnet, lease.modified_index, lease.ttl_s.map(|_| TTL_S));
+        self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
+        Ok(if lease.name() == self.name(subnet) {
+            LeaseRequest::Update { subnet, prev_index, ttl_s }
+        } else {
+            // The key must match the value. A dual-stack flannel would look for IPv6 fields that our value lacks, and an
+            // IPv4-only flannel stops at a key with an IPv6 subnet.
+            LeaseRequest::Rename { name: lease.name(), prev_index, ttl_s }
+        })
+    }
+
+    /// Chooses the IPv6 subnet: the one in our `own` lease, the one from the previous run, or a free one.
+    fn choose_ipv6(&self, leases: &[Lease], own: Option<&Lease>) -> Result<Option<Subnet>, LeaseError> {
+        let Some(settings) = &self.settings.ipv6 else { return Ok(None) };
+        let Ipv6Settings { network, range, host, previous } = settings;
+        let is_others = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
+        let others: Vec<Lease> = leases.iter().filter(is_others).filter_map(Lease::of_ipv6).collect();
+        // If two hosts chose the same subnet at once, the older lease keeps it.
+        let is_free = |subnet: Subnet, since: u64| {
+            let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
+            range.fits(subnet) && host.hidden_by_own(subnet).is_none() && !others.iter().any(is_taken)
+        };
+        let had = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
+        let kept = had.into_iter().chain(previous.map(|previous| (previous, u64::MAX)));
+        if let Some((subnet, _)) = kept.into_iter().find(|(subnet, since)| is_free(*subnet, *since)) {
+            return Ok(Some(subnet));
+        }
+        self.draw(&Pool { network: *network, range, host }, &others, &[]).map(Some)
+    }
+
+    fn pool(&self) -> Pool<'_> {
+        let KeeperSettings { range, network, host, .. } = &self.settings;
+        Pool { network: *network, range, host }
+    }
+
+    /// Picks a random free subnet.
+    fn draw(
+        &self,
+        Pool { network, range, host }: &Pool<'_>,
+        leases: &[Lease],
+        claimed: &[Subnet],
+    ) -> Result<Subnet, LeaseError> {
+        let leased = leases.iter().map(|l| l.subnet).chain(claimed.iter().copied());
+        let leased: Vec<Subnet> = leased.filter(|subnet| peers::is_possible(*subnet, *network)).collect();
+        // Packets between the hosts must not be routed into the overlay.
+        let ours = &self.settings.value;
+        let ours = [Some(ours.public_ip), ours.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip)];
+        let hosts = leases.iter().map(|l| l.value.public_ip).chain(ours.into_iter().flatten());
+        let hosts = hosts.map(Subnet::host);
+        let of_host = host.taken().map(|r| r.network).chain(host.elsewhere());
+        let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(of_host).collect();
+        let random =
+            self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        if let Some(subnet) = alloc::choose(range, &taken, random) {
+            return Ok(subnet);
+        }
+        let free = alloc::choose(range, &leased, random);
+        let reached = free.and_then(|subnet| {
+            host.taken().find(|r| r.network.overlaps(subnet)).or_else(|| host.taken().next())
+        });
+        Err(reached.map_or(LeaseError::OutOfSubnets, |reached| LeaseError::UsedByHost {
+            network: *network,
+            reached: reached.clone(),
+        }))
+    }
+
+    /// Whether this subnet fits the current config and hides none of the host's own networks.
+    fn is_usable(&self, subnet: Subnet) -> bool {
+        self.settings.range.fits(subnet) && self.settings.host.hidden_by_own(subnet).is_none()
+    }
+
+    /// Whether the subnet of the previous run can be leased again.
+    fn is_free(&self, previous: Subnet, leases: &[Lease], claimed: &[Subnet]) -> bool {
+        if !self.settings.range.fits(previous) {
+            warn!(subnet = %previous, "Found previously leased subnet ({previous}) that is not compatible with current config, ignoring");
+            return false;
+        }
+        if let Some(reached) = self.settings.host.hidden_by_own(previous) {
+            warn!(subnet = %previous, "Found previously leased subnet ({previous}) that overlaps {reached}, ignoring");
+            return false;
+        }
+        let is_in_the_way = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
+        if claimed.iter().copied().any(is_in_the_way) {
+            warn!(subnet = %previous, "Previously leased subnet ({previous}) has a key in the store that is no lease, taking a new one");
+            return false;
+        }
+        match leases.iter().find(|lease| is_in_the_way(lease.subnet)) {
+            None => {
+                info!(subnet = %previous, "Found previously leased subnet ({previous}), reusing");
+                true
+            }
+            Some(lease) => {
+                warn!(subnet = %previous, holder = %lease.value.public_ip, "Previously leased subnet ({previous}) is held by another host now, taking a new one");
+                false
+            }
+        }
+    }
+
+    fn is_possible(&self, subnet: Subnet) -> bool {
+        peers::is_possible(subnet, self.settings.network)
+    }
+}
+
+/// The subnets to choose from.
+struct Pool<'a> {
+    network: Subnet,
+    range: &'a Range,
+    /// The host's own networks inside `network`.
+    host: &'a HostNetworks,
+}

@@ -1,0 +1,280 @@
+//! Leases: acquires and renews this host's lease, and reads the other hosts' leases. No I/O and no clock.
+//!
+//! | file | decides |
+//! |---|---|
+//! | `acquisition` | which subnet this host asks for |
+//! | `renewal` | when the lease is renewed, and when it is lost |
+//! | [`events`] | what a key or event of the store says about leases |
+//! | [`peers`] | which leases become peers |
+//! | [`table`] | when they are judged again |
+//!
+//! [`Keeper`] is the state machine of this host's lease. Its caller performs the requests that [`Keeper::poll_request`]
+//! returns, one at a time, and passes each result to [`Keeper::handle_reply`]. It passes what the watch reports to
+//! [`Keeper::handle_own_event`], and calls [`Keeper::handle_timeout`] at the time that [`Keeper::poll_timeout`] returns.
+//!
+//! | phase | event | next step |
+//! |---|---|---|
+//! | acquire | `List` answered | own lease that fits the config and this host: `Update`; own lease that does not: `Delete`, then `List`; own lease for other address families: `Rename`; no own lease: `Create` |
+//! | acquire | a dual-stack lease is new | `List`, because the store does not refuse two keys with one subnet: the older one stays |
+//! | acquire | conflict, or result unknown | `List` again; at most [`MAX_ROUNDS`] conflicts |
+//! | held | the renew margin before expiry is reached | `Update`, on condition that the key has not changed |
+//! | held | conflict, or the store's index is below that of our last write | `Read`: our value: keep the lease; another value or no key: lost |
+//! | held | the store does not answer | retry after 1 s, 2 s, ... 60 s; forwarding goes on |
+//! | held | the key is deleted, expired or another host's | lost; the daemon ends with a failure |
+//! | held | an older lease has our VTEP address | the same |
+//! | any | a host that started at the same moment has our public address, and was faster | the same |
+//! | held | the host has lost its address, or has it again | `Update` with a value that says so |
+//!
+//! Departures from flannel v0.10, each of which mends a defect there: `subnet.env` never makes this host take another host's
+//! live lease. Leases are listed again after a delete. A renewal is conditional, so that it notices another owner and does
+//! not recreate a deleted key. Expiry is computed from the TTL, so clock differences between hosts do not matter. When the
+//! reply to a write is lost, the key is read.
+
+mod acquisition;
+pub mod alloc;
+pub mod events;
+mod messages;
+pub mod peers;
+mod renewal;
+pub mod table;
+
+use std::time::{Duration, Instant};
+
+use self::alloc::Range;
+pub use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
+use self::peers::Skipped;
+use crate::host::underlay::networks::HostNetworks;
+use crate::problem::repeated_warning::Recent;
+use crate::types::{HostId, Subnet};
+use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
+
+/// How often another host may win the race for a subnet before this host gives up.
+pub const MAX_ROUNDS: u32 = 10;
+
+const RETRY_FIRST: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// This host, and the subnets that it may lease.
+#[derive(Debug, Clone)]
+pub struct KeeperSettings {
+    /// The value of our lease.
+    pub value: LeaseValue,
+    /// Our VTEP address or WireGuard key. A lease with it is ours even if our public address has changed.
+    pub id: HostId,
+    /// The overlay network. Leases that are invalid in it are ignored when a free subnet is chosen. Otherwise one wrong key
+    /// (`0.0.0.0-0`) would block every subnet, as it does in flannel.
+    pub network: Subnet,
+    pub range: Range,
+    /// The host's own networks inside the overlay network. No subnet that would hide one is leased.
+    pub host: HostNetworks,
+    /// The subnet of the previous run.
+    pub previous: Option<Subnet>,
+    /// The settings for the IPv6 subnet, in a dual-stack network.
+    pub ipv6: Option<Ipv6Settings>,
+    /// Whether the previous run was in this process, so that its lease is certainly ours, whatever address it has.
+    pub has_moved: bool,
+    /// How long before expiry to renew.
+    pub renew_margin: Duration,
+    /// The seed for choosing among the free subnets.
+    pub seed: u64,
+}
+
+/// Which IPv6 subnets a dual-stack host may lease.
+#[derive(Debug, Clone)]
+pub struct Ipv6Settings {
+    pub network: Subnet,
+    pub range: Range,
+    /// The host's own networks inside `network`.
+    pub host: HostNetworks,
+    /// The subnet of the previous run.
+    pub previous: Option<Subnet>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Held {
+    pub subnet: Subnet,
+    /// Index of the last write of our value.
+    pub modified_index: u64,
+    /// When it expires; `None` for a reservation.
+    pub expires: Option<Instant>,
+}
+
+#[derive(Debug)]
+pub struct Keeper {
+    settings: KeeperSettings,
+    /// The IPv6 subnet of the lease that is requested or held.
+    ipv6: Option<Subnet>,
+    held: Option<Held>,
+    lost: Option<Loss>,
+    pending: Option<LeaseRequest>,
+    in_flight: Option<LeaseRequest>,
+    deadline: Option<Instant>,
+    retry: Duration,
+    /// Recently logged failures, so that none is repeated.
+    logged: Recent,
+    rounds: u32,
+    /// Whether the host has its address now, and whether it had when the request in flight was made.
+    has_address: bool,
+    had_address: bool,
+    /// The highest modified index in the first listing. Up to there, [`super::source::duplicate`] has checked for hosts with our
+    /// addresses.
+    examined: Option<u64>,
+    /// The index at which we created our lease; 0 if it existed already.
+    created_index: u64,
+}
+
+impl Keeper {
+    /// Starts without a lease. The first request lists the leases.
+    pub fn new(settings: KeeperSettings) -> Self {
+        Self {
+            settings,
+            ipv6: None,
+            held: None,
+            lost: None,
+            pending: Some(LeaseRequest::List),
+            in_flight: None,
+            deadline: None,
+            retry: RETRY_FIRST,
+            logged: Recent::default(),
+            rounds: 0,
+            has_address: true,
+            had_address: true,
+            examined: None,
+            created_index: 0,
+        }
+    }
+
+    pub fn value(&self) -> LeaseValue {
+        let value = &self.settings.value;
+        if self.has_address { value.clone() } else { value.without_address() }
+    }
+
+    /// The IPv6 subnet that belongs to the same lease.
+    pub fn ipv6(&self) -> Option<Subnet> {
+        self.ipv6
+    }
+
+    /// The name of our lease with this subnet.
+    fn name(&self, subnet: Subnet) -> LeaseName {
+        LeaseName::of(subnet, self.ipv6)
+    }
+
+    /// The lease, once acquired and until lost.
+    pub fn held(&self) -> Option<&Held> {
+        self.held.as_ref()
+    }
+
+    /// Why the lease is lost, once it is. Nothing else happens after that.
+    pub fn lost(&self) -> Option<&Loss> {
+        self.lost.as_ref()
+    }
+
+    /// The next request to perform; `None` while one is in flight or nothing is due.
+    pub fn poll_request(&mut self) -> Option<LeaseRequest> {
+        if self.in_flight.is_some() || self.lost.is_some() {
+            return None;
+        }
+        self.in_flight = self.pending.take();
+        self.had_address = self.has_address;
+        self.in_flight.clone()
+    }
+
+    /// When to call [`Keeper::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.deadline.filter(|_| self.lost.is_none() && self.in_flight.is_none())
+    }
+
+    /// Renews or retries, if that is due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        self.deadline = None;
+        self.pending = Some(self.held.map_or(LeaseRequest::List, |held| write(&held)));
+    }
+
+    /// Notes whether the host has its address. Without one, the lease's address is cleared: otherwise the next owner of the
+    /// old address would receive our containers' packets, and could not get a lease. A reservation keeps its address,
+    /// because it is found by that.
+    pub fn handle_address(&mut self, is_there: bool) {
+        let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
+        if self.has_address != is_there && !is_reservation {
+            self.has_address = is_there;
+            self.pending = self.held.as_ref().map(write).or(self.pending.take());
+        }
+    }
+
+    /// Handles the result of the request that [`Keeper::poll_request`] returned last.
+    ///
+    /// # Errors
+    /// When there is no subnet for us. A lease that is lost after it was held is not an error here, see
+    /// [`Keeper::lost`].
+    pub fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
+        let Some(request) = self.in_flight.take() else { return Ok(()) };
+        if self.held.is_some() {
+            self.held_reply(&request, reply, now);
+            return Ok(());
+        }
+        self.acquire_reply(request, reply, now)
+    }
+
+    /// Handles a lease from the watch. Ours is lost if another host with our public address started at the same time and
+    /// wrote its lease first.
+    pub fn handle_other(&mut self, lease: &Lease) {
+        let Some(held) = self.held else { return };
+        if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
+            let (subnet, public_ip) = (lease.subnet, lease.value.public_ip);
+            let left = LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
+            self.held = None;
+            self.lost = Some(Loss::Duplicate { subnet, public_ip, left });
+        }
+    }
+
+    /// Whether `lease` belongs to another host with our public address, and its write at `index` came after our check for
+    /// such hosts.
+    fn is_duplicate(&self, lease: &Lease, index: u64) -> bool {
+        self.examined.is_some_and(|newest| index > newest)
+            && lease.value.public_ip == self.settings.value.public_ip
+            && lease.value.host_id().is_ok_and(|id| id != self.settings.id)
+    }
+
+    /// Handles the leases that were not programmed. If one shows that this host is a clone, this host gives up its lease:
+    /// the peers send only to the original. The next process takes a new VTEP address.
+    pub fn handle_skipped(&mut self, skipped: &[Skipped]) {
+        let original = skipped.iter().find(|skipped| skipped.is_our_original);
+        if let Some(original) = original.filter(|_| self.held.is_some()) {
+            self.held = None;
+            self.lost = Some(Loss::Copy { subnet: original.subnet });
+        }
+    }
+
+    /// Whether this host has written `value`, with or without its address.
+    fn is_ours(&self, value: &LeaseValue) -> bool {
+        let public_ip = value.public_ip;
+        self.has_our_id(value) && (public_ip == self.settings.value.public_ip || public_ip.is_unspecified())
+    }
+
+    fn has_our_id(&self, value: &LeaseValue) -> bool {
+        value.backend_type == self.settings.value.backend_type && value.host_id() == Ok(self.settings.id)
+    }
+
+    fn retry_after(&mut self, now: Instant) {
+        self.deadline = Some(now + self.retry);
+        self.retry = (self.retry * 2).min(RETRY_MAX);
+    }
+}
+
+/// The request that overwrites the held lease with our value.
+fn write(held: &Held) -> LeaseRequest {
+    let Held { subnet, modified_index: prev_index, expires } = *held;
+    LeaseRequest::Update { subnet, prev_index, ttl_s: expires.map(|_| TTL_S) }
+}
+
+#[cfg(test)]
+#[allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::unchecked_time_subtraction,
+    reason = "tests"
+)]
+mod tests;

@@ -1,0 +1,807 @@
+//! The lease's state machine: each row of its table, and random runs against a model of the store.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::host::underlay::networks::{Reached, ReachedBy};
+use crate::types::VtepMac;
+use crate::wire::lease::{Ipv6Half, Lease};
+
+const DAY: Duration = Duration::from_secs(TTL_S);
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn mac(n: u8) -> VtepMac {
+    VtepMac::locally_administered([2, 0, 0, 0, 0, n])
+}
+
+fn subnet(n: u8) -> Subnet {
+    Subnet::new([172, 17, n, 0].into(), 24).unwrap()
+}
+
+fn value(host: u8) -> LeaseValue {
+    LeaseValue::vxlan([10, 99, 0, host].into(), mac(host))
+}
+
+fn lease(n: u8, host: u8, index: u64) -> Lease {
+    Lease {
+        subnet: subnet(n),
+        rest: String::new(),
+        value: value(host),
+        ttl_s: Some(TTL_S),
+        modified_index: index,
+        created_index: 2,
+    }
+}
+
+fn listed(leases: Vec<Lease>) -> Reply {
+    Reply::Listed { leases, claimed: vec![] }
+}
+
+fn settings(host: u8) -> KeeperSettings {
+    KeeperSettings {
+        value: value(host),
+        id: HostId::Vtep(mac(host)),
+        network: "172.17.0.0/16".parse().unwrap(),
+        range: Range { min: [172, 17, 1, 0].into(), max: [172, 17, 255, 0].into(), len: 24 },
+        host: HostNetworks::default(),
+        previous: None,
+        ipv6: None,
+        has_moved: false,
+        renew_margin: HOUR,
+        seed: 7,
+    }
+}
+
+/// The same for a dual-stack host, with so many IPv6 subnets to choose from.
+fn with_ipv6(settings: KeeperSettings, subnets: u16) -> KeeperSettings {
+    let network = "fd00:17::/48".parse().unwrap();
+    let (min, max) = (ipv6_subnet(1).base(), ipv6_subnet(subnets).base());
+    let range = Range { min, max, len: 64 };
+    let half = Ipv6Half { public_ip: "fd99::1".parse().ok(), backend_data: None };
+    KeeperSettings {
+        ipv6: Some(Ipv6Settings { network, range, host: HostNetworks::default(), previous: None }),
+        value: LeaseValue { ipv6: Some(half), ..settings.value },
+        ..settings
+    }
+}
+
+fn ipv6_subnet(number: u16) -> Subnet {
+    format!("fd00:17:0:{number:x}::/64").parse().unwrap()
+}
+
+/// The first request that follows a listing of `leases`.
+fn after_listing(settings: KeeperSettings, leases: Vec<Lease>) -> Result<LeaseRequest, LeaseError> {
+    let mut keeper = Keeper::new(settings);
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    assert_eq!(keeper.poll_request(), None, "one at a time");
+    keeper.handle_reply(listed(leases), Instant::now())?;
+    Ok(keeper.poll_request().unwrap())
+}
+
+/// A keeper that holds subnet 5 at index 10 since `now`.
+fn holding(now: Instant, ttl_s: Option<u64>) -> Keeper {
+    let mut keeper = Keeper::new(settings(1));
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![lease(5, 1, 9)]), now).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
+    keeper.handle_reply(Reply::Written { modified_index: 10, ttl_s }, now).unwrap();
+    assert_eq!(keeper.held().unwrap().subnet, subnet(5));
+    keeper
+}
+
+#[test]
+fn our_own_lease_is_reused_and_a_reservation_stays_one() {
+    let request = after_listing(settings(1), vec![lease(3, 2, 4), lease(5, 1, 9)]);
+    assert_eq!(request, Ok(LeaseRequest::Update { subnet: subnet(5), prev_index: 9, ttl_s: Some(TTL_S) }));
+    let reservation = Lease { ttl_s: None, ..lease(5, 1, 9) };
+    let request = after_listing(settings(1), vec![reservation]);
+    assert_eq!(request, Ok(LeaseRequest::Update { subnet: subnet(5), prev_index: 9, ttl_s: None }));
+}
+
+#[test]
+fn the_subnets_of_dual_stack_hosts_and_of_unreadable_keys_are_taken() {
+    let range = Range { max: [172, 17, 3, 0].into(), ..settings(1).range };
+    for seed in 0..8 {
+        let mut keeper =
+            Keeper::new(KeeperSettings { seed, range, previous: Some(subnet(2)), ..settings(1) });
+        keeper.poll_request();
+        let dual_stack = Lease { rest: "&fd00::-64".to_owned(), ..lease(1, 2, 4) };
+        let listed = Reply::Listed { leases: vec![dual_stack], claimed: vec![subnet(2)] };
+        keeper.handle_reply(listed, Instant::now()).unwrap();
+        assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(3))));
+    }
+}
+
+#[test]
+fn a_host_that_was_dual_stack_keeps_its_subnet() {
+    for ttl_s in [Some(TTL_S), None] {
+        let ours = Lease { rest: "&fd00::-64".to_owned(), ttl_s, ..lease(5, 1, 9) };
+        let mut keeper = Keeper::new(settings(1));
+        keeper.poll_request();
+        keeper.handle_reply(listed(vec![ours.clone()]), Instant::now()).unwrap();
+        assert_eq!(
+            keeper.poll_request(),
+            Some(LeaseRequest::Rename { name: ours.name(), prev_index: 9, ttl_s })
+        );
+        // Only the old key is gone by then.
+        let mut interrupted = Keeper::new(settings(1));
+        interrupted.poll_request();
+        interrupted.handle_reply(listed(vec![ours]), Instant::now()).unwrap();
+        interrupted.poll_request();
+        interrupted.handle_reply(Reply::Unavailable("lost".into()), Instant::now()).unwrap();
+        interrupted.handle_timeout(Instant::now() + HOUR);
+        assert_eq!(interrupted.poll_request(), Some(LeaseRequest::List));
+        interrupted.handle_reply(listed(vec![]), Instant::now()).unwrap();
+        assert_eq!(interrupted.poll_request(), Some(LeaseRequest::Create(subnet(5))));
+        keeper.handle_reply(Reply::Written { modified_index: 11, ttl_s }, Instant::now()).unwrap();
+        assert_eq!(keeper.held().map(|held| (held.subnet, held.modified_index)), Some((subnet(5), 11)));
+    }
+}
+
+#[test]
+fn a_host_that_gets_ipv6_keeps_its_subnet_and_takes_one_that_nobody_has() {
+    let now = Instant::now();
+    let written = |modified_index| Reply::Written { modified_index, ttl_s: Some(TTL_S) };
+    let other = Lease { rest: "&fd00:17:0:1::-64".to_owned(), ..lease(4, 2, 5) };
+    let other = Lease { value: with_ipv6(settings(2), 9).value, ..other };
+    let mut keeper = Keeper::new(with_ipv6(settings(1), 2));
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![lease(5, 1, 9), other.clone()]), now).unwrap();
+    let renamed = LeaseRequest::Rename { name: subnet(5).into(), prev_index: 9, ttl_s: Some(TTL_S) };
+    assert_eq!((keeper.poll_request(), keeper.ipv6()), (Some(renamed), Some(ipv6_subnet(2))));
+    keeper.handle_reply(written(10), now).unwrap();
+    // Another host has been faster with the same IPv6 subnet, under another key.
+    assert_eq!((keeper.poll_request(), keeper.held()), (Some(LeaseRequest::List), None));
+    let name = LeaseName::of(subnet(5), Some(ipv6_subnet(2)));
+    let own = |name: LeaseName, created_index| Lease {
+        rest: name.rest,
+        value: keeper_value(),
+        created_index,
+        ..lease(5, 1, 10)
+    };
+    let faster = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 9, ..other.clone() };
+    let only_two = keeper.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
+    assert_eq!(only_two, Err(LeaseError::OutOfSubnets));
+    // If it was slower, it has to give way.
+    let mut keeper = Keeper::new(with_ipv6(settings(1), 2));
+    keeper.poll_request();
+    let slower = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 11, ..other };
+    keeper.handle_reply(listed(vec![own(name, 10), slower]), now).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+    assert_eq!(keeper.ipv6(), Some(ipv6_subnet(2)));
+    keeper.handle_reply(written(12), now).unwrap();
+    assert_eq!(keeper.held().map(|held| held.subnet), Some(subnet(5)));
+}
+
+fn keeper_value() -> LeaseValue {
+    with_ipv6(settings(1), 2).value
+}
+
+#[test]
+fn of_several_own_leases_the_previous_one_is_kept() {
+    let with_previous = KeeperSettings { previous: Some(subnet(8)), ..settings(1) };
+    let request = after_listing(with_previous, vec![lease(5, 1, 9), lease(8, 1, 3)]);
+    assert!(matches!(request, Ok(LeaseRequest::Update { prev_index: 3, .. })));
+}
+
+#[test]
+fn an_own_lease_that_does_not_fit_is_deleted_and_the_list_read_again() {
+    let mut keeper = Keeper::new(settings(1));
+    keeper.poll_request();
+    let odd = Lease { subnet: "172.17.4.0/22".parse().unwrap(), ..lease(4, 1, 9) };
+    keeper.handle_reply(listed(vec![odd.clone()]), Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Delete { name: odd.subnet.into(), prev_index: 9 }));
+    // Gone already: flannel v0.10 dies here.
+    keeper.handle_reply(Reply::Gone, Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+}
+
+#[test]
+fn the_previous_subnet_is_taken_when_free() {
+    let previous = KeeperSettings { previous: Some(subnet(77)), ..settings(1) };
+    assert_eq!(after_listing(previous.clone(), vec![lease(5, 2, 3)]), Ok(LeaseRequest::Create(subnet(77))));
+    let outside = KeeperSettings { previous: Some("10.0.0.0/24".parse().unwrap()), ..settings(1) };
+    assert!(
+        matches!(after_listing(outside, vec![]), Ok(LeaseRequest::Create(s)) if settings(1).range.fits(s))
+    );
+}
+
+#[test]
+fn another_hosts_live_subnet_is_never_stolen_through_the_file() {
+    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+    let request = after_listing(previous, vec![lease(5, 2, 3)]).unwrap();
+    assert!(matches!(request, LeaseRequest::Create(s) if s != subnet(5)), "{request:?}");
+}
+
+#[test]
+fn a_lease_that_no_host_can_have_takes_nothing_away() {
+    for odd in ["0.0.0.0/0", "172.17.0.0/16", "172.17.5.1/32"] {
+        let odd = Lease { subnet: odd.parse().unwrap(), ..lease(0, 2, 3) };
+        assert!(matches!(after_listing(settings(1), vec![odd.clone()]), Ok(LeaseRequest::Create(_))));
+        let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+        assert_eq!(after_listing(previous, vec![odd]), Ok(LeaseRequest::Create(subnet(5))));
+    }
+}
+
+#[test]
+fn the_hosts_own_addresses_are_not_leased_to_containers() {
+    let network = "10.99.0.0/16".parse().unwrap();
+    let range = Range { min: [10, 99, 0, 0].into(), max: [10, 99, 2, 0].into(), len: 24 };
+    let mut other = Lease { subnet: "10.99.2.0/24".parse().unwrap(), ..lease(0, 2, 3) };
+    // The hosts are 10.99.0.1 and 10.99.0.2.
+    let request = after_listing(KeeperSettings { network, range, ..settings(1) }, vec![other.clone()]);
+    assert_eq!(request, Ok(LeaseRequest::Create("10.99.1.0/24".parse().unwrap())));
+    other.value.public_ip = [10, 99, 1, 2].into();
+    let request = after_listing(KeeperSettings { network, range, ..settings(1) }, vec![other]);
+    assert_eq!(request, Err(LeaseError::OutOfSubnets));
+}
+
+#[test]
+fn a_host_whose_address_changed_keeps_its_subnet_by_its_mac() {
+    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+    let mut old = lease(5, 1, 3);
+    old.value.public_ip = [10, 99, 0, 200].into();
+    let request = after_listing(previous, vec![old]);
+    assert_eq!(request, Ok(LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) }));
+}
+
+#[test]
+fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
+    let host_gw = |ip: [u8; 4]| LeaseValue {
+        public_ip: ip.into(),
+        backend_type: "host-gw".to_owned(),
+        backend_data: None,
+        ipv6: None,
+    };
+    let old = Lease { value: host_gw([10, 99, 0, 200]), ..lease(5, 1, 3) };
+    for has_moved in [true, false] {
+        let (value, id) = (host_gw([10, 99, 0, 1]), HostId::Address);
+        let ours = KeeperSettings { value, id, has_moved, previous: Some(subnet(5)), ..settings(1) };
+        let request = after_listing(ours, vec![old.clone()]);
+        let kept = LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) };
+        // Else it may be another host's by now.
+        assert_eq!(request == Ok(kept), has_moved, "{request:?}");
+    }
+}
+
+#[test]
+fn after_a_change_of_addresses_the_lease_of_the_host_that_had_ours_is_left_alone() {
+    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+    let mut own = lease(5, 1, 3);
+    own.value.public_ip = [10, 99, 0, 200].into();
+    // It has moved on as well, and not said so yet.
+    let mut other = lease(4, 2, 4);
+    other.value.public_ip = value(1).public_ip;
+    let request = after_listing(previous, vec![other, own]);
+    assert_eq!(request, Ok(LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) }));
+}
+
+#[test]
+fn the_lease_of_the_host_that_this_one_was_copied_from_is_left_alone() {
+    let mut original = lease(5, 1, 3);
+    original.value.public_ip = [10, 99, 0, 200].into();
+    for previous in [None, Some(subnet(6))] {
+        let request = after_listing(KeeperSettings { previous, ..settings(1) }, vec![original.clone()]);
+        assert!(matches!(request, Ok(LeaseRequest::Create(s)) if s != subnet(5)), "{request:?}");
+    }
+}
+
+/// Settings of a host with an interface in `network`, and four subnets to choose from: 4 to 7.
+fn beside(network: &str) -> KeeperSettings {
+    let by = ReachedBy::Address { is_gateway: false };
+    let reached = Reached { network: network.parse().unwrap(), interface: "eth1".into(), by };
+    let range = Range { min: [172, 17, 4, 0].into(), max: [172, 17, 7, 0].into(), len: 24 };
+    let network = "172.17.4.0/22".parse().unwrap();
+    KeeperSettings { network, range, host: HostNetworks::new(network, [reached]), ..settings(1) }
+}
+
+#[test]
+fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
+    let others = vec![lease(4, 2, 3), lease(6, 3, 4)];
+    for seed in 0..9 {
+        let settings = KeeperSettings { seed, ..beside("172.17.5.128/25") };
+        assert_eq!(after_listing(settings, others.clone()), Ok(LeaseRequest::Create(subnet(7))));
+    }
+    // The address of another host is no place for containers either.
+    let mut far = lease(6, 3, 4);
+    far.value.public_ip = [172, 17, 7, 7].into();
+    let error = after_listing(beside("172.17.5.0/24"), vec![lease(4, 2, 3), far]).unwrap_err();
+    assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
+
+    // Then a lease that we have stays, so that the other hosts keep their routes to it.
+    let error = after_listing(beside("172.17.4.0/22"), vec![lease(5, 1, 3)]).unwrap_err();
+    assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
+
+    let error = after_listing(beside("172.17.0.0/16"), others).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "no subnet can be leased: what no other host has leased of the overlay network 172.17.4.0/22 overlaps \
+         172.17.0.0/16, the network of interface eth1. Write a Network that no host uses to the network config"
+    );
+}
+
+#[test]
+fn a_lease_that_overlaps_a_network_of_the_host_is_given_up_and_a_reservation_left_alone() {
+    let previous = KeeperSettings { previous: Some(subnet(5)), ..beside("172.17.4.0/23") };
+    let mut keeper = Keeper::new(previous);
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![lease(5, 1, 9)]), Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Delete { name: subnet(5).into(), prev_index: 9 }));
+    keeper.handle_reply(Reply::Deleted, Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    let reservation = Lease { ttl_s: None, ..lease(5, 1, 10) };
+    keeper.handle_reply(listed(vec![reservation, lease(6, 2, 3)]), Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(7))));
+}
+
+#[test]
+fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
+    let quarter = |third: u8| Subnet::new([172, 17, third, 0].into(), 18).unwrap();
+    let full = [0, 64, 128, 192].map(|third| Lease { subnet: quarter(third), ..lease(0, 2, 3) });
+    assert_eq!(after_listing(settings(1), full.to_vec()), Err(LeaseError::OutOfSubnets));
+
+    let mut keeper = Keeper::new(settings(1));
+    let mut tried = Vec::new();
+    let error = loop {
+        let reply = match keeper.poll_request().unwrap() {
+            LeaseRequest::List => listed(vec![]),
+            LeaseRequest::Create(subnet) => {
+                tried.push(subnet);
+                Reply::Conflict
+            }
+            other => panic!("{other:?}"),
+        };
+        if let Err(error) = keeper.handle_reply(reply, Instant::now()) {
+            break error;
+        }
+    };
+    assert_eq!((error, tried.len()), (LeaseError::MaxRetries, 10));
+    tried.sort_unstable();
+    tried.dedup();
+    assert!(tried.len() > 3, "each round draws anew");
+}
+
+#[test]
+fn a_lost_answer_is_looked_up_after_a_pause_and_a_refusal_is_final() {
+    let now = Instant::now();
+    let mut keeper = Keeper::new(settings(1));
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![]), now).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(_))));
+    keeper.handle_reply(Reply::Unavailable("timed out".into()), now).unwrap();
+    assert_eq!((keeper.poll_request(), keeper.poll_timeout()), (None, Some(now + RETRY_FIRST)));
+    keeper.handle_timeout(now + RETRY_FIRST);
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    assert!(keeper.handle_reply(Reply::Refused("110: no".into()), now).is_err());
+}
+
+#[test]
+fn renewal_comes_a_margin_before_expiry() {
+    let now = Instant::now();
+    let mut keeper = holding(now, Some(TTL_S));
+    let due = now + DAY - HOUR;
+    assert_eq!(keeper.poll_timeout(), Some(due));
+    keeper.handle_timeout(due - Duration::from_millis(1));
+    assert_eq!(keeper.poll_request(), None);
+    keeper.handle_timeout(due);
+    let renewal = LeaseRequest::Update { subnet: subnet(5), prev_index: 10, ttl_s: Some(TTL_S) };
+    assert_eq!(keeper.poll_request(), Some(renewal));
+    keeper.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, due).unwrap();
+    assert_eq!(keeper.poll_timeout(), Some(due + DAY - HOUR));
+    assert_eq!(keeper.held().unwrap().modified_index, 20);
+}
+
+#[test]
+fn a_reservation_is_never_renewed_but_its_loss_is_noticed() {
+    let mut keeper = holding(Instant::now(), None);
+    assert_eq!(keeper.poll_timeout(), None);
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
+    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+}
+
+#[test]
+fn the_store_being_away_backs_off_to_a_minute_and_loses_nothing() {
+    let mut now = Instant::now();
+    let mut keeper = holding(now, Some(TTL_S));
+    let mut pauses = Vec::new();
+    for _ in 0..8 {
+        now = keeper.poll_timeout().unwrap();
+        keeper.handle_timeout(now);
+        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { .. })));
+        keeper.handle_reply(Reply::Unavailable("no leader".into()), now).unwrap();
+        pauses.push((keeper.poll_timeout().unwrap() - now).as_secs());
+    }
+    assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
+    assert!(keeper.lost().is_none() && keeper.held().is_some());
+}
+
+#[test]
+fn a_conflict_at_renewal_is_read_and_judged() {
+    let now = Instant::now();
+    let renewing = || {
+        let mut keeper = holding(now, Some(TTL_S));
+        keeper.handle_timeout(now + DAY);
+        keeper.poll_request();
+        keeper.handle_reply(Reply::Conflict, now + DAY).unwrap();
+        assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+        keeper
+    };
+    // Ours: our own write whose answer was lost.
+    let mut keeper = renewing();
+    keeper.handle_reply(Reply::Found(lease(5, 1, 30)), now + DAY).unwrap();
+    assert_eq!(keeper.held().unwrap().modified_index, 30);
+    // Another's.
+    let mut keeper = renewing();
+    keeper.handle_reply(Reply::Found(lease(5, 2, 30)), now + DAY).unwrap();
+    assert!(matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip));
+    assert_eq!((keeper.poll_request(), keeper.poll_timeout()), (None, None));
+    let mut keeper = renewing();
+    keeper.handle_reply(Reply::Gone, now + DAY).unwrap();
+    assert!(keeper.lost().is_some());
+    // Nonsense, which the lease replaces.
+    let mut keeper = renewing();
+    keeper.handle_reply(Reply::Unreadable { index: 31, why: "x".into() }, now + DAY).unwrap();
+    let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 31, ttl_s: Some(TTL_S) };
+    assert_eq!(keeper.poll_request(), Some(again));
+    assert!(keeper.lost().is_none());
+}
+
+#[test]
+fn a_shortened_ttl_renews_at_once_and_an_event_of_the_past_changes_nothing() {
+    let now = Instant::now();
+    let mut keeper = holding(now, Some(TTL_S));
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 10 }, now);
+    keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 2, 8)), now);
+    assert!(keeper.lost().is_none());
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(60), ..lease(5, 1, 12) }), now);
+    assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
+    // Our own write, reported later, does not make the lease last longer.
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
+    assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
+    // Made a reservation by hand: no more renewals.
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
+    assert_eq!(keeper.poll_timeout(), None);
+}
+
+#[test]
+fn a_lease_that_is_spoilt_is_written_again_unless_that_was_before_our_own_write() {
+    let spoilt = |seen| {
+        let mut keeper = holding(Instant::now(), Some(TTL_S));
+        keeper.handle_own_event(seen, Instant::now());
+        assert!(keeper.lost().is_none());
+        keeper.poll_request()
+    };
+    let unreadable = |index| spoilt(OwnLeaseEvent::Unreadable { index, why: "PublicIP is missing".into() });
+    assert_eq!((unreadable(9), unreadable(10)), (None, None));
+    let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 11, ttl_s: Some(TTL_S) };
+    assert_eq!(unreadable(11), Some(again.clone()));
+    let mut nowhere = lease(5, 2, 11);
+    nowhere.value.public_ip = [127, 0, 0, 1].into();
+    let before = Lease { modified_index: 10, ..nowhere.clone() };
+    assert_eq!(
+        (spoilt(OwnLeaseEvent::Put(before)), spoilt(OwnLeaseEvent::Put(nowhere))),
+        (None, Some(again))
+    );
+}
+
+#[test]
+fn a_renewal_may_be_heard_of_before_its_answer() {
+    let now = Instant::now();
+    let (due, later) = (now + DAY - HOUR, now + DAY);
+    let renewed_and_seen = || {
+        let mut keeper = holding(now, Some(TTL_S));
+        keeper.handle_timeout(due);
+        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+        keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 1, 20)), due);
+        assert_eq!(keeper.poll_timeout(), None, "the answer is still to come");
+        keeper
+    };
+    // The lease counts from when it was seen, not from when the answer came.
+    let mut keeper = renewed_and_seen();
+    keeper.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, later).unwrap();
+    assert_eq!(keeper.poll_timeout(), Some(due + DAY - HOUR));
+    // What is gone is what the renewal was about, and there has been a later write: the key tells.
+    let mut keeper = renewed_and_seen();
+    keeper.handle_reply(Reply::Gone, later).unwrap();
+    assert_eq!(keeper.lost(), None);
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+    // Without a later write the lease is gone.
+    let mut keeper = holding(now, Some(TTL_S));
+    keeper.handle_timeout(due);
+    keeper.poll_request();
+    keeper.handle_reply(Reply::Gone, due).unwrap();
+    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+}
+
+#[test]
+fn a_previous_subnet_whose_key_is_taken_is_given_up() {
+    // Its key holds something that is no lease, so the list does not have it.
+    let mut keeper = Keeper::new(KeeperSettings { previous: Some(subnet(200)), ..settings(1) });
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![]), Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(200))));
+    keeper.handle_reply(Reply::Conflict, Instant::now()).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    keeper.handle_reply(listed(vec![]), Instant::now()).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(s)) if s != subnet(200)));
+}
+
+#[test]
+fn a_store_that_went_back_is_asked_for_our_key() {
+    let now = Instant::now();
+    let behind = |index| {
+        let mut keeper = holding(now, Some(TTL_S));
+        keeper.handle_own_event(OwnLeaseEvent::Listed { index }, now);
+        keeper.handle_own_event(OwnLeaseEvent::Gone { index }, now);
+        keeper
+    };
+    // A listing as new as our write needs no question.
+    assert_eq!(behind(10).poll_request(), None);
+    // A store made anew: the key is gone, which no index could have told.
+    let mut keeper = behind(3);
+    assert!(keeper.lost().is_none(), "it may be a listing that was under way while we wrote");
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+    keeper.handle_reply(Reply::Gone, now).unwrap();
+    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    // One restored from a backup: ours still, at a lower index, from which the next renewal compares.
+    let mut keeper = behind(3);
+    keeper.poll_request();
+    keeper.handle_reply(Reply::Found(lease(5, 1, 2)), now).unwrap();
+    keeper.handle_timeout(now + DAY);
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 2, .. })));
+    // The store went away again meanwhile: the renewal that is tried next finds out.
+    let mut keeper = behind(3);
+    keeper.poll_request();
+    keeper.handle_reply(Reply::Unavailable("x".into()), now).unwrap();
+    keeper.handle_timeout(now + DAY);
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+}
+
+#[test]
+fn two_hosts_with_one_address_are_told_apart_by_their_mac() {
+    let mut keeper = holding(Instant::now(), Some(TTL_S));
+    let mut twin = lease(5, 1, 12);
+    twin.value = LeaseValue::vxlan(twin.value.public_ip, mac(99));
+    keeper.handle_own_event(OwnLeaseEvent::Put(twin), Instant::now());
+    let text = keeper.lost().unwrap().to_string();
+    assert!(text.contains("-public-ip") && text.contains("02:00:00:00:00:63"), "{text}");
+}
+
+#[test]
+fn a_copy_of_this_host_that_has_its_subnet_is_another_host() {
+    let mut keeper = holding(Instant::now(), Some(TTL_S));
+    let mut copy = lease(5, 1, 12);
+    copy.value.public_ip = [10, 99, 0, 200].into();
+    keeper.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
+    assert!(
+        matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
+    );
+}
+
+#[test]
+fn the_copy_of_another_host_gives_way() {
+    let skipped = |is_our_original| Skipped { subnet: subnet(9), why: "x".into(), is_our_original };
+    let mut keeper = holding(Instant::now(), Some(TTL_S));
+    keeper.handle_skipped(&[skipped(false)]);
+    assert!(keeper.held().is_some() && keeper.lost().is_none());
+    keeper.handle_skipped(&[skipped(false), skipped(true)]);
+    assert_eq!((keeper.held(), keeper.lost()), (None, Some(&Loss::Copy { subnet: subnet(9) })));
+    // The first reason stays.
+    let mut keeper = holding(Instant::now(), Some(TTL_S));
+    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
+    keeper.handle_skipped(&[skipped(true)]);
+    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+}
+
+#[test]
+fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
+    let now = Instant::now();
+    let twin = |index| Lease {
+        value: LeaseValue::vxlan([10, 99, 0, 1].into(), mac(2)),
+        modified_index: index,
+        created_index: index,
+        ..lease(6, 1, index)
+    };
+    // Both have read the list before one of them had a lease; this one got its own at index 10.
+    let start = || {
+        let mut keeper = Keeper::new(settings(1));
+        keeper.poll_request();
+        keeper.handle_reply(listed(vec![lease(3, 3, 4)]), now).unwrap();
+        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(_))));
+        keeper
+    };
+    for (index, gives_way) in [(9, true), (11, false)] {
+        let mut keeper = start();
+        keeper.handle_reply(Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }, now).unwrap();
+        keeper.handle_other(&twin(index));
+        let left = match keeper.lost() {
+            Some(Loss::Duplicate { subnet, left, .. }) if *subnet == twin(0).subnet => Some(left.clone()),
+            _ => None,
+        };
+        assert_eq!(left.is_some(), gives_way, "{:?}", keeper.lost());
+        assert!(left.is_none_or(|left| matches!(left, LeaseRequest::Delete { prev_index: 10, .. })));
+    }
+    // They ask for the same subnet: the slower one does not take over the lease that it finds then.
+    let mut keeper = start();
+    keeper.handle_reply(Reply::Conflict, now).unwrap();
+    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    let refused = keeper.handle_reply(listed(vec![lease(3, 3, 4), twin(9)]), now);
+    assert!(matches!(refused, Err(LeaseError::Duplicate { .. })), "{refused:?}");
+    // A lease with our address that was there before, and nobody answered for: the faster one has taken it over.
+    let mut keeper = Keeper::new(settings(1));
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![twin(4)]), now).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 4, .. })));
+    keeper.handle_reply(Reply::Conflict, now).unwrap();
+    keeper.poll_request();
+    let taken = Lease { created_index: 4, ..twin(9) };
+    assert!(matches!(keeper.handle_reply(listed(vec![taken]), now), Err(LeaseError::Duplicate { .. })));
+    // If nobody was faster it is our own.
+    let mut keeper = Keeper::new(settings(1));
+    keeper.poll_request();
+    keeper.handle_reply(listed(vec![twin(9)]), now).unwrap();
+    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
+    keeper.handle_reply(Reply::Written { modified_index: 12, ttl_s: Some(TTL_S) }, now).unwrap();
+    keeper.handle_other(&twin(9));
+    assert_eq!(keeper.lost(), None);
+}
+
+#[test]
+fn a_lease_names_no_address_while_the_host_has_none() {
+    let now = Instant::now();
+    let write = |prev_index| Some(LeaseRequest::Update { subnet: subnet(5), prev_index, ttl_s: Some(TTL_S) });
+    let written = |modified_index| Reply::Written { modified_index, ttl_s: Some(TTL_S) };
+    let mut keeper = holding(now, Some(TTL_S));
+    keeper.handle_address(true);
+    assert_eq!(keeper.poll_request(), None);
+    keeper.handle_address(false);
+    assert_eq!((keeper.poll_request(), keeper.value()), (write(10), value(1).without_address()));
+    // The watch reports this before the answer comes.
+    let away = Lease { value: keeper.value(), ..lease(5, 1, 11) };
+    keeper.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
+    keeper.handle_reply(written(11), now).unwrap();
+    assert_eq!((keeper.poll_request(), keeper.lost()), (None, None));
+    // Renewals leave it so, and it comes back with the address.
+    keeper.handle_timeout(now + DAY);
+    assert_eq!((keeper.poll_request(), keeper.value()), (write(11), value(1).without_address()));
+    keeper.handle_address(true);
+    keeper.handle_reply(written(12), now).unwrap();
+    assert_eq!((keeper.poll_request(), keeper.value()), (write(12), value(1)));
+    keeper.handle_reply(written(13), now).unwrap();
+    assert_eq!(keeper.poll_request(), None);
+    // After a reboot the VTEP address is another one. The last address tells that it is ours.
+    let rebooted = KeeperSettings { id: HostId::Vtep(mac(7)), previous: Some(subnet(5)), ..settings(1) };
+    let left = Lease { value: value(1).without_address(), ..lease(5, 1, 12) };
+    assert_eq!(after_listing(rebooted.clone(), vec![left.clone()]), Ok(write(12).unwrap()));
+    let elsewhere = KeeperSettings { value: value(9), ..rebooted };
+    assert!(
+        matches!(after_listing(elsewhere, vec![left]), Ok(LeaseRequest::Create(free)) if free != subnet(5))
+    );
+    // A reservation keeps its address.
+    let mut reserved = holding(now, None);
+    reserved.handle_address(false);
+    assert_eq!((reserved.poll_request(), reserved.value()), (None, value(1)));
+    // Somebody else says so.
+    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
+    assert_eq!((keeper.poll_request(), keeper.value()), (write(14), value(1)));
+}
+
+/// The store as the keeper sees it.
+#[derive(Default)]
+struct Model {
+    index: u64,
+    leases: BTreeMap<LeaseName, Lease>,
+}
+
+impl Model {
+    fn write(&mut self, name: LeaseName, value: &LeaseValue, ttl_s: Option<u64>) -> Reply {
+        self.index += 1;
+        let created_index = self.leases.get(&name).map_or(self.index, |l| l.created_index);
+        let (LeaseName { subnet, rest }, value) = (name.clone(), value.clone());
+        let lease = Lease { subnet, rest, value, ttl_s, modified_index: self.index, created_index };
+        self.leases.insert(name, lease);
+        Reply::Written { modified_index: self.index, ttl_s }
+    }
+
+    fn delete(&mut self, name: &LeaseName, prev_index: u64) -> Reply {
+        match self.leases.get(name) {
+            None => Reply::Gone,
+            Some(l) if l.modified_index != prev_index => Reply::Conflict,
+            Some(_) => {
+                self.index += 1;
+                self.leases.remove(name);
+                Reply::Deleted
+            }
+        }
+    }
+
+    fn perform(&mut self, request: &LeaseRequest, keeper: &Keeper) -> Reply {
+        let (value, name) = (&keeper.value(), |subnet: &Subnet| keeper.name(*subnet));
+        match request {
+            LeaseRequest::List => listed(self.leases.values().cloned().collect()),
+            LeaseRequest::Create(s) if self.leases.contains_key(&name(s)) => Reply::Conflict,
+            LeaseRequest::Create(s) => self.write(name(s), value, Some(TTL_S)),
+            LeaseRequest::Update { subnet, prev_index, ttl_s } => match self.leases.get(&name(subnet)) {
+                None => Reply::Gone,
+                Some(l) if l.modified_index != *prev_index => Reply::Conflict,
+                Some(_) => self.write(name(subnet), value, *ttl_s),
+            },
+            LeaseRequest::Rename { name: old, .. } if self.leases.contains_key(&name(&old.subnet)) => {
+                Reply::Conflict
+            }
+            LeaseRequest::Rename { name: old, prev_index, ttl_s } => {
+                let written = self.write(name(&old.subnet), value, *ttl_s);
+                match self.delete(old, *prev_index) {
+                    Reply::Deleted => written,
+                    refused => refused,
+                }
+            }
+            LeaseRequest::Delete { name, prev_index } => self.delete(name, *prev_index),
+            LeaseRequest::Read(s) => self.leases.get(&name(s)).cloned().map_or(Reply::Gone, Reply::Found),
+        }
+    }
+}
+
+proptest! {
+    /// Several hosts, requests and replies interleaved at will, some answers and addresses lost: no two hosts ever believe they
+    /// hold overlapping subnets, and what a host holds is in the store under its name, in the end with the address that it has.
+    #[test]
+    fn no_two_hosts_hold_the_same_subnet(
+        schedule in prop::collection::vec((0usize..4, 0u8..10), 0..200), seeds: [u64; 4], previous in 1u8..8, hosts in 2u8..12,
+        is_dual_stack: bool,
+    ) {
+        let mut store = Model::default();
+        let mut now = Instant::now();
+        let mut keepers: Vec<(Keeper, Option<Reply>)> = (0u8..4).map(|i| {
+            let range = Range { min: [172, 17, 1, 0].into(), max: [172, 17, hosts, 0].into(), len: 24 };
+            let s = KeeperSettings { range, previous: Some(subnet(previous)), seed: seeds[usize::from(i)], ..settings(i + 1) };
+            (Keeper::new(if is_dual_stack { with_ipv6(s, u16::from(hosts)) } else { s }), None)
+        }).collect();
+        for (i, luck) in schedule {
+            now += Duration::from_secs(1);
+            let (keeper, reply) = &mut keepers[i];
+            if luck < 3 {
+                keeper.handle_address(luck != 1);
+            }
+            if let Some(reply) = reply.take() {
+                let reply = if luck == 0 { Reply::Unavailable("lost".into()) } else { reply };
+                let _ = keeper.handle_reply(reply, now);
+            } else {
+                keeper.handle_timeout(now);
+                if let Some(request) = keeper.poll_request() {
+                    // Asked and acted upon now, heard of at this host's next turn.
+                    *reply = Some(store.perform(&request, keeper));
+                }
+            }
+            let held = keepers.iter().filter_map(|(k, _)| k.held().map(|h| (h.subnet, k.ipv6())));
+            let held: Vec<Subnet> = held.flat_map(|(subnet, ipv6)| [Some(subnet), ipv6]).flatten().collect();
+            for (n, a) in held.iter().enumerate() {
+                prop_assert!(held[n + 1..].iter().all(|b| !a.overlaps(*b)), "{held:?}");
+            }
+            for (k, _) in &keepers {
+                if let Some(h) = k.held() {
+                    prop_assert!(k.is_ours(&store.leases[&k.name(h.subnet)].value));
+                }
+            }
+        }
+        for (keeper, reply) in &mut keepers {
+            if let Some(reply) = reply.take() {
+                let _ = keeper.handle_reply(reply, now);
+            }
+            // Time enough for a request that was not answered to be tried again.
+            for _ in 0..100 {
+                now += RETRY_MAX;
+                keeper.handle_timeout(now);
+                if let Some(request) = keeper.poll_request() {
+                    let reply = store.perform(&request, keeper);
+                    let _ = keeper.handle_reply(reply, now);
+                }
+            }
+            if let Some(held) = keeper.held() {
+                prop_assert_eq!(&store.leases[&keeper.name(held.subnet)].value, &keeper.value());
+            }
+        }
+    }
+}

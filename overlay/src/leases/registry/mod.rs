@@ -1,0 +1,374 @@
+//! The overlay's keys in the store: reads the network config and the leases, writes this host's lease, and watches for
+//! changes.
+//!
+//! It maps the store's errors to the replies that [`super::lease`] acts on, and decides nothing else. All reads are quorum
+//! reads.
+//!
+//! | file | job |
+//! |---|---|
+//! | `search` | in which keyspace the network is |
+//! | `keys` | the keys by either API |
+//! | `error` | what an error of the store means |
+//! | `v2`, `v3` | by one of them |
+
+mod error;
+mod keys;
+mod search;
+mod v2;
+mod v3;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use flags::url::{self, HostPort};
+use store_client::{ClientError, Node, Response};
+use tokio::sync::mpsc;
+use tracing::{debug, info};
+
+pub use self::error::RegistryError;
+use self::error::refusal;
+pub use self::keys::{Changes, Condition, Keys, is_gap};
+pub use self::search::{FoundNetwork, find};
+use super::lease::events::{self, InvalidKey, LeaseEvent, Listing};
+use super::lease::{LeaseRequest, Reply};
+use crate::config::network::NetworkConfig;
+use crate::problem::repeated_warning::{RepeatedWarning, log_info, log_only};
+use crate::problem::stats::{heard, measured};
+use crate::types::Subnet;
+use crate::wire::config_keys::unknown_keys;
+use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
+
+/// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
+/// answer that, so the client moves to another member, and the watch continues there after the last event.
+const QUIET: Duration = Duration::from_secs(60);
+/// After how many such checks all leases are read again, in case an event was missed for another reason.
+const RESYNC: u32 = 5;
+/// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
+/// as long as listing `LEASES_PER_CHANGE` leases.
+const BEHIND: u64 = 32;
+const LEASES_PER_CHANGE: u64 = 16;
+const RETRY: Duration = Duration::from_secs(1);
+/// The timeout for resolving a store member's name.
+const LOOKUP: Duration = Duration::from_secs(3);
+
+/// The overlay's view of the store.
+#[derive(Clone)]
+pub struct Registry {
+    keys: Keys,
+    prefix: String,
+    quiet: Duration,
+    kept: Arc<Mutex<KeptListing>>,
+    /// The name of this host's lease.
+    own: Arc<OnceLock<LeaseName>>,
+}
+
+/// A listing that is cached for the next step of the start, because with thousands of leases reading it is the slowest part.
+/// It may be slightly stale: writes are conditional, and the watch continues after its index.
+#[derive(Default)]
+enum KeptListing {
+    #[default]
+    Nothing,
+    ForLease(Listing),
+    ForWatch(Listing),
+}
+
+#[derive(Debug)]
+pub enum Update {
+    /// All leases, at the start or after missed events.
+    All(Listing),
+    /// One event, and its index.
+    One(LeaseEvent, u64),
+}
+
+impl Registry {
+    /// Keys below `prefix`.
+    pub fn new(keys: Keys, prefix: &str) -> Self {
+        let prefix = prefix.trim_end_matches('/').to_owned();
+        Self { keys, prefix, quiet: QUIET, kept: Arc::default(), own: Arc::default() }
+    }
+
+    /// The key prefix, without a trailing slash.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    /// The keyspace that it reads and writes.
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Reads and checks the network configuration; returns its text as well.
+    ///
+    /// # Errors
+    /// When it cannot be read or used.
+    pub async fn network_config(&self) -> Result<(NetworkConfig, String), RegistryError> {
+        let key = format!("{}/config", self.prefix);
+        let node = match self.keys.get(&key).await {
+            Ok(response) => response.node.unwrap_or_default(),
+            Err(error) => return Err(RegistryError::new(&self.keys, key, error)),
+        };
+        let Some(text) = node.value else { return Err(RegistryError::Directory(key)) };
+        for unknown in unknown_keys(&text) {
+            log_only(&unknown.to_string());
+        }
+        let config =
+            NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
+        if config.is_backend_missing {
+            info!(
+                "the backend is vxlan, because {key} names none; if a host of this network runs flanneld, which takes udp then, add \"Backend\": {{\"Type\": \"vxlan\"}}"
+            );
+        }
+        Ok((config, text))
+    }
+
+    /// Reads all leases. A missing directory gives an empty list.
+    ///
+    /// # Errors
+    /// When the store does not answer.
+    pub async fn list(&self) -> Result<Listing, ClientError> {
+        let dir = leases_dir(&self.prefix);
+        match measured(self.keys.list(&dir, false)).await {
+            Ok(response) => Ok(events::listing(&response)),
+            Err(ClientError::Api { code: 100, index, .. }) => Ok(Listing { index, ..Listing::default() }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// As [`Self::list`], and caches the result for the keeper's next `List` request.
+    ///
+    /// # Errors
+    /// When the store does not answer.
+    pub async fn list_and_keep(&self) -> Result<Listing, ClientError> {
+        let listing = self.list().await?;
+        *self.kept() = KeptListing::ForLease(listing.clone());
+        Ok(listing)
+    }
+
+    fn kept(&self) -> MutexGuard<'_, KeptListing> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds our new lease to the cached listing from which the watch starts. The watch will report it once more.
+    fn keep_own(&self, name: LeaseName, value: &LeaseValue, written: &Result<Node, ClientError>) {
+        let Ok(node) = written else { return };
+        let _ = self.own.set(name.clone());
+        if let KeptListing::ForWatch(listing) = &mut *self.kept() {
+            let ttl_s = node.ttl.and_then(|s| u64::try_from(s).ok());
+            let Node { modified_index, created_index, .. } = *node;
+            listing.leases.retain(|lease| lease.subnet != name.subnet);
+            let (LeaseName { subnet, rest }, value) = (name, value.clone());
+            listing.leases.push(Lease { subnet, rest, value, ttl_s, modified_index, created_index });
+        }
+    }
+
+    /// Performs one request of the keeper. `value` is our lease's value, and `ipv6` its IPv6 subnet.
+    pub async fn perform(&self, request: &LeaseRequest, value: &LeaseValue, ipv6: Option<Subnet>) -> Reply {
+        let name = |subnet| LeaseName::of(subnet, ipv6);
+        let key = |subnet| lease_key(&self.prefix, name(subnet));
+        match request {
+            LeaseRequest::List => {
+                let kept = std::mem::take(&mut *self.kept());
+                let listing = match kept {
+                    KeptListing::ForLease(listing) => Ok(listing),
+                    KeptListing::Nothing | KeptListing::ForWatch(_) => self.list().await,
+                };
+                match listing {
+                    Ok(listing) => {
+                        listing.invalid.iter().for_each(warn_of_invalid);
+                        *self.kept() = KeptListing::ForWatch(listing.clone());
+                        Reply::Listed { claimed: listing.claimed().collect(), leases: listing.leases }
+                    }
+                    Err(error) => refusal(error),
+                }
+            }
+            LeaseRequest::Create(subnet) => {
+                let (key, ttl_s) = (key(*subnet), Some(TTL_S));
+                let outcome = measured(self.keys.put(&key, value.to_json(), ttl_s, Condition::Absent)).await;
+                self.keep_own(name(*subnet), value, &outcome);
+                written(outcome)
+            }
+            LeaseRequest::Update { subnet, prev_index, ttl_s } => {
+                let (key, condition) = (key(*subnet), Condition::Unchanged(*prev_index));
+                let outcome = measured(self.keys.put(&key, value.to_json(), *ttl_s, condition)).await;
+                self.keep_own(name(*subnet), value, &outcome);
+                written(outcome)
+            }
+            LeaseRequest::Rename { name: old, prev_index, ttl_s } => {
+                let old_key = lease_key(&self.prefix, old.clone());
+                let delete = || self.keys.delete(&old_key, *prev_index);
+                // An IPv4-only flannel removes its route when either key is deleted, so the new key is written last. A
+                // dual-stack network has no such flannel; there the new key is written first, so that peers always see one
+                // of the two.
+                if ipv6.is_none()
+                    && let Err(error) = delete().await
+                {
+                    return refusal(error);
+                }
+                let (subnet, condition) = (old.subnet, Condition::Absent);
+                let outcome = measured(self.keys.put(&key(subnet), value.to_json(), *ttl_s, condition)).await;
+                if ipv6.is_some()
+                    && outcome.is_ok()
+                    && let Err(error) = delete().await
+                {
+                    return refusal(error);
+                }
+                self.keep_own(name(subnet), value, &outcome);
+                written(outcome)
+            }
+            LeaseRequest::Delete { name, prev_index } => {
+                let deleted = self.keys.delete(&lease_key(&self.prefix, name.clone()), *prev_index).await;
+                deleted.map_or_else(refusal, |()| Reply::Deleted)
+            }
+            LeaseRequest::Read(subnet) => match self.keys.get(&key(*subnet)).await {
+                Ok(response) => {
+                    let lease = events::lease(&response.node.unwrap_or_default());
+                    let unreadable = |InvalidKey { index, why, .. }| Reply::Unreadable { index, why };
+                    lease.map_or_else(unreadable, Reply::Found)
+                }
+                Err(error) => refusal(error),
+            },
+        }
+    }
+
+    /// Watches all leases: sends a complete listing first, then single events; a new listing after a gap or an outage,
+    /// and from time to time. Ends when the receiver is dropped.
+    pub async fn watch(self, updates: mpsc::Sender<Update>) {
+        let dir = leases_dir(&self.prefix);
+        let mut changes: Option<Changes> = None;
+        let (mut quiet, mut allowed) = (0, BEHIND);
+        let mut failing = RepeatedWarning::default();
+        let mut kept = Some(std::mem::take(&mut *self.kept()));
+        loop {
+            let update = match &mut changes {
+                None => {
+                    let listing = match kept.take() {
+                        Some(KeptListing::ForWatch(listing)) => Ok(listing),
+                        _ => self
+                            .list()
+                            .await
+                            .inspect(|listing| listing.invalid.iter().for_each(warn_of_invalid)),
+                    };
+                    listing.map(|listing| {
+                        changes = Some(self.keys.watch(&dir, listing.index));
+                        allowed = BEHIND + listing.leases.len() as u64 / LEASES_PER_CHANGE;
+                        Some(Update::All(listing))
+                    })
+                }
+                Some(watch) => match tokio::time::timeout(self.quiet, watch.next()).await {
+                    Ok(Ok(response)) => {
+                        quiet = 0;
+                        let index = watch.index();
+                        let is_behind = response.etcd_index.saturating_sub(index) > allowed;
+                        if is_behind && matches!(self.keys, Keys::V2(_)) {
+                            changes = None;
+                        }
+                        Ok(Some(self.understand(&response, index).await))
+                    }
+                    Ok(Err(error)) => Err(error),
+                    Err(_) if quiet + 1 >= RESYNC => {
+                        (changes, quiet) = (None, 0);
+                        continue;
+                    }
+                    Err(_) => {
+                        quiet += 1;
+                        self.index().await.map(|now| {
+                            // The index is lower than before: the store was restored or replaced. List again.
+                            changes.take_if(|watch| watch.index() > now);
+                            None
+                        })
+                    }
+                },
+            };
+            if update.is_ok() {
+                heard();
+            }
+            match update {
+                Ok(None) => {}
+                Ok(Some(update)) => {
+                    if updates.send(update).await.is_err() {
+                        return;
+                    }
+                }
+                Err(error) if is_gap(&error) => {
+                    let line =
+                        "reading all leases again: the store no longer has all changes since the last one";
+                    log_info(line);
+                    changes = None;
+                    continue;
+                }
+                Err(error) => {
+                    // No endpoint answered. Events may be lost by then, or the store replaced: list again.
+                    changes = None;
+                    failing.warn(&format!("Watch subnets: {error}"));
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            }
+            if failing.resolve() {
+                log_info("the store reports changes of leases again");
+            }
+        }
+    }
+
+    /// The store's current index, by a quorum read.
+    async fn index(&self) -> Result<u64, ClientError> {
+        match measured(self.keys.get(&format!("{}/config", self.prefix))).await {
+            Ok(response) => Ok(response.etcd_index),
+            Err(ClientError::Api { code: 100, index, .. }) => Ok(index),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn understand(&self, response: &Response, index: u64) -> Update {
+        let mut event = events::event(&self.prefix, response);
+        match &mut event {
+            LeaseEvent::Invalid(invalid) => warn_of_invalid(invalid),
+            // Our lease's TTL decides when it is renewed, and v3 events do not carry it.
+            LeaseEvent::Put(lease)
+                if self.own.get().is_some_and(|own| lease.name() == *own)
+                    && matches!(self.keys, Keys::V3(_)) =>
+            {
+                let read = self.keys.get(&lease_key(&self.prefix, lease.name())).await;
+                let node = read.ok().and_then(|response| response.node);
+                if let Some(current) = node.and_then(|node| events::lease(&node).ok()) {
+                    *lease = current;
+                }
+            }
+            LeaseEvent::Put(_) | LeaseEvent::Gone(_) | LeaseEvent::AllGone | LeaseEvent::Unrelated => {}
+        }
+        Update::One(event, index)
+    }
+}
+
+/// The addresses of the store's members. Names that cannot be looked up in time are left out.
+pub async fn addresses(endpoints: &[String]) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    for endpoint in endpoints {
+        let address = url::parts(endpoint).and_then(|(_, address, _)| HostPort::parse(address).ok());
+        let Some(address) = address else { continue };
+        let host = address.host();
+        match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((host, 0))).await {
+            Ok(Ok(found)) => addresses.extend(found.map(|address| address.ip())),
+            Ok(Err(error)) => debug!(host, "{host} cannot be looked up: {error}"),
+            Err(_) => debug!(host, "{host} cannot be looked up: no answer"),
+        }
+    }
+    addresses
+}
+
+fn warn_of_invalid(key: &InvalidKey) {
+    log_only(&format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
+}
+
+fn written(outcome: Result<Node, ClientError>) -> Reply {
+    outcome.map_or_else(refusal, |node| Reply::Written {
+        modified_index: node.modified_index,
+        ttl_s: node.ttl.map(|s| u64::try_from(s).unwrap_or(0)),
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

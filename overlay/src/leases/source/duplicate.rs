@@ -1,0 +1,376 @@
+//! Before asking for a lease, detects another live host with this host's public address or VTEP address: a cloned machine,
+//! several hosts behind one NAT address, or a copied `-public-ip`.
+//!
+//! The leases alone cannot show that, because one with our public address may be our own from before a reboot. So its holder
+//! is asked through the store whether it is alive ([`crate::wire::mesh::ProbeRequest::only`]). Two hosts with one address in one
+//! LAN receive each other's answers from the store, so an ARP probe for our public address goes out at the same time
+//! ([`crate::host::kernel::arp`]).
+//!
+//! | another lease has | and its holder | so this host |
+//! |---|---|---|
+//! | our public address, another VTEP address or key, and is our previous subnet, whose address a device here still has | is not asked | takes it over: its backend or key has changed |
+//! | our public address, another VTEP address or key | does not answer, and nobody in the LAN has the address | takes it over: it is its own from before a reboot |
+//! | our public address, another VTEP address or key | does not answer, and another machine in the LAN has the address | ends with an error, until that machine has another one |
+//! | our public address, another VTEP address or key | answers | ends with an error; the other one keeps its lease, from then on also while it does not answer |
+//! | our VTEP address, and is our previous subnet | does not answer | takes it over: only its public address has changed |
+//! | our VTEP address | otherwise | gives its device a new VTEP address |
+//!
+//! flanneld cannot answer, so the lease of a flanneld in another LAN is taken over, as flanneld itself would do. A holder is
+//! asked twice: if DHCP has just given its address to this host, it registers its new address in between.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use store_client::ClientError;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use crate::host::kernel::arp::{self, CardMac};
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::sysctl;
+use crate::host::system::file;
+use crate::leases::lease::peers;
+use crate::leases::registry::{Condition, Keys, Registry};
+use crate::problem::repeated_warning::RepeatedWarning;
+use crate::types::{Family, HostId, Subnet};
+use crate::wire::lease::Lease;
+use crate::wire::mesh::{self, ProbeReport, ProbeRequest};
+use crate::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};
+
+/// How long to wait for a holder's answer. A live holder needs a few milliseconds. Every reboot is delayed by this much.
+const ANSWER: Duration = Duration::from_secs(3);
+/// How long a holder gets to register another address before it is asked again.
+const MOVING: Duration = Duration::from_secs(3);
+const RETRY: Duration = Duration::from_secs(1);
+/// How many holders are asked, all at once. More leases than this can only be a mistake.
+const ASKED: usize = 32;
+/// How many of its addresses a refused host lists.
+const ADDRESSES: usize = 8;
+
+/// Why this host gets no lease.
+#[derive(Debug, thiserror::Error)]
+pub enum DuplicateError {
+    #[error(
+        "another host advertises this host's public address {public_ip}: {hostname:?} with \
+         the subnet {subnet}, which was there first and keeps it. Give this host an address of its own with -iface or \
+         -public-ip; or remove that lease if the other host is gone for good"
+    )]
+    SamePublicIp { public_ip: IpAddr, hostname: String, subnet: Subnet },
+    /// Another machine in the LAN has our public address. Nobody answers for the lease with that address, so it may be
+    /// theirs or ours.
+    #[error(
+        "another machine in the LAN has this host's public address {public_ip}, the one with the \
+         MAC address {card}, and the lease {subnet} may be its own. Give one of the two another address"
+    )]
+    Neighbour { public_ip: IpAddr, card: CardMac, subnet: Subnet },
+}
+
+/// What this host knows about itself before it has a lease.
+#[derive(Debug, Clone, Copy)]
+pub struct Claim {
+    pub public_ip: IpAddr,
+    /// Its VTEP address or WireGuard key from the previous run, if known.
+    pub id: Option<HostId>,
+    /// The subnet of the previous run.
+    pub previous: Option<Subnet>,
+    /// Whether a device still has that subnet's address, which shows that the host has not rebooted.
+    pub is_there: bool,
+    /// Whether the previous run was in this process, so that its lease is certainly ours.
+    pub has_moved: bool,
+    pub network: Subnet,
+}
+
+/// How an existing lease relates to this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Relation {
+    Unrelated,
+    /// It has our public address. It is ours from before a reboot, unless its holder answers.
+    SamePublicIp,
+    /// It has our id and was ours. Our public address has changed, unless its holder answers.
+    SameIdAndOurs,
+    /// It has our id and was never ours.
+    SameId,
+}
+
+impl Claim {
+    fn relation(&self, lease: &Lease) -> Relation {
+        let Lease { subnet, value, ttl_s, .. } = lease;
+        // An invalid lease has no holder.
+        let Some(theirs) = value.host_id().ok().filter(|_| peers::is_possible(*subnet, self.network)) else {
+            return Relation::Unrelated;
+        };
+        // Neither has a reservation that no host has taken yet.
+        if theirs == HostId::Address && (ttl_s.is_none() || self.previous == Some(*subnet)) {
+            return Relation::Unrelated;
+        }
+        match (value.public_ip == self.public_ip, Some(theirs) == self.id && theirs != HostId::Address) {
+            (true, false) if self.previous == Some(*subnet) && self.is_there => Relation::Unrelated,
+            (true, false) => Relation::SamePublicIp,
+            (false, true) if self.previous == Some(*subnet) && self.has_moved => Relation::Unrelated,
+            (false, true) if self.previous == Some(*subnet) => Relation::SameIdAndOurs,
+            (false, true) => Relation::SameId,
+            (true, true) | (false, false) => Relation::Unrelated,
+        }
+    }
+}
+
+/// Checks that no other live host has this host's address. Returns whether one has its id, in which case this host needs a
+/// new id.
+///
+/// # Errors
+/// When another host advertises our public address, or another machine has it.
+pub async fn check_duplicates(
+    registry: &Registry,
+    netlink: &Netlink,
+    claim: Claim,
+    memory: &Path,
+) -> Result<bool, DuplicateError> {
+    let holder = remembered(memory, claim.public_ip);
+    let check = || check_once(registry, claim, holder.as_ref());
+    let who = match check().await {
+        Err(DuplicateError::SamePublicIp { hostname, .. }) => format!("{hostname:?} advertises"),
+        Err(DuplicateError::Neighbour { card, .. }) => format!("the machine with the MAC address {card} has"),
+        outcome => {
+            if outcome.is_ok() {
+                let _ = file::remove(memory);
+            }
+            return outcome;
+        }
+    };
+    warn!("{who} this host's public address {}: asking again in {} s", claim.public_ip, MOVING.as_secs());
+    sleep(MOVING).await;
+    let outcome = check().await;
+    let (subnet, hostname, neighbour) = match &outcome {
+        Err(DuplicateError::SamePublicIp { hostname, subnet, .. }) => (*subnet, hostname.clone(), None),
+        Err(DuplicateError::Neighbour { card, subnet, .. }) => {
+            (*subnet, "another machine".to_owned(), Some(card.to_string()))
+        }
+        _ => return outcome,
+    };
+    let refusal = refusal(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
+    let text = serde_json::to_string(&refusal).unwrap_or_default();
+    // A conflict found by ARP is not remembered, because it ends as soon as the other machine changes its address.
+    if refusal.neighbour.is_none()
+        && let Err(error) = file::write_atomically(memory, &text)
+    {
+        debug!("{}: {error}", memory.display());
+    }
+    leave(registry, &refusal, text).await;
+    outcome
+}
+
+/// The host that had this address when this host was last refused. It keeps the address as long as its lease lasts, even
+/// while it restarts and cannot answer.
+fn remembered(memory: &Path, public_ip: IpAddr) -> Option<Holder> {
+    let refusal: Refusal = serde_json::from_str(&file::read(memory, true).ok()?).ok()?;
+    (refusal.public_ip == public_ip).then_some(refusal.holder)
+}
+
+async fn check_once(
+    registry: &Registry,
+    claim: Claim,
+    first: Option<&Holder>,
+) -> Result<bool, DuplicateError> {
+    let Some(leases) = leases(registry).await else { return Ok(false) };
+    let mut copied = None;
+    let mut with_our_ip = Vec::new();
+    for lease in &leases {
+        match claim.relation(lease) {
+            Relation::Unrelated => {}
+            Relation::SameId => copied = Some(lease),
+            Relation::SameIdAndOurs => {
+                if answer(registry, lease.subnet).await.is_some() {
+                    copied = Some(lease);
+                }
+            }
+            Relation::SamePublicIp => with_our_ip.push(lease),
+        }
+    }
+    with_our_ip.sort_by_key(|lease| lease.created_index);
+    let subnets: Vec<Subnet> = with_our_ip.iter().map(|lease| lease.subnet).take(ASKED).collect();
+    if !subnets.is_empty() {
+        let public_ip = claim.public_ip;
+        let answers = join_all(subnets.iter().map(|subnet| answer(registry, *subnet)));
+        let (answers, neighbour) = join(answers, neighbour(public_ip)).await;
+        for (subnet, answer) in subnets.iter().copied().zip(answers) {
+            let absent = first.filter(|first| first.subnet == subnet).map(|first| first.hostname.clone());
+            if let Some(hostname) = answer.or(absent) {
+                return Err(DuplicateError::SamePublicIp { public_ip, hostname, subnet });
+            }
+        }
+        if let Some(card) = neighbour {
+            return Err(DuplicateError::Neighbour { public_ip, card, subnet: subnets[0] });
+        }
+    }
+    let (Some(lease), Some(id)) = (copied, claim.id) else { return Ok(false) };
+    warn!(
+        "this host has the {} of {} at {}: one of the two is a copy of the other. Taking a new one",
+        id.kind(),
+        lease.subnet,
+        lease.value.public_ip
+    );
+    Ok(true)
+}
+
+/// All leases. `None` if the store refuses to list them; acquiring the lease will report that.
+async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
+    let mut failing = RepeatedWarning::default();
+    loop {
+        match registry.list_and_keep().await {
+            Ok(listing) => return Some(listing.leases),
+            Err(error) if error.is_unavailable() => {
+                failing.warn(&format!("the leases cannot be read, trying again: {error}"));
+                sleep(RETRY).await;
+            }
+            Err(error) => {
+                debug!("reading the leases: {error}");
+                return None;
+            }
+        }
+    }
+}
+
+/// The other machine in the LAN with this address, if there is one.
+async fn neighbour(public_ip: IpAddr) -> Option<CardMac> {
+    let found = arp::other_holder(public_ip).await;
+    found.inspect_err(|error| debug!("asking the LAN who has {public_ip}: {error}")).ok().flatten()
+}
+
+/// The hostname of the live daemon that holds `subnet`, if there is one.
+async fn answer(registry: &Registry, subnet: Subnet) -> Option<String> {
+    info!(%subnet, "asking whether another host has the lease {subnet}");
+    let (keys, prefix) = (registry.keys(), registry.prefix());
+    let id = mesh::format_id(rand::random());
+    let (request, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
+    let answer = timeout(ANSWER, ask(keys, &request, &results, prefix, &id, subnet)).await;
+    // Errors do not matter: both keys expire in a minute.
+    for key in [request, results] {
+        let _ = timeout(RETRY, keys.delete_all(&key)).await;
+    }
+    match answer {
+        Ok(Ok(report)) => report.map(|report| report.hostname),
+        Ok(Err(error)) => {
+            debug!(%subnet, "asking for its holder: {error}");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+async fn ask(
+    keys: &Keys,
+    request: &str,
+    results: &str,
+    prefix: &str,
+    id: &str,
+    subnet: Subnet,
+) -> Result<Option<ProbeReport>, ClientError> {
+    keys.make_dir(results, mesh::TTL_S).await?;
+    let value = serde_json::to_string(&ProbeRequest::to_one(subnet)).unwrap_or_default();
+    let asked = keys.put(request, value, Some(mesh::TTL_S), Condition::Always).await?;
+    let answer = keys.watch(&mesh::result_key(prefix, id, subnet), asked.modified_index).next().await?;
+    let text = answer.node.and_then(|node| node.value).unwrap_or_default();
+    Ok(serde_json::from_str(&text).ok())
+}
+
+async fn refusal(netlink: &Netlink, public_ip: IpAddr, holder: Holder, neighbour: Option<String>) -> Refusal {
+    let interfaces = netlink.interfaces().await.unwrap_or_default();
+    let all = interfaces.iter().flat_map(|interface| &interface.addresses);
+    let addresses = all
+        .filter(|ip| Family::of(**ip) == Family::of(public_ip) && **ip != public_ip && !ip.is_loopback())
+        .take(ADDRESSES)
+        .copied()
+        .collect();
+    Refusal { hostname: sysctl::hostname(), public_ip, addresses, holder, neighbour }
+}
+
+/// Records in the store, for `cli health`, that this host was refused a lease.
+async fn leave(registry: &Registry, refusal: &Refusal, value: String) {
+    let key = refusal_key(registry.prefix(), refusal.public_ip);
+    let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);
+    if let Ok(Err(error)) = timeout(ANSWER, written).await {
+        debug!("the refusal is not written down: {error}");
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::types::VtepMac;
+    use crate::wire::lease::LeaseValue;
+
+    #[test]
+    fn a_lease_with_one_of_our_addresses_is_told_from_our_own() {
+        let mac = |n| VtepMac::locally_administered([2, 0, 0, 0, 0, n]);
+        let lease = |third: u8, host: u8, mac_of| Lease {
+            subnet: Subnet::new([172, 17, third, 0].into(), 24).unwrap(),
+            rest: String::new(),
+            value: LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_of)),
+            ttl_s: None,
+            modified_index: 1,
+            created_index: 1,
+        };
+        let claim = Claim {
+            public_ip: [10, 0, 0, 1].into(),
+            id: Some(HostId::Vtep(mac(1))),
+            previous: Some(lease(5, 0, 0).subnet),
+            is_there: false,
+            has_moved: false,
+            network: "172.17.0.0/16".parse().unwrap(),
+        };
+        for (lease, relation) in [
+            (lease(5, 1, 1), Relation::Unrelated),
+            (lease(5, 2, 2), Relation::Unrelated),
+            (lease(5, 1, 2), Relation::SamePublicIp),
+            (lease(6, 1, 2), Relation::SamePublicIp),
+            (lease(5, 2, 1), Relation::SameIdAndOurs),
+            (lease(6, 2, 1), Relation::SameId),
+        ] {
+            assert_eq!(claim.relation(&lease), relation, "{lease:?}");
+        }
+        let moved = Claim { has_moved: true, ..claim };
+        assert_eq!(moved.relation(&lease(5, 2, 1)), Relation::Unrelated);
+        assert_eq!(moved.relation(&lease(6, 2, 1)), Relation::SameId);
+        // The backend has changed, or the device was deleted and made again.
+        let there = Claim { is_there: true, ..claim };
+        assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
+        assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
+        assert_eq!(there.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
+        // Without a device every VTEP address is another one.
+        let claim = Claim { id: None, ..claim };
+        assert_eq!(claim.relation(&lease(5, 1, 1)), Relation::SamePublicIp);
+        assert_eq!(claim.relation(&lease(6, 2, 1)), Relation::Unrelated);
+        // A reservation that waits for this host, and a lease that nobody can hold.
+        let waiting = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
+        assert_eq!(claim.relation(&Lease { value: waiting, ..lease(5, 1, 2) }), Relation::Unrelated);
+        // A host that is known by its address alone knows its lease by the subnet.
+        let host_gw = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1","BackendType":"host-gw"}"#).unwrap();
+        for (third, relation) in [(5, Relation::Unrelated), (6, Relation::SamePublicIp)] {
+            let lease = Lease { value: host_gw.clone(), ttl_s: Some(9), ..lease(third, 1, 2) };
+            assert_eq!(claim.relation(&lease), relation);
+        }
+        let outside = Lease { subnet: "0.0.0.0/0".parse().unwrap(), ..lease(5, 1, 2) };
+        assert_eq!(claim.relation(&outside), Relation::Unrelated);
+    }
+
+    #[test]
+    fn only_who_had_the_same_address_is_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = dir.path().join("refusal");
+        let (ours, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        assert_eq!(remembered(&memory, ours), None);
+        let holder = Holder { subnet: "172.17.9.0/24".parse().unwrap(), hostname: "web1".into() };
+        let refusal = Refusal {
+            hostname: "web2".into(),
+            public_ip: ours,
+            addresses: vec![],
+            holder: holder.clone(),
+            neighbour: None,
+        };
+        file::write_atomically(&memory, &serde_json::to_string(&refusal).unwrap()).unwrap();
+        assert_eq!((remembered(&memory, ours), remembered(&memory, other)), (Some(holder), None));
+    }
+}

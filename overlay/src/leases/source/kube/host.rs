@@ -1,0 +1,47 @@
+//! Compares what the Nodes say with this host: the addresses that a user has annotated, and the routes that flanneld has left.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use tracing::{info, warn};
+
+use crate::backend::plan::Route;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
+use crate::host::underlay::iface::{InterfaceChoice, InterfaceError};
+use crate::leases::kube::own_node::left_by_flanneld;
+use crate::types::{Family, Subnet};
+
+/// The interface in whose network `address` lies, if this host does not have that address. What others send there does not arrive.
+pub(super) async fn lan_of_foreign(
+    netlink: &Netlink,
+    interface: &InterfaceChoice,
+    address: IpAddr,
+) -> Option<String> {
+    let family = Family::of(address);
+    let wishes = EndpointFlags { interface: interface.clone(), public_ip: Some(address), family };
+    let host = netlink.of(family).host_state(interface.can_reach, None).await.ok()?;
+    match choose(&wishes, &host).and_then(|endpoint| check(&wishes, &endpoint, &host)) {
+        Err(InterfaceError::PublicIp { interface, .. }) => Some(interface),
+        _ => None,
+    }
+}
+
+/// Removes flanneld's routes to Nodes that were deleted while it did not watch. `pod_cidrs` are those of all Nodes.
+pub(super) async fn remove_dead_routes(netlink: &Netlink, network: Subnet, pod_cidrs: &BTreeSet<Subnet>) {
+    let netlink = netlink.of(network.family());
+    let dead = match netlink.host_state(None, Some(network)).await {
+        Ok(host) => left_by_flanneld(&host.networks, network, pod_cidrs),
+        Err(error) => return warn!("{error}"),
+    };
+    if dead.is_empty() {
+        return;
+    }
+    for (subnet, host) in &dead {
+        info!("removing flanneld's route to {subnet} through {host}: no Node has that podCIDR any more");
+    }
+    let is_dead = |route: &Route| route.gateway.is_some_and(|host| dead.contains(&(route.to, host)));
+    if let Err(error) = netlink.keep_routes(&[], &BTreeSet::new(), is_dead).await {
+        warn!("{error}");
+    }
+}

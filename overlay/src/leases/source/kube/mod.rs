@@ -1,0 +1,406 @@
+//! Kubernetes as the source of leases: the shell around [`crate::leases::kube`].
+//!
+//! | file | job |
+//! |---|---|
+//! | this | the start: finds the own Node, waits for its podCIDR, announces it |
+//! | `peers` | follows all Nodes |
+//! | `own` | keeps the own Node's annotations and condition |
+//! | `host` | compares what the Nodes say with this host's addresses and routes |
+//! | `retry` | pauses between tries |
+//! | `kept` | what must outlive a reboot |
+
+mod host;
+mod kept;
+mod own;
+mod peers;
+mod retry;
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use self::own::{NodeUpkeep, Status};
+use self::peers::Listed;
+use self::retry::Retry;
+use super::duplicate::Claim;
+use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
+use crate::config::network::NetworkConfig;
+use crate::config::{Config, KubeOptions, NodeName};
+use crate::daemon::DaemonError;
+use crate::diagnosis::exchange::Exchange;
+use crate::diagnosis::exchange::kube::Mailbox;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::sysctl;
+use crate::host::saved_subnet;
+use crate::host::system::mutex::lock;
+use crate::host::underlay::iface::InterfaceChoice;
+use crate::leases::kube::own_node::{Announced, Need, OwnNode, foreign_address};
+use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, annotations};
+use crate::leases::lease::KeeperSettings;
+use crate::leases::registry::{Keys, Update};
+use crate::problem::repeated_warning::log_only;
+use crate::types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
+use crate::wire::config_keys::unknown_keys;
+use crate::wire::lease::{Lease, LeaseName, VXLAN};
+
+/// How long the start waits for the API server to name this host's address, before it uses the saved one.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// `node-public-ip` and `node-public-ipv6`.
+type PublicIps = [Option<IpAddr>; 2];
+
+pub(super) struct Kubernetes {
+    client: Client,
+    options: KubeOptions,
+    network: NetworkConfig,
+    /// That config, as it is saved for the next start.
+    network_text: String,
+    name: OnceCell<String>,
+    /// The addresses from the annotations, which override the flags in this run.
+    public_ips: Mutex<PublicIps>,
+}
+
+impl Kubernetes {
+    pub(super) fn open(options: &KubeOptions) -> Result<Self, DaemonError> {
+        let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
+        let wrong = |why: String| DaemonError::NetConf { path: net_config.clone(), why };
+        // A ConfigMap's files are links.
+        let text = std::fs::read_to_string(net_config).map_err(|error| wrong(error.to_string()))?;
+        let (network, network_text) =
+            kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
+        for unknown in unknown_keys(&text) {
+            log_only(&unknown.to_string());
+        }
+        let client =
+            Client::new(Access::find(kubeconfig.as_deref(), api_url.as_deref(), in_cluster.as_deref())?)?;
+        let (name, public_ips) = (OnceCell::new(), Mutex::default());
+        Ok(Self { client, options: options.clone(), network, network_text, name, public_ips })
+    }
+
+    /// Asks for this host's Node.
+    async fn own_node(&self) -> Result<(OwnNode, Option<Node>), ApiError> {
+        let find = || async move {
+            match &self.options.node {
+                NodeName::Given(name) => Ok(name.clone()),
+                NodeName::OfPod { namespace, name } => self.client.node_of_pod(namespace, name).await,
+            }
+        };
+        let name = self.name.get_or_try_init(find).await?.clone();
+        let node = self.client.node(&name).await?;
+        let (network, ipv6) = (self.network.network, self.network.ipv6.map(|(network, _)| network));
+        Ok((OwnNode { name, prefix: self.options.prefix.clone(), network, ipv6 }, node))
+    }
+
+    /// Waits until the API server answers, and the Node has no `node-public-ip` that the other Nodes would send to in vain. Until then they
+    /// keep the address that was announced last.
+    async fn usable_node(
+        &self,
+        config: &Config,
+        netlink: &Netlink,
+    ) -> Result<(OwnNode, Option<Node>), DaemonError> {
+        let mut retry = Retry::default();
+        'ask: loop {
+            let (own, node) = match self.own_node().await {
+                Ok(found) => found,
+                Err(error) => {
+                    retry.after("this host's Node cannot be read", &error).await;
+                    continue;
+                }
+            };
+            let Some(node) = node else { return Ok((own, None)) };
+            let used = *lock(&self.public_ips);
+            follow_public_ips(config, &own, &node, used)?;
+            for family in Families::of(&self.network).each() {
+                let Some(address) = annotations::node_public_ip(&node, &own.prefix, family) else { continue };
+                if let Some(interface) = host::lan_of_foreign(netlink, &config.interface, address).await {
+                    let key = annotations::node_public_ip_key(&own.prefix, family);
+                    retry.soon(&foreign_address(&key, address, &interface)).await;
+                    continue 'ask;
+                }
+            }
+            return Ok((own, Some(node)));
+        }
+    }
+}
+
+impl LeaseSource for Kubernetes {
+    fn endpoints(&self) -> Vec<String> {
+        vec![self.client.server().to_owned()]
+    }
+
+    fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
+        Box::pin(async move {
+            if let Ok(Ok((own, Some(node)))) = timeout(PATIENCE, self.own_node()).await {
+                let public_ips = own.public_ips(&node);
+                kept::save_public_ips(config, public_ips);
+                *lock(&self.public_ips) = public_ips;
+            } else {
+                *lock(&self.public_ips) = kept::public_ips(config);
+            }
+            let [ipv4, ipv6] = *lock(&self.public_ips);
+            for address in [ipv4, ipv6].into_iter().flatten() {
+                info!("the Node's annotation node-public-ip gives this host the public address {address}");
+            }
+            let mut config = config.clone();
+            (config.public_ip, config.public_ipv6) = (ipv4.or(config.public_ip), ipv6.or(config.public_ipv6));
+            config
+        })
+    }
+
+    fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>> {
+        Box::pin(async move {
+            info!("taking subnets from the Nodes of Kubernetes at {}", self.client.server());
+            let netlink = Netlink::open()?;
+            let (own, node) = self.usable_node(config, &netlink).await?;
+            warn_of_unfiltered_bridges(self.network.network.family());
+            kept::save_network(config, &self.network_text);
+            if self.network.backend.is_encrypted() {
+                kept::restore_key(config);
+            }
+            let mac = |family| annotations::former_mac(node.as_ref()?, &own.prefix, family);
+            let former_macs = Family::ALL.map(mac);
+            let cluster = Cluster {
+                client: self.client.clone(),
+                netlink,
+                interface: config.interface.clone(),
+                own,
+                families: Families::of(&self.network),
+                sets_condition: self.options.sets_condition,
+                node: watch::Sender::new(None),
+                status: watch::Sender::new(Status::default()),
+                mailbox: Mailbox::default(),
+            };
+            let nodes = Nodes {
+                cluster: Arc::new(cluster),
+                network: self.network.clone(),
+                public_ips: *lock(&self.public_ips),
+                former_macs,
+                listed: Mutex::default(),
+                announced: Mutex::default(),
+            };
+            Ok((Box::new(nodes) as Box<dyn Leases>, self.network.clone()))
+        })
+    }
+}
+
+/// Has the daemon start anew if `node` has another `node-public-ip` than this start has `used`.
+fn follow_public_ips(
+    config: &Config,
+    own: &OwnNode,
+    node: &Node,
+    used: PublicIps,
+) -> Result<(), DaemonError> {
+    let public_ips = own.public_ips(node);
+    if public_ips == used {
+        return Ok(());
+    }
+    kept::save_public_ips(config, public_ips);
+    Err(DaemonError::Reassigned(format!("the Node {} has another node-public-ip now", node.name)))
+}
+
+/// flanneld exits on this.
+fn warn_of_unfiltered_bridges(family: Family) {
+    let (parameter, is_on) = sysctl::bridges_call_filter(family);
+    if is_on != Some(true) {
+        log_only(&format!(
+            "pods cannot reach a Service whose pod is on the same Node, because {parameter} is not 1: on the host run `modprobe \
+             br_netfilter` and `sysctl -w {parameter}=1`, and set both for the next boot"
+        ));
+    }
+}
+
+/// What the tasks of a running daemon share.
+struct Cluster {
+    client: Client,
+    netlink: Netlink,
+    /// What the flags say of the external interface.
+    interface: InterfaceChoice,
+    own: OwnNode,
+    families: Families,
+    /// `-set-node-network-unavailable`.
+    sets_condition: bool,
+    /// This host's Node, as the watch reports it.
+    node: watch::Sender<Option<Node>>,
+    status: watch::Sender<Status>,
+    /// Receives the requests of `cli`, which may be written on any Node.
+    mailbox: Mailbox,
+}
+
+/// The leases of all Nodes.
+struct Nodes {
+    cluster: Arc<Cluster>,
+    network: NetworkConfig,
+    /// The addresses from the annotations, which override the flags in this run.
+    public_ips: PublicIps,
+    former_macs: [Option<VtepMac>; 2],
+    /// The initial list, from which the watch continues. With thousands of Nodes, reading it is the slowest part of the
+    /// start.
+    listed: Mutex<Option<Listed>>,
+    announced: Mutex<Option<Announced>>,
+}
+
+impl Nodes {
+    /// Waits until this host's Node has subnets. Unless the Node has the `previous` subnet, stops containers from starting
+    /// in it, because it may belong to another Node by now.
+    async fn assigned(
+        &self,
+        config: &Config,
+        previous: Option<Subnet>,
+    ) -> Result<(Node, LeaseName), DaemonError> {
+        let Cluster { client, own, .. } = &*self.cluster;
+        let mut retry = Retry::default();
+        loop {
+            let node = match client.node(&own.name).await {
+                Ok(node) => node,
+                Err(error) => {
+                    retry.after("this host's Node cannot be read", &error).await;
+                    continue;
+                }
+            };
+            let is_lost = |previous: Subnet| {
+                node.as_ref().and_then(|node| node.subnet(previous.family())) != Some(previous)
+            };
+            if previous.is_some_and(is_lost) {
+                saved_subnet::forget(config);
+            }
+            match own.subnets(node.as_ref()) {
+                Ok(name) => return Ok((node.unwrap_or_default(), name)),
+                Err(why) if why.is_fatal() => return Err(why.into()),
+                Err(why) => retry.soon(&why.to_string()).await,
+            }
+        }
+    }
+
+    /// Writes all annotations at once, and only after the Node has its subnets, because flanneld would miss later changes.
+    async fn announce(&self, announced: &Announced) -> Result<Node, DaemonError> {
+        let mut retry = Retry::default();
+        loop {
+            match self.cluster.repair(announced).await {
+                Ok((Need::Restart(why), _)) => return Err(DaemonError::Reassigned(why)),
+                Ok((Need::Wait(why), _)) => retry.soon(&why.to_string()).await,
+                Ok((Need::Nothing | Need::Patch(_), node)) => return Ok(node.unwrap_or_default()),
+                Err(error) => retry.after("this host's Node cannot be annotated", &error).await,
+            }
+        }
+    }
+}
+
+impl Leases for Nodes {
+    fn name(&self) -> &str {
+        self.cluster.client.server()
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        vec![self.cluster.client.server().to_owned()]
+    }
+
+    fn keys(&self) -> Option<(Keys, String)> {
+        None
+    }
+
+    fn exchange(&self) -> Exchange {
+        Exchange::Kube(self.cluster.mailbox.clone())
+    }
+
+    fn shortest_prefix(&self, network: Subnet) -> u8 {
+        network.len()
+    }
+
+    fn are_assigned(&self) -> bool {
+        true
+    }
+
+    /// flanneld's, which leaves no room for VXLAN's longer headers with IPv6. Pods outlive a switch between the daemons, and a bridge
+    /// drops what is too long for its smallest port without a word. What is too long for the tunnel is answered with Packet Too Big.
+    fn containers_mtu(&self, first: Mtu, _: Option<Mtu>) -> Mtu {
+        if self.network.backend.lease_type() != VXLAN || self.cluster.families.ipv4 {
+            return first;
+        }
+        Mtu::try_from(u64::from(first.get()) + u64::from(IPV6_MORE_BYTES)).unwrap_or(first)
+    }
+
+    fn former_mac(&self, family: Family) -> Option<VtepMac> {
+        self.former_macs[usize::from(family == Family::V6)]
+    }
+
+    fn check_duplicates<'a>(
+        &'a self,
+        config: &'a Config,
+        netlink: &'a Netlink,
+        claim: Claim,
+    ) -> BoxFuture<'a, Result<bool, DaemonError>> {
+        Box::pin(async move {
+            let (node, name) = self.assigned(config, claim.previous).await?;
+            follow_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
+            let listed = self.cluster.list(&mut Retry::default()).await;
+            if matches!(self.network.backend.routing(), Routing::OneLan | Routing::DirectInLan) {
+                for network in self.network.networks() {
+                    host::remove_dead_routes(netlink, network, &listed.pod_cidrs).await;
+                }
+            }
+            let id = claim.id.or(self.former_mac(claim.network.family()).map(HostId::Vtep));
+            let is_original = |(_, lease): &(&str, &Lease)| {
+                id.is_some_and(|id| lease.value.host_id() == Ok(id))
+                    && lease.value.public_ip != claim.public_ip
+                    && (lease.created_index, lease.subnet) < (node.created_s, name.subnet)
+            };
+            let original = listed.table.others().find(is_original).map(|(other, _)| other.to_owned());
+            if let Some((other, id)) = original.as_ref().zip(id) {
+                warn!(
+                    "this host has the {} of the Node {other}: one is a copy of the other. Taking a new one",
+                    id.kind()
+                );
+            }
+            *lock(&self.listed) = Some(listed);
+            Ok(original.is_some())
+        })
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        config: &'a Config,
+        settings: KeeperSettings,
+    ) -> BoxFuture<'a, Result<Acquired, DaemonError>> {
+        Box::pin(async move {
+            let (_, name) = self.assigned(config, settings.previous).await?;
+            let second = name.ipv6().zip(settings.ipv6.as_ref().map(|ipv6| &ipv6.host));
+            for (own, host) in [(name.subnet, &settings.host)].into_iter().chain(second) {
+                if let Some(reached) = host.hidden_by_own(own).filter(|_| !host.has_containers(own)) {
+                    return Err(DaemonError::PodCidrInUse { own, reached: reached.clone() });
+                }
+            }
+            if self.network.backend.is_encrypted() {
+                kept::save_key(config);
+            }
+            let announced = Announced {
+                name: name.clone(),
+                value: settings.value,
+                vni: self.network.backend.vni(),
+                public_ips: self.public_ips,
+            };
+            let node = self.announce(&announced).await?;
+            info!(subnet = %name.subnet, "the Node {} has the podCIDR {}", node.name, node.pod_cidrs.join(","));
+            if let Some(listed) = &mut *lock(&self.listed) {
+                listed.table.insert(&node);
+            }
+            self.cluster.node.send_replace(Some(node));
+            *lock(&self.announced) = Some(announced);
+            let upkeep = NodeUpkeep::new(name.subnet, self.cluster.status.subscribe());
+            Ok((name, Box::new(upkeep) as Box<dyn Upkeep>))
+        })
+    }
+
+    fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
+        let (cluster, listed) = (Arc::clone(&self.cluster), lock(&self.listed).take());
+        let announced = lock(&self.announced).take();
+        Box::pin(async move {
+            let Some((listed, announced)) = listed.zip(announced) else { return };
+            tokio::join!(cluster.follow(listed, updates), cluster.keep(&announced));
+        })
+    }
+}

@@ -1,0 +1,184 @@
+//! Maintains this host's Node: restores lost annotations, sets its condition, and reports its status to the main loop.
+//!
+//! While the Node is deleted, forwarding goes on but the daemon is not ready. If the Node returns with another subnet, the
+//! daemon restarts.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Cluster;
+use super::host::lan_of_foreign;
+use super::retry::Retry;
+use crate::daemon::DaemonError;
+use crate::leases::kube::own_node::{Announced, Need, foreign_address, network_available};
+use crate::leases::kube::{ApiError, Node, annotations};
+use crate::leases::lease::peers::Skipped;
+use crate::leases::lease::{Held, Loss};
+use crate::leases::source::Upkeep;
+use crate::problem::repeated_warning::{RepeatedWarning, Troubles, log_warn};
+use crate::types::Subnet;
+
+/// The minimum time between two repairs, because another daemon may mistake this Node for its own and repair it too.
+const SPACING: Duration = Duration::from_secs(1);
+
+/// The Node's status, for the main loop.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Status {
+    pub(super) is_watching: bool,
+    /// The Node is gone, or is back without a podCIDR yet.
+    lacks_subnet: bool,
+    /// Why the daemon must restart.
+    restart: Option<String>,
+}
+
+/// What is wrong with the user's annotations.
+#[derive(Default)]
+struct Mistakes {
+    standing: Troubles,
+    /// The addresses in which nothing was found wrong, so that a Node's status update costs no netlink request.
+    sound: BTreeSet<IpAddr>,
+}
+
+impl Cluster {
+    /// Reads the Node, and writes what it lacks. Returns what it needed, and the updated Node.
+    pub(super) async fn repair(&self, announced: &Announced) -> Result<(Need, Option<Node>), ApiError> {
+        let node = self.client.node(&self.own.name).await?;
+        let need = self.own.need(node.as_ref(), announced);
+        let Need::Patch(annotations) = &need else { return Ok((need, node)) };
+        let node = self.client.annotate(&self.own.name, annotations).await?;
+        Ok((need, Some(node)))
+    }
+
+    /// Checks the Node whenever the watch reports it, until the daemon must restart.
+    pub(super) async fn keep(&self, announced: &Announced) {
+        let mut reported = self.node.subscribe();
+        let (mut retry, mut missing, mut mistakes) =
+            (Retry::default(), RepeatedWarning::default(), Mistakes::default());
+        // The uid of the Node on which the condition was set.
+        let mut marked = None;
+        loop {
+            let node = reported.borrow_and_update().clone();
+            let need = match self.tend(node, announced, &mut marked, &mut mistakes).await {
+                Ok(need) => need,
+                Err(error) => {
+                    retry.after("this host's Node cannot be updated", &error).await;
+                    continue;
+                }
+            };
+            retry.succeeded();
+            let lacks_subnet = matches!(need, Need::Wait(_));
+            self.status.send_if_modified(|status| {
+                std::mem::replace(&mut status.lacks_subnet, lacks_subnet) != lacks_subnet
+            });
+            if !lacks_subnet {
+                missing.resolve();
+            }
+            match need {
+                Need::Nothing => {}
+                Need::Wait(why) => missing.warn(&why.to_string()),
+                Need::Restart(why) => return self.status.send_modify(|status| status.restart = Some(why)),
+                Need::Patch(written) => {
+                    let names: Vec<String> = written.into_keys().collect();
+                    log_warn(&format!(
+                        "wrote annotations of the Node {} anew: {}",
+                        self.own.name,
+                        names.join(", ")
+                    ));
+                    sleep(SPACING).await;
+                }
+            }
+            if reported.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Repairs the Node, which the watch has reported as `node`.
+    async fn tend(
+        &self,
+        node: Option<Node>,
+        announced: &Announced,
+        marked: &mut Option<String>,
+        mistakes: &mut Mistakes,
+    ) -> Result<Need, ApiError> {
+        let (need, node) = match self.own.need(node.as_ref(), announced) {
+            Need::Nothing => (Need::Nothing, node),
+            // The watch may be behind.
+            Need::Patch(_) | Need::Wait(_) | Need::Restart(_) => self.repair(announced).await?,
+        };
+        let Some(node) = node.filter(|_| matches!(need, Need::Nothing | Need::Patch(_))) else {
+            return Ok(need);
+        };
+        let ignored = annotations::mistakes(&node, &self.own.prefix).into_iter();
+        let mut wrong: Vec<String> =
+            ignored.map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)).collect();
+        for family in self.families.each() {
+            let overwrite = annotations::overwrite(&node, &self.own.prefix, family);
+            let Some((key, address)) = overwrite.filter(|(_, it)| !mistakes.sound.contains(it)) else {
+                continue;
+            };
+            match lan_of_foreign(&self.netlink, &self.interface, address).await {
+                Some(interface) => wrong.push(foreign_address(&key, address, &interface)),
+                None => drop(mistakes.sound.insert(address)),
+            }
+        }
+        mistakes.standing.set(wrong);
+        if self.sets_condition && marked.as_ref() != Some(&node.uid) {
+            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            self.client.patch_node(&node.name, &network_available(now.as_secs())).await?;
+            *marked = Some(node.uid);
+        }
+        Ok(need)
+    }
+}
+
+/// The main loop's handle to that task.
+pub(super) struct NodeUpkeep {
+    held: Held,
+    status: watch::Receiver<Status>,
+    /// The subnet of an older Node with this host's id.
+    original: Option<Subnet>,
+}
+
+impl NodeUpkeep {
+    pub(super) fn new(subnet: Subnet, status: watch::Receiver<Status>) -> Self {
+        Self { held: Held { subnet, modified_index: 0, expires: None }, status, original: None }
+    }
+}
+
+impl Upkeep for NodeUpkeep {
+    fn step(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if self.status.changed().await.is_err() {
+                pending::<()>().await;
+            }
+        })
+    }
+
+    fn held(&self) -> Option<&Held> {
+        let status = self.status.borrow();
+        (!status.lacks_subnet && status.restart.is_none()).then_some(&self.held)
+    }
+
+    fn loss(&self) -> Option<DaemonError> {
+        let copy = self.original.map(|subnet| Loss::Copy { subnet }.into());
+        copy.or_else(|| self.status.borrow().restart.clone().map(DaemonError::Reassigned))
+    }
+
+    fn is_ready(&self) -> bool {
+        self.held().is_some() && self.status.borrow().is_watching
+    }
+
+    fn handle_skipped(&mut self, skipped: &[Skipped]) {
+        let original = skipped.iter().find(|skipped| skipped.is_our_original);
+        self.original = self.original.or(original.map(|original| original.subnet));
+    }
+}

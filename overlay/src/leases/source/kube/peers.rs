@@ -1,0 +1,161 @@
+//! Follows all Nodes: lists them, watches from there, and lists again whenever a change may have been missed.
+//!
+//! | what happens to the watch | next step |
+//! |---|---|
+//! | the server ends it | watch on from the last version |
+//! | its connection breaks, or answers no ping | not ready; watch on from the last version |
+//! | that version is too old (410) | list again |
+//! | not even a bookmark comes, as after a restore of the cluster's store | list again |
+//! | it cannot be opened, or brings another error | not ready; list again after a pause |
+//!
+//! The routes stay as they are until a list is complete.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::debug;
+
+use super::Cluster;
+use super::retry::Retry;
+use crate::leases::kube::table::NodeTable;
+use crate::leases::kube::{ApiError, Node, NodeEvent, NodeWatch};
+use crate::leases::registry::Update;
+use crate::problem::repeated_warning::log_info;
+use crate::problem::stats;
+use crate::types::Subnet;
+
+/// How long a watch may be silent. Bookmarks come about once a minute.
+const SILENCE: Duration = Duration::from_secs(150);
+/// All Nodes are listed again after a random number of seconds in this range, because a restored store may have passed our
+/// resource version unnoticed.
+const RELIST_S: std::ops::Range<u64> = 1800..3600;
+/// The least time from one watch to the next, whatever the server does.
+const SPACING: Duration = Duration::from_secs(1);
+
+/// All Nodes, as of a version.
+pub(super) struct Listed {
+    pub(super) table: NodeTable,
+    /// Those of all Nodes, also of the ones without a lease.
+    pub(super) pod_cidrs: BTreeSet<Subnet>,
+    version: String,
+    own: Option<Node>,
+}
+
+impl Cluster {
+    /// Tries until there is a complete list.
+    pub(super) async fn list(&self, retry: &mut Retry) -> Listed {
+        loop {
+            let (mut table, mut own) =
+                (NodeTable::new(&self.own.name, &self.own.prefix, self.families), None);
+            let mut pod_cidrs = BTreeSet::new();
+            let each = |node: Node| {
+                pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
+                table.insert(&node);
+                self.mailbox.handle_annotations(&node.annotations);
+                if node.name == self.own.name {
+                    own = Some(node);
+                }
+            };
+            match self.client.list_nodes(each).await {
+                Ok(version) => return Listed { table, pod_cidrs, version, own },
+                Err(error) => self.fail(retry, "the Nodes cannot be listed", &error).await,
+            }
+        }
+    }
+
+    /// Sends the leases of `listed`, then their changes. Ends when the receiver is dropped.
+    pub(super) async fn follow(&self, mut listed: Listed, updates: mpsc::Sender<Update>) {
+        let mut retry = Retry::default();
+        while updates.send(Update::All(listed.table.listing())).await.is_ok() {
+            stats::heard();
+            match self.watch(listed, &updates, &mut retry).await {
+                Ok(()) => {}
+                Err(error) if error.code() == Some(410) => {
+                    log_info(
+                        "listing all Nodes again: the Kubernetes API no longer has all changes since the last one",
+                    );
+                    retry.pause().await;
+                }
+                Err(error) => self.fail(&mut retry, "the Nodes cannot be watched", &error).await,
+            }
+            listed = self.list(&mut retry).await;
+            self.node.send_replace(listed.own.take());
+        }
+    }
+
+    /// Watches until it is time for a new list.
+    async fn watch(
+        &self,
+        mut listed: Listed,
+        updates: &mpsc::Sender<Update>,
+        retry: &mut Retry,
+    ) -> Result<(), ApiError> {
+        let relist = Instant::now() + Duration::from_secs(rand::random_range(RELIST_S));
+        while Instant::now() < relist {
+            let mut watch = self.client.watch_nodes(&listed.version, None).await?;
+            let opened = Instant::now();
+            self.set_watching(true);
+            if retry.succeeded() {
+                log_info("the Kubernetes API reports changes of Nodes again");
+            }
+            match self.forward(&mut watch, &mut listed.table, updates).await {
+                Ok(End::Silent) => return Ok(()),
+                Ok(End::Closed) => {}
+                Err(error @ ApiError::Unreachable { .. }) => {
+                    debug!("the watch of the Nodes has broken: {error}");
+                    self.set_watching(false);
+                }
+                Err(error) => return Err(error),
+            }
+            watch.version().clone_into(&mut listed.version);
+            sleep_until(opened + SPACING).await;
+        }
+        Ok(())
+    }
+
+    /// Passes on the events of one watch.
+    async fn forward(
+        &self,
+        watch: &mut NodeWatch,
+        table: &mut NodeTable,
+        updates: &mpsc::Sender<Update>,
+    ) -> Result<End, ApiError> {
+        loop {
+            let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(End::Silent) };
+            let Some(event) = event? else { return Ok(End::Closed) };
+            stats::heard();
+            let (changes, node, is_there) = match event {
+                NodeEvent::Put(node) => (table.put(&node), node, true),
+                NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),
+                NodeEvent::Bookmark => continue,
+            };
+            self.mailbox.handle_annotations(&node.annotations);
+            if node.name == self.own.name {
+                self.node.send_replace(is_there.then_some(node));
+            }
+            for change in changes {
+                // `follow` notices that the receiver is gone.
+                let _ = updates.send(Update::One(change, 0)).await;
+            }
+        }
+    }
+
+    async fn fail(&self, retry: &mut Retry, what: &str, error: &ApiError) {
+        self.set_watching(false);
+        retry.after(what, error).await;
+    }
+
+    fn set_watching(&self, is_watching: bool) {
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.is_watching, is_watching) != is_watching
+        });
+    }
+}
+
+/// How a watch has ended without an error.
+enum End {
+    Closed,
+    Silent,
+}

@@ -1,0 +1,104 @@
+//! The store as the source of leases: this host chooses a free subnet, and renews its lease.
+
+use futures_util::future::BoxFuture;
+use store_client::v3::Client;
+use tokio::sync::mpsc;
+use tracing::info;
+
+use super::duplicate::{self, Claim, DuplicateError};
+use super::network_config::{client, wait_for_config};
+use super::store_upkeep::StoreUpkeep;
+use super::{Acquired, Connected, LeaseSource, Leases};
+use crate::config::Config;
+use crate::daemon::DaemonError;
+use crate::diagnosis::exchange::{Exchange, StoreKeys};
+use crate::diagnosis::last_report;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::saved_subnet;
+use crate::leases::lease::{KeeperSettings, peers};
+use crate::leases::registry::{Keys, Registry, Update};
+use crate::types::Subnet;
+
+pub(super) struct Store {
+    client: Client,
+    endpoints: Vec<String>,
+}
+
+impl Store {
+    pub(super) fn open(config: &Config) -> Result<Self, DaemonError> {
+        Ok(Self { client: client(config)?, endpoints: config.endpoints.clone() })
+    }
+}
+
+impl LeaseSource for Store {
+    fn endpoints(&self) -> Vec<String> {
+        self.endpoints.clone()
+    }
+
+    fn store(&self) -> Option<Client> {
+        Some(self.client.clone())
+    }
+
+    fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>> {
+        Box::pin(async move {
+            info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
+            let (registry, network) = wait_for_config(&self.client, config).await?;
+            Ok((Box::new(registry) as Box<dyn Leases>, network))
+        })
+    }
+
+    fn leave<'a>(&'a self, config: &'a Config, why: String) -> BoxFuture<'a, ()> {
+        Box::pin(last_report::leave(&self.client, config, why))
+    }
+}
+
+impl Leases for Registry {
+    fn name(&self) -> &str {
+        self.prefix()
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        Registry::keys(self).endpoints()
+    }
+
+    fn keys(&self) -> Option<(Keys, String)> {
+        Some((Registry::keys(self).clone(), self.prefix().to_owned()))
+    }
+
+    fn exchange(&self) -> Exchange {
+        Exchange::Store(StoreKeys { keys: Registry::keys(self).clone(), prefix: self.prefix().to_owned() })
+    }
+
+    fn shortest_prefix(&self, network: Subnet) -> u8 {
+        peers::shortest(network)
+    }
+
+    fn check_duplicates<'a>(
+        &'a self,
+        config: &'a Config,
+        netlink: &'a Netlink,
+        claim: Claim,
+    ) -> BoxFuture<'a, Result<bool, DaemonError>> {
+        Box::pin(async move {
+            let settled =
+                duplicate::check_duplicates(self, netlink, claim, &config.kept("refused.json")).await;
+            if let Err(DuplicateError::SamePublicIp { .. } | DuplicateError::Neighbour { .. }) = &settled {
+                // This host has no lease, and its saved subnet may belong to the other host.
+                saved_subnet::forget(config);
+            }
+            Ok(settled?)
+        })
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        _: &'a Config,
+        settings: KeeperSettings,
+    ) -> BoxFuture<'a, Result<Acquired, DaemonError>> {
+        Box::pin(async move { Ok(StoreUpkeep::acquire(settings, self.clone()).await?) })
+    }
+
+    fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
+        Box::pin(Registry::watch(self.clone(), updates))
+    }
+}

@@ -1,0 +1,161 @@
+//! The recorded answers are about these containers, in this order. The last one is Docker's only.
+//!
+//! ```text
+//! run --name My_App.v2 -l com.docker.compose.project=(a command and an escape sequence) -l com.docker.compose.service=x
+//! run --name cache --network weft --network-alias kv
+//! run --name onhost --network host
+//! run --name side --network container:cache, and the same after `kill`
+//! compose up: project shop, service db with a health check, in the networks default and weft, there with the alias Orders
+//! ```
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use serde_json::{Value, json};
+
+use super::*;
+
+const DOCKER_20: &str = include_str!("../../../tests/engines/docker-20.10.txt");
+const DOCKER_28: &str = include_str!("../../../tests/engines/docker-28.5.txt");
+const PODMAN_4: &str = include_str!("../../../tests/engines/podman-4.3.txt");
+const PODMAN_5: &str = include_str!("../../../tests/engines/podman-5.8.txt");
+
+fn answers<'a>(recorded: &'a str, kind: &str) -> Vec<&'a [u8]> {
+    let lines = recorded.lines().filter_map(|line| line.split_once(' '));
+    lines.filter(|(of, _)| *of == kind).map(|(_, answer)| answer.as_bytes()).collect()
+}
+
+fn summary(answer: &[u8]) -> String {
+    let Some(Running { container, pid }) = inspected(answer, Runtime::Docker).unwrap() else {
+        return "stopped".to_owned();
+    };
+    assert!(pid > 1);
+    let names: Vec<String> = container.names().keys().map(ToString::to_string).collect();
+    let addresses: Vec<String> = container.addresses().map(|address| address.to_string()).collect();
+    format!("{} at [{}] {:?}", names.join(" "), addresses.join(" "), container.health)
+}
+
+#[test]
+fn all_runtimes_tell_the_same_of_the_same_containers() {
+    for (recorded, first, count) in
+        [(DOCKER_20, "172.17", 6), (DOCKER_28, "172.17", 6), (PODMAN_4, "10.88", 5), (PODMAN_5, "10.88", 5)]
+    {
+        let wanted = [
+            &format!("my_app.v2 at [{first}.0.2] Unchecked"),
+            "cache kv at [10.1.2.130] Unchecked",
+            "onhost at [] Unchecked",
+            "side at [] Unchecked",
+            "stopped",
+            "1.db.shop db.shop orders shop-db-1 at [172.18.0.2 10.1.2.131] Healthy",
+        ];
+        assert_eq!(
+            answers(recorded, "inspect").into_iter().map(summary).collect::<Vec<_>>(),
+            wanted[..count]
+        );
+        assert_eq!(listed(answers(recorded, "list")[0]).unwrap().len(), count - 1);
+    }
+}
+
+#[test]
+fn services_are_known_before_they_run() {
+    let labels = json!({
+        "com.docker.compose.project": "shop", "com.docker.compose.service": "web", "com.docker.compose.container-number": "1",
+        "com.docker.compose.depends_on": "db:service_started:false,a b:x,",
+    });
+    let wanted = ["db.shop", "web.shop"].map(|name| name.parse::<Name>().unwrap());
+    let listing = json!([{"Labels": labels}, {"Labels": null}]).to_string();
+    assert_eq!(listed_services(listing.as_bytes()).unwrap(), wanted.clone().into());
+    let event =
+        |action| json!({"Type": "container", "Action": action, "Actor": {"Attributes": labels}}).to_string();
+    assert_eq!(created_services(event("create").as_bytes()), wanted);
+    assert!(created_services(event("destroy").as_bytes()).is_empty());
+}
+
+#[test]
+fn events_lead_to_the_container_and_never_to_its_network() {
+    for recorded in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5] {
+        let containers = listed(answers(recorded, "list")[0]).unwrap();
+        let mut heeded = Vec::new();
+        for line in answers(recorded, "event") {
+            let Some(id) = concerned(line) else { continue };
+            assert!(containers.contains(&id), "{}", line.escape_ascii());
+            heeded.push(serde_json::from_slice::<Value>(line).unwrap()["Action"].to_string());
+        }
+        for action in ["start", "die", "rename", "pause", "unpause", "connect", "disconnect"] {
+            assert!(heeded.contains(&format!("\"{action}\"")), "{action} in {heeded:?}");
+        }
+        assert!(!heeded.concat().contains("exec"));
+    }
+}
+
+#[test]
+fn the_version_is_the_nearest_that_the_server_has() {
+    let version = |json: &[u8]| negotiate(json).unwrap().to_string();
+    assert_eq!(version(answers(DOCKER_20, "version")[0]), "1.41");
+    assert_eq!(version(answers(DOCKER_28, "version")[0]), "1.51");
+    assert_eq!(version(answers(PODMAN_4, "version")[0]), "1.41");
+    assert_eq!(version(br#"{"ApiVersion": "1.60", "MinAPIVersion": "1.44"}"#), "1.52");
+    assert_eq!(version(br#"{"ApiVersion": "1.100", "MinAPIVersion": "1.60"}"#), "1.60");
+    assert!(negotiate(br#"{"ApiVersion": "1.41/../x"}"#).is_err());
+}
+
+/// Compose's container, changed.
+fn changed(change: impl FnOnce(&mut Value)) -> Vec<u8> {
+    let mut answer: Value = serde_json::from_slice(answers(DOCKER_28, "inspect")[5]).unwrap();
+    change(&mut answer);
+    answer.to_string().into_bytes()
+}
+
+#[test]
+fn only_a_replica_has_the_name_of_its_service() {
+    let of_the_image = json!({"com.docker.compose.project": "shop", "com.docker.compose.service": "db"});
+    let run_by_hand = changed(|answer| answer["Config"]["Labels"] = of_the_image);
+    let one_off = changed(|answer| answer["Config"]["Labels"]["com.docker.compose.oneoff"] = json!("True"));
+    for answer in [run_by_hand, one_off] {
+        assert!(!summary(&answer).contains("db.shop"));
+    }
+}
+
+#[test]
+fn a_host_name_and_links_are_taken_where_they_were_given() {
+    let local = |answer: &[u8]| {
+        json!(inspected(answer, Runtime::Docker).unwrap().map(|it| it.container.local).unwrap_or_default())
+    };
+    for answer in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5].into_iter().flat_map(|it| answers(it, "inspect"))
+    {
+        assert_eq!(local(answer), json!({}));
+    }
+    let given = changed(|answer| {
+        answer["Config"]["Hostname"] = json!("Rabbit1");
+        answer["NetworkSettings"]["Networks"]["weft"]["Links"] =
+            json!(["a:b", "/c:/web/d", "e", "f:f", "g:$(h)", ":"]);
+    });
+    assert_eq!(local(&given), json!({"hostname": "rabbit1", "links": [["b", "a"], ["d", "c"]]}));
+}
+
+#[test]
+fn a_host_name_is_an_alias_only_if_it_was_given_as_one() {
+    for (place, is_alias) in [(0, true), (2, false)] {
+        let answer = changed(|answer| {
+            let mut aliases = vec!["db", &answer["Id"].as_str().unwrap()[..12]];
+            aliases.insert(place, "pg");
+            answer["NetworkSettings"]["Networks"]["weft"]["Aliases"] = json!(aliases);
+            answer["Config"]["Hostname"] = json!("pg");
+        });
+        assert_eq!(summary(&answer).contains(" pg "), is_alias);
+    }
+}
+
+#[test]
+fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
+    for hostile in ["$(reboot)\u{1b}[2J", "../../../config", "a\nb", "*", "", &"x".repeat(100_000)] {
+        let answer = changed(|answer| {
+            answer["Config"]["Labels"]["com.docker.compose.project"] = json!(hostile);
+            let weft = json!({"IPAddress": "10.1.2.131", "GlobalIPv6Address": hostile, "Aliases": [hostile]});
+            answer["NetworkSettings"]["Networks"] = json!({hostile: weft});
+        });
+        assert_eq!(summary(&answer), "shop-db-1 at [10.1.2.131] Healthy");
+        let container = inspected(&answer, Runtime::Docker).unwrap().unwrap().container;
+        let json = serde_json::to_string(&container).unwrap();
+        assert!(json.len() < 1000 && !json.contains(['\\', '$', '/', '*']), "{json}");
+    }
+    assert!(inspected(&changed(|answer| answer["Id"] = json!("../../../info")), Runtime::Docker).is_err());
+}
