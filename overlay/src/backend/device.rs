@@ -4,32 +4,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::plan::{
-    Change, Desired, KindSpec, KindState, LinkSpec, LinkState, Observed, additions, incompatibility, plan,
-};
+use super::plan::{Desired, additions, incompatibility, plan};
+use super::repairs;
 use crate::datapath::kernel::socket::SocketError;
 use crate::datapath::kernel::tap::{self, TapError};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Observed};
 use crate::host::kernel::sysctl;
+use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::repeated_warning::should_log;
-use crate::problem::stats;
 use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
 
 /// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing
 /// the device up or replacing it made the kernel drop what hung on it.
 const PASSES: usize = 3;
-
-/// How long to wait for a device or port that is taken. A child process holds our closed files until it runs its
-/// program (`iptables`), and an overlayd that was stopped may need a moment to end.
-const TAKEN: Duration = Duration::from_millis(500);
-const RETRY: Duration = Duration::from_millis(10);
 
 /// What can go wrong with the device.
 #[derive(Debug, thiserror::Error)]
@@ -248,7 +241,7 @@ impl Device {
             let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_to_device);
             if changes.is_empty() && entries.is_empty() {
                 // Only now: whoever reads the counts takes the device for repaired.
-                stats::count_repairs(&repaired);
+                repairs::count_repairs(&repaired);
                 return Ok((made, observed));
             }
             let mut index = observed.link.map_or(0, |link| link.index);
@@ -259,7 +252,7 @@ impl Device {
                 let is_told = |change: &&Change| !is_new || **change == Change::CreateLink;
                 let news = all.filter(is_told).filter(|change| !repaired.contains(*change));
                 let news: Vec<Change> = news.cloned().collect();
-                stats::log_repairs(self.name(), &news);
+                repairs::log_repairs(self.name(), &news);
                 repaired.extend(news);
             } else {
                 all.for_each(|change| self.announce(change, is_new));
@@ -285,7 +278,7 @@ impl Device {
         let left: Vec<Change> = plan(&self.desired, &observed).into_iter().filter(wanted).collect();
         match left.first() {
             None => {
-                stats::count_repairs(&repaired);
+                repairs::count_repairs(&repaired);
                 Ok((made, observed))
             }
             Some(first) => Err(DeviceError::NotReconciled {
@@ -337,20 +330,6 @@ impl Device {
 
 fn of_vxlan(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
     peers.iter().filter_map(|(subnet, peer)| Some((*subnet, VxlanPeer::of(peer)?))).collect()
-}
-
-/// Opens a device or port; retries for a moment while another process has it.
-pub(crate) async fn retry_while_taken<T, E>(
-    open: impl Fn() -> Result<T, E>,
-    is_taken: impl Fn(&E) -> bool,
-) -> Result<T, E> {
-    let deadline = Instant::now() + TAKEN;
-    loop {
-        match open() {
-            Err(error) if is_taken(&error) && Instant::now() < deadline => sleep(RETRY).await,
-            outcome => return outcome,
-        }
-    }
 }
 
 /// The MTU for containers, given the underlay's in the config, if that has one. An interface that carries less decides for its host: the

@@ -16,8 +16,8 @@
 pub(crate) mod device;
 mod host_gw;
 mod ipip;
-mod options;
 pub mod plan;
+pub mod repairs;
 mod routed;
 pub mod shortcut;
 mod status;
@@ -27,84 +27,38 @@ pub mod vxlan;
 mod wireguard;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 pub use self::device::DeviceError;
-pub use self::options::DatapathOptions;
 pub use self::routed::remove_devices;
 use self::shortcut::Reach;
 pub use self::status::DualStack;
 use self::vxlan::Vxlan;
-pub use self::vxlan::VxlanConfig;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
+use crate::config::network::BackendConfig;
 use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::iface::External;
-use crate::types::{DatapathChoice, Family, HostId, Mtu, Peer, Routing, Subnet, TypeError, Vni, Wrapping};
-use crate::wire::config_keys::likely_backend;
-use crate::wire::gojson;
+use crate::types::{HostId, Mtu, Peer, Subnet};
 
-/// A backend with its options in the network config.
-pub trait Backend: fmt::Debug + Send + Sync {
-    /// The `BackendType` of its hosts' leases.
-    fn lease_type(&self) -> &'static str;
-
-    /// The VNI, which distinguishes the networks on one host.
-    fn vni(&self) -> Vni {
-        Vni::DEFAULT
+/// The backend that the network config names. Changes nothing on the host yet.
+pub fn select(config: &BackendConfig) -> Box<dyn Backend> {
+    match config.clone() {
+        BackendConfig::Vxlan(config) => Box::new(Vxlan::from(config)),
+        BackendConfig::WireGuard(config) => Box::new(wireguard::WireGuard { config }),
+        BackendConfig::HostGw => Box::new(host_gw::HOST_GW),
+        BackendConfig::IpIp { direct_routing } => Box::new(ipip::IpIp { direct_routing }),
+        BackendConfig::Udp { port } => Box::new(udp::Udp { port }),
+        BackendConfig::Alloc => Box::new(host_gw::ALLOC),
     }
+}
 
-    /// How packets of this family are encapsulated.
-    fn wrapping(&self, _family: Family) -> Wrapping {
-        Wrapping::Bare
-    }
-
-    /// Whether its packets leave from the UDP port that they go to, so that firewalls take both directions for one flow.
-    fn is_one_flow(&self) -> bool {
-        false
-    }
-
-    /// After how long a silence two hosts exchange [keepalives](crate::diagnosis::rounds::keepalive); `None` if they need none.
-    fn keepalive_turn(&self) -> Option<Duration> {
-        None
-    }
-
-    /// Which routes it needs between the hosts. [`DataPath::uplink`] says whether some packets bypass the tunnel.
-    fn routing(&self) -> Routing {
-        Routing::Tunnel
-    }
-
-    /// The bytes to subtract from `Backend.MTU` to get the containers' MTU; `None` if the backend has no such option.
-    fn below_mtu_option(&self, _family: Family) -> Option<u16> {
-        None
-    }
-
-    /// Why it cannot carry this family, and what to do; `None` if it can.
-    fn lacks(&self, _family: Family) -> Option<&'static str> {
-        None
-    }
-
-    /// In a dual-stack network, the underlay families that can carry IPv6 containers' packets, in order of preference.
-    fn underlays_of_ipv6(&self) -> &'static [Family] {
-        &[Family::V6]
-    }
-
-    /// Whether one route covers the whole network, including addresses that the host reached by its default route.
-    fn takes_all(&self) -> bool {
-        false
-    }
-
-    /// Whether it encrypts containers' packets.
-    fn is_encrypted(&self) -> bool {
-        false
-    }
-
+/// Sets a backend up on this host.
+pub trait Backend: Send + Sync {
     /// This host's VTEP address or WireGuard key from the previous run, if there is one.
     fn known_id<'a>(&'a self, _place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(ready(Ok(None)))
@@ -213,62 +167,4 @@ pub trait DataPath: Send {
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         self.sync_new(peers, None)
     }
-}
-
-/// [`Backend::lacks`] for a backend that supports only IPv4.
-fn no_ipv6(family: Family) -> Option<&'static str> {
-    let why = "the network's backend carries no IPv6 packets: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
-    (family == Family::V6).then_some(why)
-}
-
-/// Why the network config's `Backend` cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackendError {
-    /// A backend of flannel that overlayd does not support.
-    #[error(
-        "Error fetching backend: backend type {0} is not supported by overlayd; set Backend.Type to \"vxlan\" or \"wireguard\""
-    )]
-    Unsupported(String),
-    /// A backend that flannel does not have either.
-    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to {advice}", advice = advice(.0))]
-    Unknown(String),
-    /// One of its options is wrong.
-    #[error("error decoding {backend} backend config: {why}")]
-    Options { backend: &'static str, why: String },
-}
-
-/// What to write instead of an unknown `Backend.Type`.
-fn advice(given: &str) -> String {
-    let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
-    likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
-}
-
-/// flannel's backends that are specific to one cloud or need external programs.
-const OTHERS: [&str; 6] = ["extension", "ipsec", "aws-vpc", "gce", "ali-vpc", "tencent-vpc"];
-
-/// Parses the backend called `kind`, in lower case, with its `options`.
-///
-/// # Errors
-/// When there is none of this name, or an option is wrong.
-pub fn read(kind: &str, options: &Map<String, Value>) -> Result<Arc<dyn Backend>, BackendError> {
-    match kind {
-        "vxlan" => VxlanConfig::read(options).map(|config| Arc::new(Vxlan::from(config)) as Arc<dyn Backend>),
-        "wireguard" => wireguard::WireGuard::read(options),
-        "host-gw" => Ok(Arc::new(host_gw::HOST_GW)),
-        "ipip" => ipip::IpIp::read(options),
-        "udp" => udp::Udp::read(options),
-        "alloc" => Ok(Arc::new(host_gw::ALLOC)),
-        other if OTHERS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
-        _ => Err(BackendError::Unknown(kind.to_owned())),
-    }
-}
-
-/// Reads `Datapath`, which every backend has. flannel ignores the key, so hosts of both kinds can share one config.
-///
-/// # Errors
-/// When the value is invalid.
-pub fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
-    let text = gojson::string(options, "Datapath").map_err(|error| error.to_string())?;
-    let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
-    choice.map_err(|error: TypeError| format!("Datapath: {error}"))
 }

@@ -11,7 +11,6 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tracing::info;
 
-use super::plan::Route;
 use super::shortcut::Reach;
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
@@ -19,6 +18,7 @@ use crate::datapath::status::Source;
 use crate::host::claim::of_other_networks;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::own_routes::OwnRoute;
+use crate::host::kernel::state::Route;
 use crate::host::underlay::iface::External;
 use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::repeated_warning::Troubles;

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use super::plan::LinkSpec;
 use crate::datapath::capture::Capture;
 use crate::datapath::status::{Kind, Report, Source};
+use crate::host::kernel::state::LinkSpec;
 use crate::host::system::mutex::lock;
 use crate::types::{Mtu, Subnet, Vni};
 

@@ -7,10 +7,10 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::device::Device;
-use super::plan::{KindSpec, LinkSpec};
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
 use crate::datapath::status::Source;
+use crate::host::kernel::state::{KindSpec, LinkSpec};
 use crate::types::{Mtu, Peer, Subnet, VtepMac};
 
 pub(super) struct Tunnel {

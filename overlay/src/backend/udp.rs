@@ -12,28 +12,26 @@ use std::sync::{Arc, PoisonError, RwLock};
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, IpNumber, Ipv4HeaderSlice, PacketBuilder};
 use futures_util::future::BoxFuture;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tracing::{debug, info};
 
-use super::device::{inner_mtu, retry_while_taken};
-use super::plan::KindSpec;
+use super::device::inner_mtu;
 use super::routed::{RouteMode, Routed};
 use super::shortcut::Reach;
 use super::tunnel::Tunnel;
-use super::{Backend, BackendError, DataPath, DeviceError, HostSetup, Place, no_ipv6, vxlan};
+use super::{Backend, DataPath, DeviceError, HostSetup, Place, vxlan};
 use crate::datapath::kernel::tap;
 use crate::datapath::packet::checksum::Sum;
 use crate::datapath::status::Source;
+use crate::host::kernel::state::KindSpec;
 use crate::host::kernel::sysctl;
-use crate::types::{Family, Mtu, Peer, Subnet, Vni, Wrapping, ipv4};
-use crate::wire::gojson;
+use crate::host::system::retry::retry_while_taken;
+use crate::types::{Mtu, Peer, Subnet, Vni, ipv4};
 
-/// flannel's port.
-const PORT: u16 = 8285;
 /// IPv4 and UDP headers.
 const OVERHEAD_BYTES: u16 = 28;
 /// What the answer to a packet for nobody has left to live.
@@ -41,41 +39,10 @@ const ANSWER_TTL: u8 = 8;
 
 #[derive(Debug)]
 pub(super) struct Udp {
-    port: u16,
-}
-
-impl Udp {
-    pub(super) fn read(options: &Map<String, Value>) -> Result<Arc<dyn Backend>, BackendError> {
-        let wrong = |why: String| BackendError::Options { backend: "UDP", why };
-        let port = gojson::unsigned(options, "Port").map_err(|e| wrong(e.to_string()))?;
-        let port = u16::try_from(port.unwrap_or_default());
-        let port = port.map_err(|_| wrong("Port: must be 0 to 65535".to_owned()))?;
-        Ok(Arc::new(Self { port: if port == 0 { PORT } else { port } }))
-    }
+    pub(super) port: u16,
 }
 
 impl Backend for Udp {
-    /// Its leases do not say what they are.
-    fn lease_type(&self) -> &'static str {
-        ""
-    }
-
-    fn is_one_flow(&self) -> bool {
-        true
-    }
-
-    fn takes_all(&self) -> bool {
-        true
-    }
-
-    fn wrapping(&self, _: Family) -> Wrapping {
-        Wrapping::Udp(self.port)
-    }
-
-    fn lacks(&self, family: Family) -> Option<&'static str> {
-        no_ipv6(family)
-    }
-
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
             let HostSetup { place, local, resumed, .. } = host;

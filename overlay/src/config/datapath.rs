@@ -6,7 +6,7 @@ use std::time::Duration;
 use flags::Parsed;
 
 use super::{UsageError, beside, number, text, value};
-use crate::backend::DatapathOptions;
+use crate::types::DatapathChoice;
 
 /// The highest number of a CPU that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
 const MAX_CPU: usize = 1023;
@@ -51,5 +51,38 @@ pub(super) fn status_socket(parsed: &Parsed) -> Option<PathBuf> {
         Some("off") => None,
         Some(path) => Some(PathBuf::from(path)),
         None => Some(beside(Path::new(text(parsed, "subnet-file")), "sock")),
+    }
+}
+
+/// What the command line says about how packets are carried. Everything but `choice` concerns the rust data path only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatapathOptions {
+    /// `-datapath`; `None` leaves it to the network config.
+    pub choice: Option<DatapathChoice>,
+    /// `-datapath-spin-us`: the longest a thread stays awake for the next packet; zero is not at all.
+    pub spin: Duration,
+    /// `-datapath-queues`: queues of the device, each with a thread of its own; 1 to 16.
+    pub queues: usize,
+    /// `-datapath-cpus`: where each thread stays; empty, or as many as there are queues.
+    pub cpus: Vec<usize>,
+    /// `-datapath-source-check`: whether only known peers at their own underlay address are listened to.
+    pub source_check: bool,
+    /// `-datapath-shortcut`: whether packets of running flows may skip the host's bridge, packet filter and routing.
+    pub shortcut: bool,
+    /// Flags that were given and have no effect any more.
+    pub without_effect: Vec<&'static str>,
+}
+
+impl Default for DatapathOptions {
+    fn default() -> Self {
+        Self {
+            choice: None,
+            spin: Duration::from_micros(50),
+            queues: 1,
+            cpus: Vec::new(),
+            source_check: true,
+            shortcut: true,
+            without_effect: Vec::new(),
+        }
     }
 }

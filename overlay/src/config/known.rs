@@ -2,7 +2,7 @@
 
 use flags::{Flag, Kind, Parsed};
 
-use crate::leases::kube::Prefix;
+use super::Prefix;
 
 pub(super) const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, kind, default, help }
@@ -144,7 +144,7 @@ pub const FLAGS: &[Flag] = &[
     flag(
         "containers-file",
         Kind::Value,
-        crate::names::containers::file::DEFAULT_PATH,
+        super::DEFAULT_CONTAINER_LIST,
         "with -names: the list that `cli watch-containers` writes",
     ),
     flag(

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use flags::Parsed;
+use flags::url::HostPort;
 
 use super::{FLAGS, UsageError, text, value};
-use crate::leases::kube::{Prefix, in_cluster_url};
 
 /// The flags that mean something only with `-kube-subnet-mgr`.
 const ONLY_WITH_IT: [&str; 4] =
@@ -78,4 +78,49 @@ pub(super) fn options(
         sets_condition: parsed.bool("set-node-network-unavailable"),
         node,
     }))
+}
+
+/// What the names of all annotations begin with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Prefix(String);
+
+impl Default for Prefix {
+    fn default() -> Self {
+        Self(format!("{}/", Self::FLANNEL))
+    }
+}
+
+impl Prefix {
+    /// The default of `-kube-annotation-prefix`.
+    pub const FLANNEL: &str = "flannel.alpha.coreos.com";
+
+    /// Reads the flag's value: `a.b` gives `a.b/public-ip`, and `a.b/x` gives `a.b/x-public-ip`.
+    ///
+    /// # Errors
+    /// What it must look like.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let (domain, rest) = text.split_once('/').unwrap_or((text, ""));
+        let is_word = |word: &str| word.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
+        let is_domain =
+            domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
+        if !is_domain || !is_word(rest) {
+            return Err(
+                "must be a domain in lower case, as example.com, or one with a word, as example.com/blue",
+            );
+        }
+        let dash = if rest.is_empty() || rest.ends_with('-') { "" } else { "-" };
+        Ok(Self(format!("{domain}/{rest}{dash}")))
+    }
+
+    /// The whole name of an annotation.
+    pub fn key(&self, name: &str) -> String {
+        [self.0.as_str(), name].concat()
+    }
+}
+
+/// The API server's URL as the kubelet tells it to a pod.
+pub fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+    let host = env("KUBERNETES_SERVICE_HOST").filter(|host| !host.is_empty())?;
+    let port = env("KUBERNETES_SERVICE_PORT")?.parse().ok()?;
+    Some(format!("https://{}", HostPort::new(&host, port)))
 }

@@ -17,23 +17,23 @@ use flags::{Flag, FlagError, Kind, Parsed};
 use regex::Regex;
 use store_client::TlsFiles;
 
-mod datapath;
-mod help;
-mod known;
-mod kube;
-mod names;
-pub mod network;
-
-pub use help::usage;
-pub use known::FLAGS;
-use known::{REFUSED, asks_for_nothing, flag};
-pub use kube::{KubeOptions, NodeName};
-pub use names::NamesOptions;
-
-use crate::backend::DatapathOptions;
-use crate::host::underlay::iface::{InterfaceChoice, public_ip_flag};
+pub use self::datapath::DatapathOptions;
+pub use self::help::usage;
+pub use self::interface::{InterfaceChoice, public_ip_flag};
+pub use self::known::FLAGS;
+use self::known::{REFUSED, asks_for_nothing, flag};
+pub use self::kube::{KubeOptions, NodeName, Prefix};
+pub use self::names::{DEFAULT_CONTAINER_LIST, NamesOptions};
 use crate::types::Family;
 use crate::wire::env::beside;
+
+mod datapath;
+mod help;
+pub mod interface;
+mod known;
+pub mod kube;
+mod names;
+pub mod network;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
 pub const ENV_PREFIX: &str = "FLANNELD";

@@ -40,3 +40,6 @@ pub(super) fn options(parsed: &Parsed) -> Result<Option<NamesOptions>, UsageErro
         upstream,
     }))
 }
+
+/// Where the list of this host's containers is unless a flag says otherwise.
+pub const DEFAULT_CONTAINER_LIST: &str = "/run/weft-containers/list.json";

@@ -63,7 +63,7 @@ impl Start<'_> {
         mac: [u8; 6],
     ) -> Result<SurveyedHost, DaemonError> {
         let Self { config, netlink, leases, network, left, .. } = self;
-        let (backend, family) = (&*network.backend, self.family());
+        let (backend, family) = (&network.backend, self.family());
         info!(network = %network.network, "using network config");
         if let Some(why) = network.networks().find_map(|network| backend.lacks(network.family())) {
             return Err(DeviceError::Family(why).into());
@@ -122,16 +122,18 @@ impl Start<'_> {
     ) -> Result<LeasedHost, DaemonError> {
         self.check_identity(&mut host).await?;
         let SurveyedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
-        let backend = &*self.network.backend;
+        let (backend, lease_type) = (&*self.backend, self.network.backend.lease_type());
         let (datapath, second) = match ipv6 {
-            Some(host) => host.open(backend, setup).await.map(|(first, second)| (first, Some(second)))?,
+            Some(host) => {
+                host.open(backend, lease_type, setup).await.map(|(first, second)| (first, Some(second)))?
+            }
             None => (backend.open(setup).await?, None),
         };
         self.carries.send_replace(Some(datapath.source()));
 
         let value = LeaseValue {
             public_ip: endpoint.public_ip,
-            backend_type: backend.lease_type().to_owned(),
+            backend_type: lease_type.to_owned(),
             backend_data: datapath.lease_data(),
             ipv6: second.as_ref().map(|second| second.half.clone()),
         };
@@ -158,7 +160,7 @@ impl Start<'_> {
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
     /// another.
     async fn check_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
-        let (backend, previous) = (&*self.network.backend, self.previous().subnet);
+        let (backend, previous) = (&*self.backend, self.previous().subnet);
         let id = backend.known_id(&host.setup.place).await?;
         let is_there = match previous {
             Some(subnet) => self.netlink.has_address(subnet.base()).await?,

@@ -10,10 +10,10 @@ use tracing::{info, warn};
 
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
-use crate::host::saved_subnet::Saver;
 use crate::host::system::service_manager::tell;
 use crate::leases::lease::events::LeaseEvent;
 use crate::leases::registry::Update;
+use crate::leases::saver::Saver;
 use crate::leases::source::Upkeep;
 use crate::wire::lease::{Lease, LeaseName};
 
@@ -56,7 +56,7 @@ impl MainLoop {
             self.saver.save(self.upkeep.held());
             if let Some(loss) = self.upkeep.loss() {
                 self.upkeep.give_up().await;
-                return loss;
+                return loss.into();
             }
             tokio::select! {
                 update = self.updates.recv() => {
@@ -144,7 +144,7 @@ impl MainLoop {
         for stack in &mut self.stacks {
             let store = stack.host_watch.follow_store(&self.endpoints, stack.peers());
             if let Some(Err(moved)) = self.upkeep.during(store).await {
-                return Err(moved);
+                return Err(moved.into());
             }
             let soon = stack.sync(&mut *self.upkeep, self.is_listed, PeerChange::Other).await?;
             next = Some(earlier(next, soon));

@@ -41,10 +41,11 @@ use self::start::start;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
 use crate::datapath::kernel::left;
+use crate::diagnosis::last_report;
 pub use crate::filter::tunnel_filter::set_saved_filter;
-use crate::host::saved_subnet;
 use crate::host::system::service_manager::tell;
-use crate::leases::source;
+use crate::host::{HostError, saved_subnet};
+use crate::leases::source::{self, SourceError};
 use crate::names::{Names, Role};
 use crate::problem::recent_warnings;
 use crate::wire::mesh::node_report::{ENDED, STOPPED};
@@ -77,8 +78,8 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     waiting.iter().for_each(Waiting::hand_over);
     let _ = tell(&[NotifyState::Stopping], &[]);
     let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
-    if let Ok(source) = source::open(&config) {
-        source.leave(&config, why).await;
+    if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
+        last_report::leave(&client, &config, why).await;
     }
     if let Some(names) = names {
         names.stop().await;
@@ -139,18 +140,18 @@ async fn run_with_restarts(
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {
-            Err(moved @ DaemonError::Moved(_)) => {
+            Err(DaemonError::Host(moved @ HostError::Moved(_))) => {
                 info!("{moved}: starting again, to tell the other hosts");
                 has_moved = true;
             }
-            Err(changed @ DaemonError::Reassigned(_)) => {
+            Err(DaemonError::Source(changed @ SourceError::Reassigned(_))) => {
                 info!("{changed}: starting again");
                 has_moved = true;
             }
-            Err(moved @ DaemonError::StoreMoved { .. }) => {
+            Err(DaemonError::Host(moved @ HostError::StoreMoved { .. })) => {
                 warn!("{moved}: starting again, to look for it there");
             }
-            Err(overlap @ DaemonError::Overlap { .. }) => {
+            Err(DaemonError::Host(overlap @ HostError::Overlap { .. })) => {
                 saved_subnet::forget(config);
                 warn!("{overlap}, and no containers are there: taking another subnet");
                 has_moved = true;

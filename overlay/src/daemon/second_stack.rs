@@ -6,12 +6,12 @@ use super::DaemonError;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{Backend, DataPath, HostSetup, Place};
 use crate::config::Config;
+use crate::config::network::{BackendConfig, Range};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::networks::HostNetworks;
 use crate::host::watch::HostWatch;
 use crate::leases::lease::Ipv6Settings;
-use crate::leases::lease::alloc::Range;
 use crate::leases::source::Leases;
 use crate::types::{Family, HostId, Subnet, VtepMac};
 use crate::wire::env::Previous;
@@ -37,7 +37,7 @@ impl Ipv6Host {
         (network, range): (Subnet, Range),
         left: &str,
         leases: &dyn Leases,
-        backend: &dyn Backend,
+        backend: &BackendConfig,
         (local, resumed): (HostOptions, Option<UserspaceVxlan>),
     ) -> Result<Self, DaemonError> {
         let underlays = backend.underlays_of_ipv6();
@@ -77,11 +77,12 @@ impl Ipv6Host {
     pub(super) async fn open(
         self,
         backend: &dyn Backend,
+        lease_type: &str,
         ipv4: HostSetup,
     ) -> Result<(Box<dyn DataPath>, SecondStack), DaemonError> {
         let Self { host_watch, public_ip, settings, setup } = self;
         let [first, datapath] = backend.open_both(ipv4, setup).await?;
-        let (backend_type, backend_data) = (backend.lease_type().to_owned(), datapath.lease_data());
+        let (backend_type, backend_data) = (lease_type.to_owned(), datapath.lease_data());
         let value = LeaseValue { public_ip, backend_type, backend_data, ipv6: None };
         let id = value.host_id().unwrap_or(HostId::Address);
         let half =

@@ -23,10 +23,11 @@ use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
 use crate::host::kernel::sysctl;
-use crate::host::saved_subnet::{Saver, write_subnet_env};
+use crate::host::saved_subnet::write_subnet_env;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::networks::HostNetworks;
 use crate::leases::lease::peers::ThisHost;
+use crate::leases::saver::Saver;
 use crate::leases::source::Upkeep;
 use crate::names::{self, Names};
 use crate::types::Family;
@@ -166,9 +167,9 @@ impl Start<'_> {
             tasks.spawn(watch_kernel(devices, device_changed.clone()));
         }
         let (asked, is_asked) = watch::channel(0);
-        tasks.spawn(probe::serve(leases.exchange(), probers, asked));
+        tasks.spawn(probe::serve(self.exchange.clone(), probers, asked));
         let reporter = Reporter {
-            exchange: leases.exchange(),
+            exchange: self.exchange.clone(),
             me: identities[0].clone(),
             ipv6: identities.get(1).cloned(),
             mtu: env.mtu,

@@ -200,7 +200,7 @@ impl Stack {
             Some(Ok(is_reachable)) => is_reachable,
             Some(Err(error)) => {
                 self.is_ready = false;
-                return Err(error);
+                return Err(error.into());
             }
             None => return Ok(tokio::time::Instant::now()),
         };

@@ -11,21 +11,24 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::DaemonError;
-use crate::backend::vxlan;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::vxlan::waiting::Waiting;
+use crate::backend::{self, Backend, vxlan};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::datapath::status::Source;
+use crate::diagnosis::exchange::kube::Mailbox;
+use crate::diagnosis::exchange::{Exchange, StoreKeys};
 use crate::diagnosis::health::Health;
+use crate::filter::after_reboot;
 use crate::filter::tunnel_filter::TunnelFilter;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::system::file::read;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
-use crate::host::{cni, saved_subnet};
-use crate::leases::source::{self, Connected, LeaseSource, Leases};
+use crate::host::{HostError, cni, saved_subnet};
+use crate::leases::source::{self, Connected, LeaseSource, Leases, SourceError};
 use crate::names::Names;
 use crate::types::Family;
 use crate::wire::env::Previous;
@@ -47,6 +50,9 @@ pub(super) struct Start<'a> {
     pub(super) filter: TunnelFilter,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
+    pub(super) backend: Box<dyn Backend>,
+    /// How `cli` asks this host for reports.
+    pub(super) exchange: Exchange,
     /// The `subnet.env` of the previous run.
     pub(super) left: String,
     /// Whether this is a restart within the process, because the host's address or subnet has changed.
@@ -81,8 +87,16 @@ pub(super) async fn start(
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
         tasks.spawn(health.serve(is_ready.clone(), carrying, netlink.clone()));
     }
-    let (leases, network) = wait_for_store(config, &netlink, &*source, &host_watch, saved.as_ref()).await?;
-    let start = Start { config, netlink, filter, leases, network, left, has_moved, carries };
+    let mailbox = Mailbox::default();
+    let (leases, network) =
+        wait_for_store(config, &netlink, &*source, mailbox.clone(), &host_watch, saved.as_ref()).await?;
+    let backend = backend::select(&network.backend);
+    let exchange = match leases.keys() {
+        Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
+        None => Exchange::Kube(mailbox),
+    };
+    let start =
+        Start { config, netlink, filter, leases, network, backend, exchange, left, has_moved, carries };
 
     let host = start.survey(host_watch, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;
@@ -103,7 +117,7 @@ pub(super) async fn start(
 
 /// Chooses the external interface and address. The network config is not known yet, so this tries the family of the previous
 /// run first.
-async fn choose_endpoint(config: &Config, netlink: &Netlink) -> Result<(HostWatch, Endpoint), DaemonError> {
+async fn choose_endpoint(config: &Config, netlink: &Netlink) -> Result<(HostWatch, Endpoint), HostError> {
     let likely = saved_subnet::last_family(config);
     let other = if likely == Family::V4 { Family::V6 } else { Family::V4 };
     match HostWatch::new(netlink, config, likely).await {
@@ -151,10 +165,11 @@ async fn wait_for_store(
     config: &Config,
     netlink: &Netlink,
     source: &dyn LeaseSource,
+    mailbox: Mailbox,
     host_watch: &HostWatch,
     saved: Option<&SavedSubnet>,
-) -> Result<Connected, DaemonError> {
-    let mut waiting = source.connect(config);
+) -> Result<Connected, SourceError> {
+    let mut waiting = source.connect(config, Box::new(move |of_node| mailbox.handle_annotations(of_node)));
     if let Ok(found) = timeout(STORE_TIMEOUT, &mut waiting).await {
         return found;
     }
@@ -162,7 +177,7 @@ async fn wait_for_store(
     let mut meanwhile = JoinSet::new();
     if let Some(saved) = saved {
         saved_subnet::restore(config, saved, host_watch, netlink).await;
-        saved_subnet::keep_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
+        after_reboot::keep_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
     }
     cni::restore(config);
     let routes = host_watch.remove_routes_to_store(&source.endpoints()).await;

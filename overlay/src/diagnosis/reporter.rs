@@ -19,12 +19,12 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
 use crate::host::runtimes::Runtime;
-use crate::host::runtimes::slices::{self, Containers, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use crate::host::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::host::underlay::iface::External;
 use crate::problem::recent_warnings;
 use crate::problem::repeated_warning::standing;
 use crate::types::{Family, Mtu};
-use crate::wire::mesh::node_report::{NodeReport, REPORT_TTL_S};
+use crate::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S};
 
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const COMPARISON: Duration = Duration::from_millis(500);

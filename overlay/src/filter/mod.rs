@@ -1,5 +1,6 @@
 //! The packet filter.
 
+pub mod after_reboot;
 pub mod firewall;
 pub mod rules;
 pub(crate) mod tunnel_filter;

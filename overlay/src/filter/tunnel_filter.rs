@@ -15,14 +15,13 @@ use super::firewall::tunnel_only::{self, Installer};
 use super::rules::tunnel_only::TunnelOnly;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::daemon::DaemonError;
 use crate::host::kernel::hooks;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::WiringChanges;
+use crate::host::saved_config::read_config;
 use crate::host::system::file;
+use crate::host::system::lookup::addresses;
 use crate::host::underlay::networks::{Reached, ReachedBy};
-use crate::leases::registry::addresses;
-use crate::leases::source::network_config::read_config;
 use crate::problem::recent_warnings::{log_lasting, withdraw};
 use crate::problem::repeated_warning::{RepeatedWarning, log_info};
 use crate::problem::stats;
@@ -34,12 +33,22 @@ const SPACING: Duration = Duration::from_millis(200);
 /// How often the names of the store's members are resolved.
 const LOOKUP: Duration = Duration::from_secs(30);
 
+/// Why [`set_saved_filter`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FilterError {
+    /// The packet filter of an encrypted network cannot be installed.
+    #[error("{0}")]
+    Install(String),
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}
+
 /// Installs the filter of the previous run, if the network was encrypted then. For `-filter-only`, which runs before the
 /// host's network is up.
 ///
 /// # Errors
 /// When it cannot be set.
-pub async fn set_saved_filter(config: &Config) -> Result<(), DaemonError> {
+pub async fn set_saved_filter(config: &Config) -> Result<(), FilterError> {
     let mut state = State::load(config)?;
     // Interfaces may not be up yet, so prefer what was saved about them.
     if state.saved.is_empty() {
@@ -47,7 +56,7 @@ pub async fn set_saved_filter(config: &Config) -> Result<(), DaemonError> {
     }
     for Kept { filter, .. } in &state.kept {
         if tunnel_only::filtered_network(filter.network.family()).await.is_none() {
-            Installer::default().ensure(filter).await.map_err(DaemonError::Filter)?;
+            Installer::default().ensure(filter).await.map_err(FilterError::Install)?;
         }
     }
     Ok(())

@@ -16,8 +16,8 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
-use crate::backend::device::retry_while_taken;
 use crate::datapath::kernel::shared_files;
 use crate::datapath::kernel::socket_holder::{self, SocketHolder};
 use crate::types::{Vni, number};

@@ -13,14 +13,14 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
+use super::HostError;
 use super::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use super::kernel::netlink::Netlink;
 use super::runtimes::slices::DOCKER_BRIDGE;
+use super::saved_config::read_config;
 use super::system::file::{read, remove, write_atomically};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::daemon::DaemonError;
-use crate::leases::source::network_config::read_config;
 use crate::problem::repeated_warning::{RepeatedWarning, log_warn};
 use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
 
@@ -48,12 +48,12 @@ pub(crate) fn offer(
     config: &Config,
     network: CniNetwork,
     tasks: &mut JoinSet<()>,
-) -> Result<String, DaemonError> {
+) -> Result<String, HostError> {
     let Some((file, own)) = config.cni_conf.clone().zip(own_list(config)) else {
         return Ok(DOCKER_BRIDGE.to_owned());
     };
     let text = render(config, &network);
-    write_atomically(&own, &text).map_err(|error| DaemonError::CniConf { path: own.clone(), error })?;
+    write_atomically(&own, &text).map_err(|error| HostError::CniConf { path: own.clone(), error })?;
     info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
     if file != own {
         tasks.spawn(watch_roots_list(file, own.clone()));

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use super::HostError;
 use super::claim::of_other_networks;
 use super::kernel::netlink::{Netlink, NetlinkError};
 use super::kernel::sysctl;
+use super::system::lookup::addresses;
 use super::underlay::endpoint::{
     Endpoint, EndpointFlags, EndpointVerdict, HostInterfaces, Watch, check, choose,
 };
-use super::underlay::iface::{Interface, public_ip_flag};
+use super::underlay::iface::Interface;
 use super::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
-use crate::backend::Backend;
-use crate::config::Config;
-use crate::daemon::DaemonError;
-use crate::leases::registry::addresses;
+use crate::config::network::BackendConfig;
+use crate::config::{Config, public_ip_flag};
 use crate::problem::recent_warnings::{log_lasting, withdraw};
 use crate::problem::repeated_warning::RepeatedWarning;
 use crate::problem::stats;
@@ -65,7 +65,7 @@ impl HostWatch {
         netlink: &Netlink,
         config: &Config,
         family: Family,
-    ) -> Result<(Self, Endpoint), DaemonError> {
+    ) -> Result<(Self, Endpoint), HostError> {
         Self::over(netlink, config, family, family).await
     }
 
@@ -75,7 +75,7 @@ impl HostWatch {
         config: &Config,
         family: Family,
         underlay: Family,
-    ) -> Result<(Self, Endpoint), DaemonError> {
+    ) -> Result<(Self, Endpoint), HostError> {
         let wishes = EndpointFlags {
             interface: config.interface.clone(),
             public_ip: config.public_ip(underlay),
@@ -200,16 +200,16 @@ impl HostWatch {
     pub(crate) async fn survey(
         &mut self,
         network: Subnet,
-        backend: &dyn Backend,
+        backend: &BackendConfig,
         endpoints: &[String],
         are_assigned: bool,
-    ) -> Result<&HostNetworks, DaemonError> {
+    ) -> Result<&HostNetworks, HostError> {
         (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
         self.are_assigned = are_assigned;
         let host = self.host().await?;
         let endpoint = choose(&self.wishes, &host)?;
         if endpoint != *self.watch.in_use() {
-            return Err(DaemonError::Moved(Box::new(endpoint)));
+            return Err(HostError::Moved(Box::new(endpoint)));
         }
         self.store.clear();
         self.members = addresses(endpoints).await;
@@ -224,7 +224,7 @@ impl HostWatch {
     ///
     /// # Errors
     /// When nothing can arrive at `-public-ip`.
-    pub(crate) async fn check(&self) -> Result<(), DaemonError> {
+    pub(crate) async fn check(&self) -> Result<(), HostError> {
         let host = self.host().await?;
         Ok(check(&self.wishes, self.watch.in_use(), &host)?)
     }
@@ -261,14 +261,14 @@ impl HostWatch {
         &self,
         endpoints: &[String],
         peers: &BTreeMap<Subnet, Peer>,
-    ) -> Result<(), DaemonError> {
+    ) -> Result<(), HostError> {
         if stats::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
             return Ok(());
         }
         let now = addresses(endpoints).await;
         for address in now.difference(&self.members) {
             if let Some(subnet) = peers.keys().find(|subnet| subnet.contains(*address)) {
-                return Err(DaemonError::StoreMoved { address: *address, subnet: *subnet });
+                return Err(HostError::StoreMoved { address: *address, subnet: *subnet });
             }
         }
         Ok(())
@@ -278,7 +278,7 @@ impl HostWatch {
     ///
     /// # Errors
     /// When the host has another address to use, needs other flags, or needs another subnet and has no containers yet.
-    pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, DaemonError> {
+    pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, HostError> {
         self.last_good = None;
         let host = match self.host().await {
             Ok(host) => host,
@@ -298,7 +298,7 @@ impl HostWatch {
                     && !self.networks.has_containers(own)
                     && !reached.network.contains_subnet(self.network) =>
             {
-                return Err(DaemonError::Overlap { own, reached: reached.clone() });
+                return Err(HostError::Overlap { own, reached: reached.clone() });
             }
             Some(reached) => {
                 let cure = if reached.network.contains_subnet(self.network) {
@@ -325,7 +325,7 @@ impl HostWatch {
                 self.cut_off.warn(&format!("no packets can pass: {why}"));
                 Ok(false)
             }
-            EndpointVerdict::Changed(endpoint) => Err(DaemonError::Moved(Box::new(endpoint))),
+            EndpointVerdict::Changed(endpoint) => Err(HostError::Moved(Box::new(endpoint))),
             EndpointVerdict::Failed(error) => Err(error.into()),
         }
     }

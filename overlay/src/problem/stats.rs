@@ -9,15 +9,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use store_client::ClientError;
-use tracing::{debug, info};
-
-use super::repeated_warning::should_log;
-use crate::backend::plan::Change;
 
 static STATS: Mutex<Stats> = Mutex::new(Stats::new());
-
-/// How many simultaneous repairs of one kind are logged individually.
-const NAMED: usize = 20;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Stats {
@@ -61,50 +54,6 @@ pub(crate) fn now() -> Stats {
     stats().clone()
 }
 
-/// The kind of repair that `change` is.
-fn kind(change: &Change) -> &'static str {
-    match change {
-        Change::DeleteLink(_) | Change::CreateLink | Change::SetQueueLength(_) | Change::SetUp => "device",
-        Change::SetMac(_) => "mac",
-        Change::SetMtu(_) => "mtu",
-        Change::RemoveAddress(..) | Change::AddAddress(_) => "address",
-        Change::RemoveNextHop(_) | Change::RemoveRoute(_) | Change::SetRoute(_) => "route",
-        Change::SetNeighbour(..) | Change::RemoveNeighbour(_) => "neighbour",
-        Change::SetFdb(..) | Change::RemoveFdb(..) => "fdb",
-    }
-}
-
-/// Logs the repairs to `device`.
-pub(crate) fn log_repairs(device: &str, changes: &[Change]) {
-    let mut kinds: BTreeMap<&str, Vec<&Change>> = BTreeMap::new();
-    for change in changes {
-        kinds.entry(kind(change)).or_default().push(change);
-    }
-    for line in kinds.values().flat_map(|changes| lines(device, changes)).filter(|line| should_log(line)) {
-        info!(device, "{line}");
-    }
-}
-
-/// The log lines for changes of one kind. They are capped, because one command can delete the entries of thousands of peers.
-fn lines(device: &str, changes: &[&Change]) -> Vec<String> {
-    let line = |change| format!("repairing {device}: {change}");
-    match changes {
-        [first, others @ ..] if others.len() >= NAMED => {
-            for change in others {
-                debug!(device, "{}", line(*change));
-            }
-            let one = line(*first);
-            vec![format!("{one}, and {} others like it (-log-level=debug names each)", others.len())]
-        }
-        few => few.iter().map(|change| line(*change)).collect(),
-    }
-}
-
-/// Counts repairs.
-pub(crate) fn count_repairs<'a>(changes: impl IntoIterator<Item = &'a Change>) {
-    changes.into_iter().for_each(|change| count_repair(kind(change)));
-}
-
 pub(crate) fn count_repair(what: &'static str) {
     *stats().repairs.entry(what).or_default() += 1;
 }
@@ -140,20 +89,4 @@ pub(crate) fn leases(number: usize) {
 /// Notes that the watch of the leases has heard from the store.
 pub(crate) fn heard() {
     stats().heard = Some(Instant::now());
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn many_repairs_of_a_kind_are_one_line_with_an_example() {
-        let changes: Vec<Change> =
-            (1..=21).map(|n| Change::RemoveNeighbour([172, 17, n, 0].into())).collect();
-        let all: Vec<&Change> = changes.iter().collect();
-        assert_eq!(lines("flannel.1", &all[..20]).len(), 20);
-        let example = format!("repairing flannel.1: {}", changes[0]);
-        let told = format!("{example}, and 20 others like it (-log-level=debug names each)");
-        assert_eq!(lines("flannel.1", &all), [told]);
-    }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::env::{Previous, variables};
-use crate::host::runtimes::slices::probe_address;
+use super::mesh::probe_address;
 use crate::types::{Family, Mtu, Subnet, Vni, number};
 
 /// The plugin that takes the subnet from the list of an overlayd that is not root.

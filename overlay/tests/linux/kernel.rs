@@ -7,8 +7,8 @@
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
 use overlay::backend::DataPath;
-use overlay::backend::vxlan::VxlanConfig;
 use overlay::backend::vxlan::kernel::KernelVxlan;
+use overlay::config::network::vxlan::VxlanConfig;
 use overlay::host::kernel::netlink::Netlink;
 use overlay::types::Vni;
 

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use overlay::backend::DataPath;
 use overlay::backend::plan::PLAIN_ROUTES;
-use overlay::backend::vxlan::VxlanConfig;
 use overlay::backend::vxlan::kernel::KernelVxlan;
+use overlay::config::network::vxlan::VxlanConfig;
 use overlay::host::kernel::netlink::Netlink;
 use overlay::types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
 

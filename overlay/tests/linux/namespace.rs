@@ -10,8 +10,9 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 use overlay::backend::DataPath;
+use overlay::config::InterfaceChoice;
 use overlay::host::kernel::netlink::Netlink;
-use overlay::host::underlay::iface::{self, External, InterfaceChoice};
+use overlay::host::underlay::iface::{self, External};
 use overlay::types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
 
 /// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.

@@ -7,11 +7,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use overlay::config;
 use overlay::config::network::NetworkConfig;
+use overlay::config::{self, Prefix};
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
-use overlay::leases::kube::{Access, Families, NodeEvent, Prefix, WatchLine, annotations};
+use overlay::diagnosis::rounds::round::ProbeRound;
+use overlay::leases::kube::{Access, Families, NodeEvent, WatchLine, annotations};
 use overlay::names::answer::{Decision, decide};
 use overlay::names::containers::{Container, List, Runtime, engine};
 use overlay::names::message::{Query, Transport};
@@ -21,7 +22,7 @@ use overlay::types::{Mtu, Subnet, Vni, vxlan};
 use overlay::wire::env::{Previous, SubnetEnv, variables};
 use overlay::wire::handover::Handover;
 use overlay::wire::lease::{self, LeaseValue};
-use overlay::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget};
+use overlay::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
 
 /// The readers, in the order of the first byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [

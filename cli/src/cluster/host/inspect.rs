@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use nix::sys::statvfs::statvfs;
-use overlay::backend::plan::KindState;
 use overlay::host::kernel::netlink::Netlink;
+use overlay::host::kernel::state::KindState;
 use overlay::host::kernel::{sysctl, wireguard};
 use overlay::host::runtimes::RUNTIME_BRIDGES;
 use overlay::host::underlay::endpoint::{EndpointFlags, choose};

@@ -3,9 +3,9 @@
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay::config::DEFAULT_CONTAINER_LIST;
 use overlay::host::kernel::netlink::Netlink;
 use overlay::host::runtimes::slices::PODMAN_BRIDGE;
-use overlay::names::containers;
 use tokio::net::UdpSocket;
 
 use super::{docker, system};
@@ -82,7 +82,7 @@ pub(super) async fn start(services: &[String]) -> Result<String> {
 async fn verify() -> Result<String> {
     let mut working = Vec::new();
     if is_served().await {
-        let is_listed = Path::new(containers::file::DEFAULT_PATH).exists();
+        let is_listed = Path::new(DEFAULT_CONTAINER_LIST).exists();
         ensure!(is_listed, "its containers are not listed: journalctl -u {READER}");
         let server = server().context("it has no subnet: journalctl -u overlayd")?;
         // Otherwise the address comes with the first container.

@@ -1,9 +1,8 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of nodes.
 
-use overlay::host::runtimes::slices::Containers;
 use overlay::wire::lease::LeaseValue;
-use overlay::wire::mesh::node_report::{STOPPED, Warning};
+use overlay::wire::mesh::node_report::{Containers, STOPPED, Warning};
 use time::macros::datetime;
 
 use super::*;

@@ -14,8 +14,9 @@ pub(crate) mod pods;
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
+use overlay::config::Prefix;
 use overlay::config::network::NetworkConfig;
-use overlay::leases::kube::{self, Access, AccessError, ApiError, Client, Prefix};
+use overlay::leases::kube::{self, Access, AccessError, ApiError, Client};
 use serde_json::Value;
 
 use self::nodes::{ListedNode, Members};

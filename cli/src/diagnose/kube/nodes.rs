@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use overlay::config::Prefix;
 use overlay::config::network::NetworkConfig;
-use overlay::leases::kube::{Families, Node, Prefix, annotations};
+use overlay::leases::kube::{Families, Node, annotations};
 use overlay::leases::lease::peers::Judgement;
 use overlay::types::{Family, Subnet};
 use overlay::wire::lease::Lease;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::diagnosis::rounds::keepalive::UNTIL_SEEN_S;
 use overlay::wire::mesh::HostState;
+use overlay::wire::mesh::turns::UNTIL_SEEN_S;
 
 use super::{
     matrix::{Mesh, MeshNode},

@@ -1,8 +1,8 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
-use overlay::diagnosis::rounds::keepalive::{UNTIL_SEEN_S, wireguard_turn};
 use overlay::host::runtimes::Runtime;
 use overlay::types::Wrapping;
+use overlay::wire::mesh::turns::{UNTIL_SEEN_S, wireguard_turn};
 use overlay::wire::mesh::{HostState, Unprobed};
 
 use super::{

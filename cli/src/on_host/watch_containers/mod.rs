@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::names::containers::file::{DEFAULT_PATH, Writer};
+use overlay::config::DEFAULT_CONTAINER_LIST;
+use overlay::names::containers::file::Writer;
 use overlay::names::containers::{Container, List, Name, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -42,7 +43,7 @@ weft-containers.service runs it. The list counts only while it runs. A runtime t
 Exit codes: 1 the list cannot be written; 2 usage")]
 pub(crate) struct WatchContainersArgs {
     /// File to write, as overlayd's -containers-file
-    #[arg(long, value_name = "FILE", default_value = DEFAULT_PATH)]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONTAINER_LIST)]
     list: PathBuf,
     /// Docker's socket; '' for none
     #[arg(long, value_name = "SOCKET", default_value = "/run/docker.sock")]

@@ -10,10 +10,10 @@ use std::path::Path;
 
 use tracing::{debug, warn};
 
-use super::{VxlanConfig, device_name};
 use crate::backend::Place;
-use crate::backend::plan::KindState;
+use crate::config::network::vxlan::{VxlanConfig, device_name};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::state::KindState;
 use crate::host::system::file::{self, write_atomically};
 use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::repeated_warning::should_log;

@@ -17,7 +17,6 @@ mod status;
 pub mod userspace;
 pub mod waiting;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -26,19 +25,16 @@ use tracing::{info, warn};
 
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
-use super::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
-pub use crate::config::network::vxlan::VxlanConfig;
+use crate::config::network::vxlan::{VxlanConfig, device_name};
 use crate::datapath::kernel::tunnel::PeerMap;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
 use crate::host::underlay::iface::External;
 use crate::problem::recent_warnings::log_lasting;
-use crate::types::{
-    DatapathChoice, Family, HostId, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni, VtepMac, Wrapping,
-};
-use crate::wire::lease::VXLAN;
+use crate::types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 
 /// The backend, with the state that the devices of both address families share.
 pub struct Vxlan {
@@ -55,36 +51,7 @@ impl From<VxlanConfig> for Vxlan {
     }
 }
 
-impl fmt::Debug for Vxlan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.config.fmt(f)
-    }
-}
-
 impl Backend for Vxlan {
-    fn lease_type(&self) -> &'static str {
-        VXLAN
-    }
-
-    fn vni(&self) -> Vni {
-        self.config.vni
-    }
-
-    fn wrapping(&self, _: Family) -> Wrapping {
-        Wrapping::Udp(self.config.udp_port())
-    }
-
-    fn below_mtu_option(&self, family: Family) -> Option<u16> {
-        Some(overhead(family).1)
-    }
-
-    fn lacks(&self, family: Family) -> Option<&'static str> {
-        let is_too_long = device_name(self.config.vni, family).len() > LONGEST_NAME;
-        is_too_long.then_some(
-            "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI below 10000 in the network config",
-        )
-    }
-
     fn known_id<'a>(&'a self, place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(async {
             let link = place.netlink.link(&device_name(self.config.vni, place.network.family())).await?;
@@ -133,22 +100,6 @@ pub(crate) fn end(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
     drop(resumed);
     local.waiting.close();
     forget(&local.handover);
-}
-
-/// The name of the encapsulation, and the bytes that its headers take.
-fn overhead(family: Family) -> (&'static str, u16) {
-    let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
-    ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
-}
-
-/// The kernel's limit for the name of a network device.
-const LONGEST_NAME: usize = 15;
-
-fn device_name(vni: Vni, family: Family) -> String {
-    match family {
-        Family::V4 => format!("flannel.{vni}"),
-        Family::V6 => format!("flannel-v6.{vni}"),
-    }
 }
 
 /// Resumes the user-space data path of the previous run, before the network config is known. `None` if there was none, or

@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use super::waiting::Waiting;
-use crate::backend::device::{DeviceError, retry_while_taken};
+use crate::backend::device::DeviceError;
 use crate::datapath::engine::Queue;
 use crate::datapath::engine::packet_io::Sockets;
 use crate::datapath::kernel::left::{self, Expected};
 use crate::datapath::kernel::socket::{self, SocketError};
 use crate::datapath::kernel::tap::{self, TapError, TapOffloads};
 use crate::datapath::status::Feature;
+use crate::host::system::retry::retry_while_taken;
 use crate::types::Vni;
 
 /// This host's VXLAN tunnel endpoint.

@@ -9,8 +9,8 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use crate::backend::DatapathOptions;
 use crate::backend::status::DeviceStatus;
+use crate::config::DatapathOptions;
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::{DropReason, Snapshot};
 use crate::datapath::engine::{Engine, Queue};

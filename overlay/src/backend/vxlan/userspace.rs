@@ -15,19 +15,20 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tracing::{debug, info, warn};
 
+use super::DataPath;
 use super::queues::{OpenQueues, Vtep};
 use super::status::EngineStatus;
 use super::waiting::Waiting;
-use super::{DataPath, VxlanConfig, device_name, overhead};
-use crate::backend::DatapathOptions;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
-use crate::backend::plan::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::backend::status::DeviceStatus;
+use crate::config::DatapathOptions;
+use crate::config::network::vxlan::{VxlanConfig, device_name, overhead};
 use crate::datapath::engine::{Engine, EngineSettings, Queue};
 use crate::datapath::kernel::tap;
 use crate::datapath::packet::forwarding::{Entry, ForwardingTable};
 use crate::datapath::status::{self, Kind, Source};
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::file::{self, write_atomically};
 use crate::host::underlay::iface::External;
 use crate::problem::repeated_warning::{log_warn, should_log};
@@ -370,7 +371,7 @@ impl DataPath for UserspaceVxlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::plan::TapState;
+    use crate::host::kernel::state::TapState;
 
     #[test]
     fn what_makes_the_engine_start_anew() {

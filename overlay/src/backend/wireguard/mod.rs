@@ -13,113 +13,38 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::sync::watch;
 use tracing::info;
 
 use self::key::{OwnKey, key_file};
-use self::peers::{AddressChanges, Hosts, Mode};
+use self::peers::{AddressChanges, Hosts};
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
-use super::plan::{Change, KindSpec, LinkSpec};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
-use super::{Backend, BackendError, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
+use super::{Backend, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
+use crate::config::network::wireguard::{Mode, OVERHEAD, WireGuardConfig};
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::PeerSnapshot;
 use crate::datapath::status::{PeerReport, Report, Source};
-use crate::diagnosis::rounds::keepalive;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
 use crate::host::kernel::wireguard::{self, DeviceChange};
 use crate::problem::recent_warnings::log_lasting;
-use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey, Wrapping};
-use crate::wire::gojson;
+use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
 use crate::wire::lease::WIREGUARD;
 
-/// What WireGuard over IPv6 adds to a packet, in bytes. flannel takes it off for IPv4 as well, which needs 20 less.
-const OVERHEAD: (&str, u16) = ("WireGuard", 80);
-/// flannel's and WireGuard's usual port, and flannel's for the IPv6 device.
-const PORT: u16 = 51820;
-const PORT_V6: u16 = 51821;
-
-/// The options in the network config.
-#[derive(Clone, PartialEq, Eq)]
 pub(super) struct WireGuard {
-    port: u16,
-    /// The port of the IPv6 device in a dual-stack network.
-    port_v6: u16,
-    mode: Mode,
-    mtu: Option<Mtu>,
-    /// `PSK`: a secret that all hosts share besides their keys.
-    shared_key: Option<[u8; 32]>,
-    keepalive_s: u16,
-}
-
-/// Without the secret.
-impl std::fmt::Debug for WireGuard {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WireGuard")
-            .field("port", &self.port)
-            .field("mode", &self.mode)
-            .finish_non_exhaustive()
-    }
+    pub(super) config: WireGuardConfig,
 }
 
 impl WireGuard {
-    pub(super) fn read(options: &Map<String, Value>) -> Result<Arc<dyn Backend>, BackendError> {
-        Ok(Arc::new(Self::of(options)?))
-    }
-
-    fn of(options: &Map<String, Value>) -> Result<Self, BackendError> {
-        let wrong =
-            |e: &dyn std::fmt::Display| BackendError::Options { backend: "wireguard", why: e.to_string() };
-        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
-        let text = |name| gojson::string(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
-        let port = |name, usual: u16| {
-            // With 0 the kernel would choose one, which no other host could know.
-            let port = u16::try_from(unsigned(name)?.unwrap_or(usual.into())).ok().filter(|port| *port > 0);
-            port.ok_or_else(|| wrong(&format!("{name}: must be 1 to 65535")))
-        };
-        let (port, port_v6) = (port("ListenPort", PORT)?, port("ListenPortV6", PORT_V6)?);
-        let mtu =
-            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
-        let keepalive = unsigned("PersistentKeepaliveInterval")?.unwrap_or_default();
-        let keepalive_s = u16::try_from(keepalive)
-            .map_err(|_| wrong(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
-        // No error shows the value.
-        let no_key = || wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them");
-        let shared_key = match text("PSK").map_err(|_| no_key())? {
-            key if key.is_empty() => None,
-            key => Some(key.parse::<WireGuardKey>().map_err(|_| no_key())?.0),
-        };
-        let mode = match text("Mode")?.as_str() {
-            "" | "separate" => Mode::Separate,
-            "ipv4" => Mode::Ipv4,
-            "ipv6" => Mode::Ipv6,
-            "auto" => Mode::Auto,
-            other => {
-                return Err(wrong(&format!(
-                    r#"Mode: {other:?} is not "separate", "ipv4", "ipv6" or "auto""#
-                )));
-            }
-        };
-        Ok(Self { port, port_v6, mode, mtu, shared_key, keepalive_s })
-    }
-
-    /// The name and the port of the device that carries this family.
-    fn device(&self, family: Family) -> (&'static str, u16) {
-        match (self.mode, family) {
-            (Mode::Separate, Family::V6) => ("flannel-wg-v6", self.port_v6),
-            _ => ("flannel-wg", self.port),
-        }
-    }
-
     fn mtu(&self, place: &Place) -> Result<Mtu, DeviceError> {
-        let mtu = inner_mtu(self.mtu, &place.external, OVERHEAD)?;
+        let mtu = inner_mtu(self.config.mtu, &place.external, OVERHEAD)?;
         if place.network.family() == Family::V6 {
             check_ipv6_fits(mtu, &place.external, OVERHEAD)?;
         }
@@ -137,7 +62,7 @@ impl WireGuard {
         vxlan::end(resumed, &local);
         let key = OwnKey::kept_in(&place.key_file)?;
         let family = place.network.family();
-        let (name, port) = self.device(family);
+        let (name, port) = self.config.device(family);
         make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
         let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
         // Set a new key before the lease announces it. The device then holds packets back until the peers know the key; with
@@ -149,7 +74,7 @@ impl WireGuard {
         );
         info!(device = name, "this host's WireGuard key is {}", key.public);
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
-        let config = Self { port, ..self.clone() };
+        let config = WireGuardConfig { port, ..self.config.clone() };
         // The prefix may have changed while overlayd was down.
         let may_have_moved = place.external.address.is_ipv6()
             && !place.netlink.host_state(None, None).await?.deprecated.is_empty();
@@ -160,49 +85,12 @@ impl WireGuard {
 }
 
 impl Backend for WireGuard {
-    fn lease_type(&self) -> &'static str {
-        WIREGUARD
-    }
-
-    fn wrapping(&self, family: Family) -> Wrapping {
-        Wrapping::Udp(self.device(family).1)
-    }
-
-    fn below_mtu_option(&self, _: Family) -> Option<u16> {
-        Some(OVERHEAD.1)
-    }
-
-    fn is_one_flow(&self) -> bool {
-        true
-    }
-
-    /// WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
-    fn keepalive_turn(&self) -> Option<Duration> {
-        keepalive::wireguard_turn(self.keepalive_s)
-    }
-
-    fn takes_all(&self) -> bool {
-        true
-    }
-
-    fn is_encrypted(&self) -> bool {
-        true
-    }
-
     fn known_id<'a>(&'a self, place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(async { Ok(Some(HostId::WireGuard(OwnKey::kept_in(&place.key_file)?.public))) })
     }
 
     fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(async { OwnKey::replace(&key_file(&host.place.key_file)).map(drop) })
-    }
-
-    fn underlays_of_ipv6(&self) -> &'static [Family] {
-        match self.mode {
-            Mode::Separate | Mode::Ipv6 => &[Family::V6],
-            Mode::Ipv4 => &[Family::V4],
-            Mode::Auto => &[Family::V6, Family::V4],
-        }
     }
 
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
@@ -217,7 +105,7 @@ impl Backend for WireGuard {
         ipv4: HostSetup,
         ipv6: HostSetup,
     ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
-        if self.mode == Mode::Separate {
+        if self.config.mode == Mode::Separate {
             return open_each(self, ipv4, ipv6);
         }
         Box::pin(async move {
@@ -235,7 +123,7 @@ impl Backend for WireGuard {
 /// The device and its peers, for one address family.
 struct Encrypted {
     tunnel: Tunnel,
-    config: WireGuard,
+    config: WireGuardConfig,
     key: OwnKey,
     role: Role,
     /// The peers as they were last written to the device.
@@ -385,53 +273,5 @@ impl DataPath for Encrypted {
             })?;
             Ok(told + self.tunnel.sync(peers).await?)
         })
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::*;
-
-    fn read(options: &str) -> Result<WireGuard, String> {
-        let options = serde_json::from_str(options).unwrap();
-        WireGuard::of(&options).map_err(|error| error.to_string())
-    }
-
-    /// What a config without options comes to.
-    pub(super) const USUAL: WireGuard = WireGuard {
-        port: 51820,
-        port_v6: 51821,
-        mode: Mode::Separate,
-        mtu: None,
-        shared_key: None,
-        keepalive_s: 0,
-    };
-
-    #[test]
-    fn options_are_flannels() {
-        assert_eq!(read("{}"), Ok(USUAL));
-        let all = r#"{"ListenPort":51000,"MTU":1400,"PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=","PersistentKeepaliveInterval":25,"Mode":"ipv4"}"#;
-        let wanted = WireGuard {
-            port: 51000,
-            port_v6: 51821,
-            mode: Mode::Ipv4,
-            mtu: Some(Mtu::try_from(1400).unwrap()),
-            shared_key: Some([1; 32]),
-            keepalive_s: 25,
-        };
-        assert_eq!(read(all), Ok(wanted));
-        for (options, words) in [
-            (r#"{"ListenPort":0}"#, "ListenPort: must be 1 to 65535"),
-            (r#"{"PSK":"secret"}"#, "PSK: must be 32 bytes in base64"),
-            (
-                r#"{"PersistentKeepaliveInterval":"25s"}"#,
-                "PersistentKeepaliveInterval: expected a whole number",
-            ),
-            (r#"{"Mode":"Auto"}"#, r#"Mode: "Auto" is not "separate", "ipv4", "ipv6" or "auto""#),
-        ] {
-            let error = read(options).unwrap_err();
-            assert!(error.contains(words) && !error.contains("secret"), "{error}");
-        }
     }
 }

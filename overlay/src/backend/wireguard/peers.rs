@@ -4,25 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::WireGuard;
+use crate::config::network::wireguard::{Mode, WireGuardConfig};
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
 use crate::types::{HostId, Peer, Subnet, WireGuardKey};
 
 /// A session ends after so long without a new handshake.
 const SESSION: Duration = Duration::from_secs(180);
-
-/// How packets travel between the hosts of a network with both address families.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// Each family has a device, and travels in packets of its own kind.
-    Separate,
-    /// One device carries both in IPv4, so the hosts need no IPv6 addresses.
-    Ipv4,
-    /// One device carries both in IPv6.
-    Ipv6,
-    /// One device carries both in IPv4, but in IPv6 to hosts that only this reaches.
-    Auto,
-}
 
 /// Another host, as its lease has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,7 +104,7 @@ pub(super) fn of_both_families(
 ///
 /// A host with a new key is greeted. It has asked for a session when nobody knew that key, holds its packets back, and asks again only after 5 s.
 pub(super) fn changes(
-    config: &WireGuard,
+    config: &WireGuardConfig,
     private_key: [u8; 32],
     (told, hosts): (&Hosts, &Hosts),
     moves: &AddressChanges,
@@ -169,8 +156,8 @@ pub(super) fn changes(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use super::super::tests::USUAL;
     use super::*;
+    use crate::config::network::wireguard::tests::USUAL;
 
     fn subnet(n: u8) -> Subnet {
         Subnet::new([172, 17, n, 0].into(), 24).unwrap()

@@ -5,15 +5,17 @@
 //! 0.0.1.0 upwards; newer flannels require it too). An option that overlayd does not support is refused by name. The default
 //! backend is `vxlan`, where flannel's is `udp`.
 
-pub(crate) mod vxlan;
+mod backend;
+pub mod options;
+pub mod vxlan;
+pub mod wireguard;
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use crate::backend::{self, Backend, BackendError};
-use crate::leases::lease::alloc::Range;
+pub use self::backend::BackendConfig;
+use self::options::BackendError;
 use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
 use crate::wire::gojson;
 pub use crate::wire::gojson::JsonError;
@@ -27,7 +29,7 @@ pub struct NetworkConfig {
     pub range: Range,
     /// The IPv6 network and its range of subnets, if the network is dual-stack.
     pub ipv6: Option<(Subnet, Range)>,
-    pub backend: Arc<dyn Backend>,
+    pub backend: BackendConfig,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
     /// Whether `Backend` is missing, so that `vxlan` is only our default.
@@ -249,9 +251,9 @@ impl FamilyKeys {
     }
 }
 
-fn backend(map: &Map<String, Value>) -> Result<(Arc<dyn Backend>, Option<DatapathChoice>), ConfigError> {
+fn backend(map: &Map<String, Value>) -> Result<(BackendConfig, Option<DatapathChoice>), ConfigError> {
     let options = match gojson::field(map, "Backend") {
-        None => return Ok((backend::read("vxlan", &Map::new())?, None)),
+        None => return Ok((BackendConfig::read("vxlan", &Map::new())?, None)),
         Some(Value::Object(options)) => options,
         Some(other) => return Err(ConfigError::BackendNotObject(gojson::kind(other))),
     };
@@ -259,9 +261,27 @@ fn backend(map: &Map<String, Value>) -> Result<(Arc<dyn Backend>, Option<Datapat
         .map_err(|_| ConfigError::BackendNotObject("a Type that is not a string"))?
         .unwrap_or_default()
         .to_lowercase();
-    let backend = backend::read(&kind, options)?;
-    let datapath = backend::datapath(options).map_err(|why| BackendError::Options { backend: "the", why })?;
+    let backend = BackendConfig::read(&kind, options)?;
+    let datapath = options::datapath(options).map_err(|why| BackendError::Options { backend: "the", why })?;
     Ok((backend, datapath))
+}
+
+/// Where subnets may be leased: bases from `min` to `max` (both included), all of prefix length `len`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Range {
+    /// First base that may be leased, aligned to `len`.
+    pub min: IpAddr,
+    /// Last base that may be leased, aligned to `len`.
+    pub max: IpAddr,
+    /// Prefix length of every subnet.
+    pub len: u8,
+}
+
+impl Range {
+    /// Whether a lease of `subnet` fits the configuration of today: same length, base within the range.
+    pub fn fits(&self, subnet: Subnet) -> bool {
+        subnet.len() == self.len && (self.min..=self.max).contains(&subnet.base())
+    }
 }
 
 #[cfg(test)]

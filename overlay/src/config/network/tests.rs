@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
+use super::vxlan::VxlanConfig;
 use super::*;
-use crate::backend::VxlanConfig;
 
 fn with_backend(rest: &str) -> Result<NetworkConfig, ConfigError> {
     NetworkConfig::parse(&format!(r#"{{{rest},"Backend":{{"Type":"vxlan"}}}}"#))
@@ -16,7 +16,7 @@ fn the_tutorials_config() {
     assert_eq!(config.network.to_string(), "172.17.0.0/16");
     let range = Range { min: [172, 17, 1, 0].into(), max: [172, 17, 255, 0].into(), len: 24 };
     assert_eq!(config.range, range);
-    let vxlan = VxlanConfig::DEFAULT;
+    let vxlan = BackendConfig::Vxlan(VxlanConfig::DEFAULT);
     assert_eq!(format!("{:?}", config.backend), format!("{vxlan:?}"));
 }
 

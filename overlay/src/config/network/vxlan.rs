@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::backend::{self, BackendError};
+use super::options::{BackendError, datapath};
 use crate::types::vxlan::LINUX_PORT;
-use crate::types::{DatapathChoice, Mtu, Vni};
+use crate::types::{DatapathChoice, Family, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni};
 use crate::wire::gojson;
 
 /// Options of the `vxlan` backend.
@@ -43,8 +43,16 @@ impl VxlanConfig {
         self.port.unwrap_or(LINUX_PORT)
     }
 
+    /// Why it cannot carry this family, and what to do; `None` if it can.
+    pub(super) fn lacks(&self, family: Family) -> Option<&'static str> {
+        let is_too_long = device_name(self.vni, family).len() > LONGEST_NAME;
+        is_too_long.then_some(
+            "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI below 10000 in the network config",
+        )
+    }
+
     /// Reads them from the network config.
-    pub(crate) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
+    pub(super) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
         let wrong =
             |e: &dyn std::fmt::Display| BackendError::Options { backend: "VXLAN", why: e.to_string() };
         let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
@@ -59,7 +67,7 @@ impl VxlanConfig {
             .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
         let mtu =
             unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
-        let datapath = backend::datapath(options).map_err(|e| wrong(&e))?;
+        let datapath = datapath(options).map_err(|e| wrong(&e))?;
         Ok(Self {
             vni,
             port: port.filter(|p| *p > 0),
@@ -69,5 +77,21 @@ impl VxlanConfig {
             datapath,
             direct_routing: boolean("DirectRouting")?,
         })
+    }
+}
+
+/// The name of the encapsulation, and the bytes that its headers take.
+pub(crate) fn overhead(family: Family) -> (&'static str, u16) {
+    let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
+    ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
+}
+
+/// The kernel's limit for the name of a network device.
+const LONGEST_NAME: usize = 15;
+
+pub(crate) fn device_name(vni: Vni, family: Family) -> String {
+    match family {
+        Family::V4 => format!("flannel.{vni}"),
+        Family::V6 => format!("flannel-v6.{vni}"),
     }
 }

@@ -43,6 +43,7 @@ pub use self::prober::Prober;
 pub use self::watch::watch;
 use super::exchange::{Exchange, Request};
 use super::rounds::heard::Senders;
+use super::rounds::round::ProbeRound;
 use crate::datapath::rate_limit::RateLimit;
 use crate::filter::rules::FirewallConfig;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
@@ -51,8 +52,7 @@ use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::repeated_warning::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 use crate::wire::mesh::{
-    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeRound, ProbeTarget,
-    VERSION,
+    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
 };
 
 /// The most echoes answered in a second.

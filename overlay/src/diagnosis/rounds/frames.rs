@@ -14,9 +14,8 @@ use etherparse::{
     PacketBuilder, PacketBuilderStep, SlicedPacket, TransportSlice,
 };
 
-use crate::host::runtimes::slices::probe_address;
 use crate::types::{Family, Subnet, ipv4, ipv6, number};
-use crate::wire::mesh::{ECHO_BYTES, Echo, PORT};
+use crate::wire::mesh::{ECHO_BYTES, Echo, PORT, ip_header_bytes, probe_address};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The TTL that containers send with.
@@ -26,14 +25,6 @@ pub(super) const HOPS: u8 = 64;
 const ALL_STATIONS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 const ASKED: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
-
-/// The length of an IP header without options.
-pub fn ip_header_bytes(family: Family) -> u16 {
-    match family {
-        Family::V4 => 20,
-        Family::V6 => 40,
-    }
-}
 
 /// The least length of an echo's IP packet: the headers of IP and UDP, and the datagram.
 pub fn least(family: Family) -> u16 {

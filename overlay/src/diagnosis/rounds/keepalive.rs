@@ -14,12 +14,6 @@ use crate::wire::mesh::{Probe, ProbeTarget};
 
 /// The number of the request in the echoes that are keepalives.
 pub const ID: u64 = 0;
-/// Linux forgets an idle flow without ports after 600 s.
-pub const IPIP_TURN: Duration = Duration::from_secs(15);
-/// How long a silent path takes at most to be shown open, also after a loss.
-pub const UNTIL_SEEN_S: u64 = 6 * IPIP_TURN.as_secs();
-/// The `PersistentKeepaliveInterval` that gives the shortest turn.
-pub const SHORTEST_INTERVAL_S: u16 = 3;
 /// How often the caller asks what is due, and passes the tunnel's counters.
 pub const STEP: Duration = Duration::from_millis(500);
 /// The counters show the peer's keepalive a step late, which shortens the silence after it.
@@ -30,14 +24,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const MEMORY: Duration = Duration::from_secs(600);
 /// The length of a keepalive of WireGuard itself. Those go on when the path is idle, so they are no traffic.
 const EMPTY_PACKET_BYTES: u64 = 32;
-
-/// The turn with this `PersistentKeepaliveInterval`; `None` for 0.
-///
-/// It ends before WireGuard sends a packet by itself, which would open the firewall just before the peer tests it: after the interval, and
-/// 10 s after an answer.
-pub fn wireguard_turn(interval_s: u16) -> Option<Duration> {
-    (interval_s > 0).then(|| Duration::from_secs(u64::from(interval_s.clamp(SHORTEST_INTERVAL_S, 8) - 1)))
-}
 
 #[derive(Debug)]
 pub struct Keepalives {

@@ -5,8 +5,10 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
+use crate::diagnosis::rounds::round::ProbeRound;
 use crate::types::Subnet;
-use crate::wire::mesh::{Echo, ProbeRound};
+use crate::wire::mesh::Echo;
+use crate::wire::mesh::turns::{IPIP_TURN, UNTIL_SEEN_S, wireguard_turn};
 
 const WIREGUARD_TURN: Duration = Duration::from_secs(7);
 

@@ -5,5 +5,5 @@ pub mod frames;
 pub mod heard;
 pub mod keepalive;
 pub mod port_check;
-pub(crate) mod round;
+pub mod round;
 pub mod train;

@@ -4,20 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use crate::types::{Family, Subnet, number};
-use crate::wire::mesh::{ECHO_BYTES, Echo, Probe, Rtt};
+use crate::types::{Family, number};
+use crate::wire::mesh::{ECHO_BYTES, Echo, Probe, ProbeTarget, Rtt};
 
 const NO_ANSWER: &str = "no answer";
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProbeTarget {
-    /// Its subnet; the base address is what answers.
-    pub subnet: Subnet,
-    /// Its address on the underlay.
-    pub public_ip: IpAddr,
-    /// Why it is not programmed and so cannot be probed, if so.
-    pub skip: Option<String>,
-}
 
 #[derive(Debug, Default)]
 struct ProbeTally {
@@ -156,6 +146,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::types::Subnet;
 
     fn target(n: u8) -> ProbeTarget {
         ProbeTarget {

@@ -12,12 +12,12 @@
 //!
 //! Without such a mark one rule is in `filter-FORWARD` itself, which dockerd fills only when it starts. IPv6 has the same tables and chains.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{FirewallConfig, nftables};
+use super::FirewallConfig;
+use super::nftables::{self, rules};
 use crate::host::underlay::networks::is_overlay_device;
 use crate::types::{DeviceName, Family, Subnet, Vni};
 
@@ -208,27 +208,6 @@ fn lets_in(rule: &str) -> bool {
 /// `RULE # handle 7` in two parts.
 fn without_handle(line: &str) -> (&str, &str) {
     line.rsplit_once(" # handle ").unwrap_or((line, ""))
-}
-
-/// The rules of each chain in what `nft list table` prints.
-pub(super) fn rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
-    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let mut current = None;
-    for line in listing.lines().map(str::trim) {
-        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
-        if let Some((name, _)) = opening {
-            current = Some(name);
-            chains.insert(name, vec![]);
-        } else if line == "}" {
-            current = None;
-        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
-            // The hook is printed in other words than it was given in, and cannot be changed in place.
-            if !line.is_empty() && !line.starts_with("type ") {
-                rules.push(line);
-            }
-        }
-    }
-    chains
 }
 
 #[cfg(test)]

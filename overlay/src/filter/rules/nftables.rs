@@ -1,10 +1,10 @@
 //! Our rules as a table of nftables. Input for `nft -f -` goes out, and the output of `nft list` comes in.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::FirewallConfig;
 use super::basis::KUBE_PROXY_MARK;
-use super::docker_table::rules;
 use crate::types::{Family, Vni};
 
 /// The family of our table as `nft` calls it.
@@ -88,4 +88,25 @@ pub fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
 pub fn is_outdated(wanted: &FirewallConfig, listing: &str) -> bool {
     let rule = format!("{} saddr {} ", family(wanted.network.family()), wanted.network);
     wanted.vni != Vni::DEFAULT && listing.lines().any(|line| line.trim().starts_with(&rule))
+}
+
+/// The rules of each chain in what `nft list table` prints.
+pub(super) fn rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
+    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut current = None;
+    for line in listing.lines().map(str::trim) {
+        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
+        if let Some((name, _)) = opening {
+            current = Some(name);
+            chains.insert(name, vec![]);
+        } else if line == "}" {
+            current = None;
+        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
+            // The hook is printed in other words than it was given in, and cannot be changed in place.
+            if !line.is_empty() && !line.starts_with("type ") {
+                rules.push(line);
+            }
+        }
+    }
+    chains
 }

@@ -27,9 +27,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::nftables;
+use crate::config::network::Range;
 use crate::host::runtimes::RUNTIME_BRIDGES;
 use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
-use crate::leases::lease::alloc::Range;
 use crate::types::Subnet;
 
 /// The table of nftables, in the families `ip` and `ip6`.

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::backend::plan::{Route, RouteTunnel};
+use super::state::{Route, RouteTunnel};
 use crate::types::{Family, Subnet, VtepMac};
 
 // Of linux/netlink.h.

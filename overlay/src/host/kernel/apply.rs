@@ -15,8 +15,8 @@ use rtnetlink::{LinkIpIp, LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWiregua
 use super::decode::{interface, link_state};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::requests::Requests;
+use super::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
 use super::tunnel;
-use crate::backend::plan::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
 use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Subnet, ipv4};
 

@@ -9,8 +9,8 @@ use rtnetlink::{LinkBridge, LinkUnspec};
 use super::decode::{interface, link_state, local_address};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
-use crate::host::runtimes::slices::Containers;
 use crate::types::{Subnet, VtepMac};
+use crate::wire::mesh::node_report::Containers;
 
 /// A bridge of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]

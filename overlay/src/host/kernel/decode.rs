@@ -11,7 +11,7 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, Rout
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::Nla;
 
-use crate::backend::plan::{KindState, LinkState, Route, TapState, VxlanState};
+use super::state::{KindState, LinkState, Route, TapState, VxlanState};
 use crate::host::underlay::iface::Interface;
 use crate::types::{Family, Subnet, VtepMac};
 

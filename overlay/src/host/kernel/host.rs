@@ -12,7 +12,7 @@ use netlink_packet_route::route::{
 use super::decode::{interface, is_main, lasting_address, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::own_routes;
-use crate::backend::plan::{Change, Route};
+use super::state::{Change, Route};
 use crate::host::underlay::endpoint::HostInterfaces;
 use crate::host::underlay::iface::Interface;
 use crate::host::underlay::networks::{Reached, ReachedBy, is_overlay_device};

@@ -19,6 +19,7 @@ pub mod own_routes;
 pub(crate) mod probe_table;
 mod requests;
 mod sources;
+pub mod state;
 pub mod sysctl;
 pub(crate) mod trace;
 mod trace_events;

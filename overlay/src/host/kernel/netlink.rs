@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressMessage;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Stats64};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Stats64};
 use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use rtnetlink::packet_core::Parseable;
@@ -16,10 +16,9 @@ use super::bulk::Bulk;
 use super::decode::{
     interface, lasting_address, link_state, local_address, output_interface, route, route_to,
 };
-use super::own_routes::OwnRoute;
 use super::requests::List;
+use super::state::{KindState, LinkState, Observed};
 use super::{answers, sysctl};
-use crate::backend::plan::{KindState, LinkState, Observed};
 use crate::host::underlay::iface::Interface;
 use crate::types::{Family, Subnet, VtepMac};
 
@@ -83,7 +82,7 @@ pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -
     }
 }
 
-async fn list_addresses(request: AddressGetRequest) -> Result<Vec<AddressMessage>, NetlinkError> {
+pub(super) async fn list_addresses(request: AddressGetRequest) -> Result<Vec<AddressMessage>, NetlinkError> {
     request.execute().try_collect().await.map_err(failed("list addresses"))
 }
 
@@ -241,26 +240,6 @@ impl Netlink {
     /// When the kernel cannot be asked.
     pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
         Ok(self.of(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
-    }
-
-    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
-    /// it local. A TUN or TAP has a carrier only while a process serves it.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
-    pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
-        let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
-        if holders.is_empty() {
-            // A lookup would find the bridge's anycast route to the same IPv6 address first.
-            let routes = self.of(Family::of(address)).routes().await?;
-            return Ok(routes.iter().any(|route| OwnRoute::of(route) == Some(OwnRoute::Here(address))));
-        }
-        let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
-        let links = self.links().await?;
-        Ok(links
-            .iter()
-            .filter(is_holder)
-            .any(|link| link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)))
     }
 
     /// The device called `name`, if there is one.

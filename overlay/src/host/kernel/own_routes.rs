@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use netlink_packet_route::link::{LinkFlags, LinkMessage};
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
 
 use super::decode::{is_main, output_interface, route, route_to};
-use super::netlink::{Netlink, NetlinkError, failed};
-use crate::backend::plan::Route;
+use super::netlink::{Netlink, NetlinkError, failed, list_addresses};
+use super::state::Route;
 use crate::types::{Family, Subnet};
 
 /// `ip route` shows it as `proto 70`. No routing program is known to use it.
@@ -116,6 +117,26 @@ const LOCAL_TABLE: u32 = 255;
 const LOOPBACK: u32 = 1;
 
 impl Netlink {
+    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
+    /// it local. A TUN or TAP has a carrier only while a process serves it.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
+        let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
+        if holders.is_empty() {
+            // A lookup would find the bridge's anycast route to the same IPv6 address first.
+            let routes = self.of(Family::of(address)).routes().await?;
+            return Ok(routes.iter().any(|route| OwnRoute::of(route) == Some(OwnRoute::Here(address))));
+        }
+        let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
+        let links = self.links().await?;
+        Ok(links
+            .iter()
+            .filter(is_holder)
+            .any(|link| link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)))
+    }
+
     /// Makes these routes, and removes all others that an overlayd has made inside `networks`. What else leads to one of their subnets through
     /// the same host is a flanneld's: it goes as well if it is not wanted. Returns how many changes that took.
     ///

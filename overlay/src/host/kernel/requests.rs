@@ -12,7 +12,7 @@
 use std::net::IpAddr;
 
 use super::answers::TUNNEL_OVER_IPV6;
-use crate::backend::plan::{Change, Route, RouteTunnel};
+use super::state::{Change, Route, RouteTunnel};
 use crate::types::{Family, Octets};
 
 // Of linux/rtnetlink.h.

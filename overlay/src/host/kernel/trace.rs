@@ -21,9 +21,8 @@ use super::probe_table::{
 };
 use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
 use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
-use crate::diagnosis::rounds::frames::ip_header_bytes;
 use crate::types::{Family, Vni, Wrapping};
-use crate::wire::mesh::PORT;
+use crate::wire::mesh::{PORT, ip_header_bytes};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;

@@ -10,10 +10,9 @@
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
 use super::Runtime;
 use crate::types::{Subnet, number};
+use crate::wire::mesh::node_report::Containers;
 
 /// The bridge that dockerd makes.
 pub const DOCKER_BRIDGE: &str = "docker0";
@@ -114,18 +113,6 @@ pub fn last_gateway(subnet: Subnet) -> Option<IpAddr> {
     halves(subnet).map(|[_, second]| second.first_host())
 }
 
-/// A bridge and the containers behind it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Containers {
-    /// The bridge, if it is not [`DOCKER_BRIDGE`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// Its IPv4 addresses with the lengths of their networks.
-    pub addresses: Vec<String>,
-    /// The largest MTU of a container there; `None` without containers.
-    pub containers_mtu: Option<u32>,
-}
-
 impl Containers {
     /// The bridge's network, if that is `subnet` or a slice of it.
     pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
@@ -133,13 +120,6 @@ impl Containers {
         let mut inside = networks.filter(|network| subnet.contains_subnet(*network));
         inside.find(|network| *network == subnet || has_size_of_slice(*network, subnet.len()))
     }
-}
-
-/// The address from which `cli ping-mesh` probes as a container: the last host address, which runtimes assign last. `None` if the subnet has
-/// fewer than eight addresses.
-pub fn probe_address(subnet: Subnet) -> Option<IpAddr> {
-    let family = subnet.family();
-    (subnet.len() <= family.bits() - 3).then(|| family.address(number(subnet.last()) - 1))
 }
 
 /// The faults of the `named` bridges, Docker's and podman's, each with its cure. `first` has, or should have, the subnet's

@@ -2,5 +2,7 @@
 
 pub(crate) mod file;
 pub(crate) mod http;
+pub(crate) mod lookup;
 pub(crate) mod mutex;
+pub(crate) mod retry;
 pub(crate) mod service_manager;

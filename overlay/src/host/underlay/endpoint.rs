@@ -21,8 +21,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::iface::{External, Interface, InterfaceChoice, InterfaceError, external, select};
+use super::iface::{External, Interface, InterfaceError, external, select};
 use super::networks::{Reached, ReachedBy};
+use crate::config::InterfaceChoice;
 use crate::types::Family;
 
 /// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and

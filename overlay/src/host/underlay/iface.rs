@@ -17,18 +17,8 @@
 
 use std::net::IpAddr;
 
+use crate::config::{InterfaceChoice, public_ip_flag};
 use crate::types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
-
-/// Which interface carries the traffic between hosts.
-#[derive(Debug, Clone, Default)]
-pub struct InterfaceChoice {
-    /// Names or addresses, in order.
-    pub names: Vec<String>,
-    /// Tried after the names.
-    pub regexes: Vec<regex::Regex>,
-    /// Tried last.
-    pub can_reach: Option<IpAddr>,
-}
 
 /// A network interface with its addresses in the kernel's order, deprecated ones last.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,13 +45,6 @@ pub struct External {
     pub address: IpAddr,
 }
 
-impl InterfaceChoice {
-    /// Whether nothing was asked for.
-    pub fn is_empty(&self) -> bool {
-        self.names.is_empty() && self.regexes.is_empty() && self.can_reach.is_none()
-    }
-}
-
 /// Why no interface could be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InterfaceError {
@@ -86,14 +69,6 @@ pub enum InterfaceError {
         public_ip_flag(Family::of(*public_ip))
     )]
     PublicIp { public_ip: IpAddr, interface: String, network: Subnet },
-}
-
-/// The flag with the address to advertise.
-pub fn public_ip_flag(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "-public-ip",
-        Family::V6 => "-public-ipv6",
-    }
 }
 
 /// Picks the interface, and its address of this family; `default` and `reach` are the indexes of the default route's interface and of the one that

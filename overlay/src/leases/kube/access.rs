@@ -97,13 +97,6 @@ pub struct Access {
     pub(super) token: Option<Credential>,
 }
 
-/// The API server's URL as the kubelet tells it to a pod.
-pub fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
-    let host = env("KUBERNETES_SERVICE_HOST").filter(|host| !host.is_empty())?;
-    let port = env("KUBERNETES_SERVICE_PORT")?.parse().ok()?;
-    Some(format!("https://{}", HostPort::new(&host, port)))
-}
-
 impl Access {
     /// The current context of `kubeconfig`, with the server at `url` if that is given. Without the file, a pod logs in with its service
     /// account, at `url` or else at `in_cluster`; other programs do not log in.

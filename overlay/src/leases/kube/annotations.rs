@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::Node;
+use crate::config::Prefix;
 use crate::config::network::NetworkConfig;
 use crate::types::{Family, HostId, Vni, VtepMac};
 use crate::wire::lease::{Ipv6Half, Lease, LeaseName, LeaseValue, VXLAN};
@@ -49,43 +50,7 @@ fn names(family: Family) -> Names {
     }
 }
 
-/// What the names of all annotations begin with.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prefix(String);
-
-impl Default for Prefix {
-    fn default() -> Self {
-        Self(format!("{}/", Self::FLANNEL))
-    }
-}
-
 impl Prefix {
-    /// The default of `-kube-annotation-prefix`.
-    pub const FLANNEL: &str = "flannel.alpha.coreos.com";
-
-    /// Reads the flag's value: `a.b` gives `a.b/public-ip`, and `a.b/x` gives `a.b/x-public-ip`.
-    ///
-    /// # Errors
-    /// What it must look like.
-    pub fn parse(text: &str) -> Result<Self, &'static str> {
-        let (domain, rest) = text.split_once('/').unwrap_or((text, ""));
-        let is_word = |word: &str| word.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
-        let is_domain =
-            domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
-        if !is_domain || !is_word(rest) {
-            return Err(
-                "must be a domain in lower case, as example.com, or one with a word, as example.com/blue",
-            );
-        }
-        let dash = if rest.is_empty() || rest.ends_with('-') { "" } else { "-" };
-        Ok(Self(format!("{domain}/{rest}{dash}")))
-    }
-
-    /// The whole name of an annotation.
-    pub fn key(&self, name: &str) -> String {
-        [self.0.as_str(), name].concat()
-    }
-
     fn get<'a>(&self, node: &'a Node, name: &str) -> Option<&'a str> {
         node.annotations.get(&self.key(name)).map(String::as_str).filter(|value| !value.is_empty())
     }

@@ -24,8 +24,8 @@ mod node;
 pub mod own_node;
 pub mod table;
 
-pub use self::access::{Access, AccessError, in_cluster_url};
-pub use self::annotations::{Families, Prefix};
+pub use self::access::{Access, AccessError};
+pub use self::annotations::Families;
 pub use self::client::{ApiError, Client, NodeWatch, escape};
 pub use self::network::network_config;
 pub use self::node::{Node, NodeEvent, WatchLine};

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{Node, Prefix, annotations};
+use super::{Node, annotations};
+use crate::config::Prefix;
 use crate::host::underlay::networks::{Reached, ReachedBy};
 use crate::types::{Family, Subnet, Vni};
 use crate::wire::lease::{LeaseName, LeaseValue};

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use tracing::warn;
 
-use super::{Families, Node, Prefix, annotations};
+use super::{Families, Node, annotations};
+use crate::config::Prefix;
 use crate::leases::lease::events::{LeaseEvent, Listing};
 use crate::wire::lease::{Lease, LeaseName};
 

@@ -8,6 +8,8 @@ use super::access::Credential;
 use super::own_node::{Announced, Need, NoSubnet, OwnNode, left_by_flanneld, network_available};
 use super::table::NodeTable;
 use super::*;
+use crate::config::Prefix;
+use crate::config::kube::in_cluster_url;
 use crate::host::underlay::networks::{Reached, ReachedBy};
 use crate::leases::lease::events::LeaseEvent;
 use crate::types::{Family, Vni};

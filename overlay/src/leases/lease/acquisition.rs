@@ -4,8 +4,10 @@ use std::time::Instant;
 
 use tracing::{info, warn};
 
-use super::alloc::{self, Range};
-use super::{Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, peers};
+use super::{
+    Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, alloc, peers,
+};
+use crate::config::network::Range;
 use crate::host::underlay::networks::HostNetworks;
 use crate::types::{HostId, Subnet};
 use crate::wire::lease::{Lease, LeaseName, TTL_S};

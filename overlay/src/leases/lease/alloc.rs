@@ -4,30 +4,11 @@
 //! overlap no lease, and take one of them at random. So hosts that start together rarely choose the same subnet, and
 //! the leased part of a large network stays compact.
 
-use std::net::IpAddr;
-
+use crate::config::network::Range;
 use crate::types::{Family, Subnet, number};
 
 /// How many free subnets are gathered before one is drawn.
 pub const CANDIDATES: usize = 100;
-
-/// Where subnets may be leased: bases from `min` to `max` (both included), all of prefix length `len`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Range {
-    /// First base that may be leased, aligned to `len`.
-    pub min: IpAddr,
-    /// Last base that may be leased, aligned to `len`.
-    pub max: IpAddr,
-    /// Prefix length of every subnet.
-    pub len: u8,
-}
-
-impl Range {
-    /// Whether a lease of `subnet` fits the configuration of today: same length, base within the range.
-    pub fn fits(&self, subnet: Subnet) -> bool {
-        subnet.len() == self.len && (self.min..=self.max).contains(&subnet.base())
-    }
-}
 
 /// Draws one of the first [`CANDIDATES`] free subnets of `range`; `None` when every one is taken.
 ///
@@ -70,6 +51,8 @@ fn free(range: &Range, taken: &[Subnet]) -> Vec<Subnet> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::net::IpAddr;
+
     use proptest::prelude::*;
 
     use super::*;

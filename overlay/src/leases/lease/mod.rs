@@ -40,9 +40,9 @@ pub mod table;
 
 use std::time::{Duration, Instant};
 
-use self::alloc::Range;
 pub use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
 use self::peers::Skipped;
+use crate::config::network::Range;
 use crate::host::underlay::networks::HostNetworks;
 use crate::problem::repeated_warning::Recent;
 use crate::types::{HostId, Subnet};

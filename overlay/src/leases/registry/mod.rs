@@ -17,15 +17,12 @@ mod search;
 mod v2;
 mod v3;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use flags::url::{self, HostPort};
 use store_client::{ClientError, Node, Response};
 use tokio::sync::mpsc;
-use tracing::{debug, info};
+use tracing::info;
 
 pub use self::error::RegistryError;
 use self::error::refusal;
@@ -50,8 +47,6 @@ const RESYNC: u32 = 5;
 const BEHIND: u64 = 32;
 const LEASES_PER_CHANGE: u64 = 16;
 const RETRY: Duration = Duration::from_secs(1);
-/// The timeout for resolving a store member's name.
-const LOOKUP: Duration = Duration::from_secs(3);
 
 /// The overlay's view of the store.
 #[derive(Clone)]
@@ -340,22 +335,6 @@ impl Registry {
         }
         Update::One(event, index)
     }
-}
-
-/// The addresses of the store's members. Names that cannot be looked up in time are left out.
-pub async fn addresses(endpoints: &[String]) -> BTreeSet<IpAddr> {
-    let mut addresses = BTreeSet::new();
-    for endpoint in endpoints {
-        let address = url::parts(endpoint).and_then(|(_, address, _)| HostPort::parse(address).ok());
-        let Some(address) = address else { continue };
-        let host = address.host();
-        match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((host, 0))).await {
-            Ok(Ok(found)) => addresses.extend(found.map(|address| address.ip())),
-            Ok(Err(error)) => debug!(host, "{host} cannot be looked up: {error}"),
-            Err(_) => debug!(host, "{host} cannot be looked up: no answer"),
-        }
-    }
-    addresses
 }
 
 fn warn_of_invalid(key: &InvalidKey) {

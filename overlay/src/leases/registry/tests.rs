@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use store_client::Client;
 
 use super::*;
+use crate::host::system::lookup::addresses;
 
 const LEASE: &str = r#"{"action":"set","node":{"key":"/n/subnets/172.17.9.0-24","value":"{\"PublicIP\":\"10.0.0.9\"}","modifiedIndex":12,"createdIndex":12}}"#;
 

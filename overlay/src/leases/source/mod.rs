@@ -4,11 +4,13 @@
 //! yield this host's lease and the [`Upkeep`] that renews it.
 
 pub mod duplicate;
+mod error;
 mod kube;
 pub(crate) mod network_config;
 mod store;
 mod store_upkeep;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 
 use futures_util::future::{BoxFuture, ready};
@@ -16,13 +18,12 @@ use store_client::v3::Client;
 use tokio::sync::mpsc;
 
 use self::duplicate::Claim;
+pub use self::error::SourceError;
 use super::lease::peers::Skipped;
 use super::lease::{Held, KeeperSettings};
 use super::registry::{Keys, Update};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::daemon::DaemonError;
-use crate::diagnosis::exchange::Exchange;
 use crate::host::kernel::netlink::Netlink;
 use crate::types::{Family, Mtu, Subnet, VtepMac};
 use crate::wire::lease::LeaseName;
@@ -31,13 +32,15 @@ use crate::wire::lease::LeaseName;
 ///
 /// # Errors
 /// When its files cannot be used.
-pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, DaemonError> {
+pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError> {
     Ok(match &config.kube {
         Some(options) => Box::new(kube::Kubernetes::open(options)?),
         None => Box::new(store::Store::open(config)?),
     })
 }
 
+/// Called with the annotations of each Node that Kubernetes lists or changes. The store has no Nodes.
+pub(crate) type OnAnnotations = Box<dyn Fn(&BTreeMap<String, String>) + Send + Sync>;
 /// The leases of a network, and its config.
 pub(crate) type Connected = (Box<dyn Leases>, NetworkConfig);
 /// The name of this host's lease, and what renews it.
@@ -59,12 +62,11 @@ pub(crate) trait LeaseSource: Send + Sync {
     }
 
     /// Waits until the source answers.
-    fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>>;
-
-    /// Records why the daemon has ended, if the source can store that.
-    fn leave<'a>(&'a self, _config: &'a Config, _why: String) -> BoxFuture<'a, ()> {
-        Box::pin(ready(()))
-    }
+    fn connect<'a>(
+        &'a self,
+        config: &'a Config,
+        on_annotations: OnAnnotations,
+    ) -> BoxFuture<'a, Result<Connected, SourceError>>;
 }
 
 /// The leases of one network.
@@ -77,9 +79,6 @@ pub(crate) trait Leases: Send + Sync {
 
     /// The keyspace and prefix, if the source can store more than leases.
     fn keys(&self) -> Option<(Keys, String)>;
-
-    /// How `cli` asks this host for reports.
-    fn exchange(&self) -> Exchange;
 
     /// The shortest prefix that a host's subnet can have in `network`.
     fn shortest_prefix(&self, network: Subnet) -> u8;
@@ -105,14 +104,14 @@ pub(crate) trait Leases: Send + Sync {
         config: &'a Config,
         netlink: &'a Netlink,
         claim: Claim,
-    ) -> BoxFuture<'a, Result<bool, DaemonError>>;
+    ) -> BoxFuture<'a, Result<bool, SourceError>>;
 
     /// Retries until this host has its lease.
     fn acquire<'a>(
         &'a self,
         config: &'a Config,
         settings: KeeperSettings,
-    ) -> BoxFuture<'a, Result<Acquired, DaemonError>>;
+    ) -> BoxFuture<'a, Result<Acquired, SourceError>>;
 
     /// Sends a listing of all leases, then their changes, and a new listing after missed events. Start it once containers
     /// can start.
@@ -128,7 +127,7 @@ pub(crate) trait Upkeep: Send {
     fn held(&self) -> Option<&Held>;
 
     /// Why the lease is lost, once it is.
-    fn loss(&self) -> Option<DaemonError>;
+    fn loss(&self) -> Option<SourceError>;
 
     /// Cleans up after the loss.
     fn give_up(&mut self) -> BoxFuture<'_, ()> {

@@ -1,22 +1,23 @@
 //! Reads the network config from the store, and keeps the last valid one.
 
-use std::path::Path;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
-use store_client::{ClientError, v3::Client};
+use store_client::ClientError;
+use store_client::v3::Client;
 use tracing::{info, warn};
 
+use super::SourceError;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::daemon::DaemonError;
-use crate::host::system::file::{read, write_secret};
+use crate::host::saved_config::read_config;
+use crate::host::system::file::write_secret;
 use crate::leases::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
 use crate::problem::repeated_warning::{RepeatedWarning, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
 
-pub(crate) fn client(config: &Config) -> Result<Client, DaemonError> {
+pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
     let mut endpoints = config.endpoints.clone();
     // As in flannel: shuffled once, so that the hosts are spread over the members.
     endpoints.shuffle(&mut rand::rng());
@@ -31,7 +32,7 @@ pub(crate) fn client(config: &Config) -> Result<Client, DaemonError> {
             ClientError::Config { field: "username" | "password", .. } => "-etcd-username",
             _ => "-etcd-endpoints",
         };
-        DaemonError::Store { flag, error }
+        SourceError::Store { flag, error }
     })
 }
 
@@ -39,7 +40,7 @@ pub(crate) fn client(config: &Config) -> Result<Client, DaemonError> {
 pub(crate) async fn wait_for_config(
     client: &Client,
     settings: &Config,
-) -> Result<(Registry, NetworkConfig), DaemonError> {
+) -> Result<(Registry, NetworkConfig), SourceError> {
     let mut waiting = RepeatedWarning::default();
     loop {
         match network_config(client, settings).await {
@@ -92,8 +93,4 @@ fn log_keyspace(found: &FoundNetwork) {
     } else {
         info!("using etcd's v{api} API, which has the network config");
     }
-}
-
-pub(crate) fn read_config(file: &Path) -> Option<NetworkConfig> {
-    NetworkConfig::parse(&read(file, true).ok()?).ok()
 }

@@ -8,11 +8,8 @@ use tracing::info;
 use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, wait_for_config};
 use super::store_upkeep::StoreUpkeep;
-use super::{Acquired, Connected, LeaseSource, Leases};
+use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError};
 use crate::config::Config;
-use crate::daemon::DaemonError;
-use crate::diagnosis::exchange::{Exchange, StoreKeys};
-use crate::diagnosis::last_report;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
 use crate::leases::lease::{KeeperSettings, peers};
@@ -25,7 +22,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn open(config: &Config) -> Result<Self, DaemonError> {
+    pub(super) fn open(config: &Config) -> Result<Self, SourceError> {
         Ok(Self { client: client(config)?, endpoints: config.endpoints.clone() })
     }
 }
@@ -39,16 +36,16 @@ impl LeaseSource for Store {
         Some(self.client.clone())
     }
 
-    fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>> {
+    fn connect<'a>(
+        &'a self,
+        config: &'a Config,
+        _: OnAnnotations,
+    ) -> BoxFuture<'a, Result<Connected, SourceError>> {
         Box::pin(async move {
             info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
             let (registry, network) = wait_for_config(&self.client, config).await?;
             Ok((Box::new(registry) as Box<dyn Leases>, network))
         })
-    }
-
-    fn leave<'a>(&'a self, config: &'a Config, why: String) -> BoxFuture<'a, ()> {
-        Box::pin(last_report::leave(&self.client, config, why))
     }
 }
 
@@ -65,10 +62,6 @@ impl Leases for Registry {
         Some((Registry::keys(self).clone(), self.prefix().to_owned()))
     }
 
-    fn exchange(&self) -> Exchange {
-        Exchange::Store(StoreKeys { keys: Registry::keys(self).clone(), prefix: self.prefix().to_owned() })
-    }
-
     fn shortest_prefix(&self, network: Subnet) -> u8 {
         peers::shortest(network)
     }
@@ -78,7 +71,7 @@ impl Leases for Registry {
         config: &'a Config,
         netlink: &'a Netlink,
         claim: Claim,
-    ) -> BoxFuture<'a, Result<bool, DaemonError>> {
+    ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
             let settled =
                 duplicate::check_duplicates(self, netlink, claim, &config.kept("refused.json")).await;
@@ -94,7 +87,7 @@ impl Leases for Registry {
         &'a self,
         _: &'a Config,
         settings: KeeperSettings,
-    ) -> BoxFuture<'a, Result<Acquired, DaemonError>> {
+    ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move { Ok(StoreUpkeep::acquire(settings, self.clone()).await?) })
     }
 

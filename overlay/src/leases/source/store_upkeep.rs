@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 
-use super::{Acquired, Upkeep};
-use crate::daemon::DaemonError;
+use super::{Acquired, SourceError, Upkeep};
 use crate::leases::lease::events::{InvalidKey, LeaseEvent, Listing};
 use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{
@@ -142,8 +141,8 @@ impl Upkeep for StoreUpkeep {
         self.keeper.held()
     }
 
-    fn loss(&self) -> Option<DaemonError> {
-        self.keeper.lost().cloned().map(DaemonError::from)
+    fn loss(&self) -> Option<SourceError> {
+        self.keeper.lost().cloned().map(SourceError::from)
     }
 
     fn give_up(&mut self) -> BoxFuture<'_, ()> {
@@ -181,8 +180,8 @@ mod tests {
     use store_client::{Client, Config};
 
     use super::*;
+    use crate::config::network::Range;
     use crate::host::underlay::networks::HostNetworks;
-    use crate::leases::lease::alloc::Range;
     use crate::leases::registry::Keys;
     use crate::types::{HostId, VtepMac};
     use crate::wire::lease::LeaseValue;

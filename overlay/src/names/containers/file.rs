@@ -13,9 +13,6 @@ use nix::libc;
 
 use super::{InvalidList, List, MOST_BYTES, UNIT};
 
-/// Where the list is unless a flag says otherwise.
-pub const DEFAULT_PATH: &str = "/run/weft-containers/list.json";
-
 /// Why there is no list to believe.
 #[derive(Debug, thiserror::Error)]
 pub enum NoList {

@@ -20,6 +20,7 @@
 mod echo;
 mod host;
 pub mod node_report;
+pub mod turns;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -30,8 +31,7 @@ pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
 pub use self::host::{
     Crossing, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
 };
-pub use crate::diagnosis::rounds::round::{ProbeRound, ProbeTarget};
-use crate::types::Subnet;
+use crate::types::{Family, Subnet, number};
 use crate::wire::lease::{parse_subnet_key, subnet_key};
 
 /// The version of requests, reports and datagrams.
@@ -211,6 +211,32 @@ pub fn parse_id(key: &str) -> Option<u64> {
 /// The text form of a request's number.
 pub fn format_id(id: u64) -> String {
     format!("{id:016x}")
+}
+
+/// Another host's lease, as the daemon passes it to the probes, the names and the packet filter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeTarget {
+    /// Its subnet; the base address is what answers.
+    pub subnet: Subnet,
+    /// Its address on the underlay.
+    pub public_ip: IpAddr,
+    /// Why it is not programmed and so cannot be probed, if so.
+    pub skip: Option<String>,
+}
+
+/// The length of an IP header without options.
+pub fn ip_header_bytes(family: Family) -> u16 {
+    match family {
+        Family::V4 => 20,
+        Family::V6 => 40,
+    }
+}
+
+/// The address from which `cli ping-mesh` probes as a container: the last host address, which runtimes assign last. `None` if the subnet has
+/// fewer than eight addresses.
+pub fn probe_address(subnet: Subnet) -> Option<IpAddr> {
+    let family = subnet.family();
+    (subnet.len() <= family.bits() - 3).then(|| family.address(number(subnet.last()) - 1))
 }
 
 #[cfg(test)]

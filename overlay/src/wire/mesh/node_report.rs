@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Encryption, requests_dir};
-use crate::host::runtimes::slices::Containers;
 use crate::types::Subnet;
 use crate::wire::lease::{TTL_S, subnet_key};
 
@@ -91,6 +90,18 @@ pub fn reports_dir(prefix: &str) -> String {
 /// The key of a node's report.
 pub fn report_key(prefix: &str, subnet: Subnet) -> String {
     format!("{}/{}", reports_dir(prefix), subnet_key(subnet))
+}
+
+/// A bridge and the containers behind it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Containers {
+    /// The bridge, if it is not `docker0`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Its IPv4 addresses with the lengths of their networks.
+    pub addresses: Vec<String>,
+    /// The largest MTU of a container there; `None` without containers.
+    pub containers_mtu: Option<u32>,
 }
 
 #[cfg(test)]

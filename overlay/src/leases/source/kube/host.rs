@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use tracing::{info, warn};
 
-use crate::backend::plan::Route;
+use crate::config::InterfaceChoice;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::state::Route;
 use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
-use crate::host::underlay::iface::{InterfaceChoice, InterfaceError};
+use crate::host::underlay::iface::InterfaceError;
 use crate::leases::kube::own_node::left_by_flanneld;
 use crate::types::{Family, Subnet};
 

@@ -28,17 +28,13 @@ use self::own::{NodeUpkeep, Status};
 use self::peers::Listed;
 use self::retry::Retry;
 use super::duplicate::Claim;
-use super::{Acquired, Connected, LeaseSource, Leases, Upkeep};
+use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError, Upkeep};
 use crate::config::network::NetworkConfig;
-use crate::config::{Config, KubeOptions, NodeName};
-use crate::daemon::DaemonError;
-use crate::diagnosis::exchange::Exchange;
-use crate::diagnosis::exchange::kube::Mailbox;
+use crate::config::{Config, InterfaceChoice, KubeOptions, NodeName};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
 use crate::host::system::mutex::lock;
-use crate::host::underlay::iface::InterfaceChoice;
 use crate::leases::kube::own_node::{Announced, Need, OwnNode, foreign_address};
 use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, annotations};
 use crate::leases::lease::KeeperSettings;
@@ -66,9 +62,9 @@ pub(super) struct Kubernetes {
 }
 
 impl Kubernetes {
-    pub(super) fn open(options: &KubeOptions) -> Result<Self, DaemonError> {
+    pub(super) fn open(options: &KubeOptions) -> Result<Self, SourceError> {
         let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
-        let wrong = |why: String| DaemonError::NetConf { path: net_config.clone(), why };
+        let wrong = |why: String| SourceError::NetConf { path: net_config.clone(), why };
         // A ConfigMap's files are links.
         let text = std::fs::read_to_string(net_config).map_err(|error| wrong(error.to_string()))?;
         let (network, network_text) =
@@ -102,7 +98,7 @@ impl Kubernetes {
         &self,
         config: &Config,
         netlink: &Netlink,
-    ) -> Result<(OwnNode, Option<Node>), DaemonError> {
+    ) -> Result<(OwnNode, Option<Node>), SourceError> {
         let mut retry = Retry::default();
         'ask: loop {
             let (own, node) = match self.own_node().await {
@@ -152,7 +148,11 @@ impl LeaseSource for Kubernetes {
         })
     }
 
-    fn connect<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Result<Connected, DaemonError>> {
+    fn connect<'a>(
+        &'a self,
+        config: &'a Config,
+        on_annotations: OnAnnotations,
+    ) -> BoxFuture<'a, Result<Connected, SourceError>> {
         Box::pin(async move {
             info!("taking subnets from the Nodes of Kubernetes at {}", self.client.server());
             let netlink = Netlink::open()?;
@@ -173,7 +173,7 @@ impl LeaseSource for Kubernetes {
                 sets_condition: self.options.sets_condition,
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
-                mailbox: Mailbox::default(),
+                on_annotations,
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
@@ -194,13 +194,13 @@ fn follow_public_ips(
     own: &OwnNode,
     node: &Node,
     used: PublicIps,
-) -> Result<(), DaemonError> {
+) -> Result<(), SourceError> {
     let public_ips = own.public_ips(node);
     if public_ips == used {
         return Ok(());
     }
     kept::save_public_ips(config, public_ips);
-    Err(DaemonError::Reassigned(format!("the Node {} has another node-public-ip now", node.name)))
+    Err(SourceError::Reassigned(format!("the Node {} has another node-public-ip now", node.name)))
 }
 
 /// flanneld exits on this.
@@ -228,7 +228,7 @@ struct Cluster {
     node: watch::Sender<Option<Node>>,
     status: watch::Sender<Status>,
     /// Receives the requests of `cli`, which may be written on any Node.
-    mailbox: Mailbox,
+    on_annotations: OnAnnotations,
 }
 
 /// The leases of all Nodes.
@@ -251,7 +251,7 @@ impl Nodes {
         &self,
         config: &Config,
         previous: Option<Subnet>,
-    ) -> Result<(Node, LeaseName), DaemonError> {
+    ) -> Result<(Node, LeaseName), SourceError> {
         let Cluster { client, own, .. } = &*self.cluster;
         let mut retry = Retry::default();
         loop {
@@ -277,11 +277,11 @@ impl Nodes {
     }
 
     /// Writes all annotations at once, and only after the Node has its subnets, because flanneld would miss later changes.
-    async fn announce(&self, announced: &Announced) -> Result<Node, DaemonError> {
+    async fn announce(&self, announced: &Announced) -> Result<Node, SourceError> {
         let mut retry = Retry::default();
         loop {
             match self.cluster.repair(announced).await {
-                Ok((Need::Restart(why), _)) => return Err(DaemonError::Reassigned(why)),
+                Ok((Need::Restart(why), _)) => return Err(SourceError::Reassigned(why)),
                 Ok((Need::Wait(why), _)) => retry.soon(&why.to_string()).await,
                 Ok((Need::Nothing | Need::Patch(_), node)) => return Ok(node.unwrap_or_default()),
                 Err(error) => retry.after("this host's Node cannot be annotated", &error).await,
@@ -301,10 +301,6 @@ impl Leases for Nodes {
 
     fn keys(&self) -> Option<(Keys, String)> {
         None
-    }
-
-    fn exchange(&self) -> Exchange {
-        Exchange::Kube(self.cluster.mailbox.clone())
     }
 
     fn shortest_prefix(&self, network: Subnet) -> u8 {
@@ -333,7 +329,7 @@ impl Leases for Nodes {
         config: &'a Config,
         netlink: &'a Netlink,
         claim: Claim,
-    ) -> BoxFuture<'a, Result<bool, DaemonError>> {
+    ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
             let (node, name) = self.assigned(config, claim.previous).await?;
             follow_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
@@ -365,13 +361,13 @@ impl Leases for Nodes {
         &'a self,
         config: &'a Config,
         settings: KeeperSettings,
-    ) -> BoxFuture<'a, Result<Acquired, DaemonError>> {
+    ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move {
             let (_, name) = self.assigned(config, settings.previous).await?;
             let second = name.ipv6().zip(settings.ipv6.as_ref().map(|ipv6| &ipv6.host));
             for (own, host) in [(name.subnet, &settings.host)].into_iter().chain(second) {
                 if let Some(reached) = host.hidden_by_own(own).filter(|_| !host.has_containers(own)) {
-                    return Err(DaemonError::PodCidrInUse { own, reached: reached.clone() });
+                    return Err(SourceError::PodCidrInUse { own, reached: reached.clone() });
                 }
             }
             if self.network.backend.is_encrypted() {

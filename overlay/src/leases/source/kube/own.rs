@@ -17,12 +17,11 @@ use tokio::time::sleep;
 use super::Cluster;
 use super::host::lan_of_foreign;
 use super::retry::Retry;
-use crate::daemon::DaemonError;
 use crate::leases::kube::own_node::{Announced, Need, foreign_address, network_available};
 use crate::leases::kube::{ApiError, Node, annotations};
 use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{Held, Loss};
-use crate::leases::source::Upkeep;
+use crate::leases::source::{SourceError, Upkeep};
 use crate::problem::repeated_warning::{RepeatedWarning, Troubles, log_warn};
 use crate::types::Subnet;
 
@@ -168,9 +167,9 @@ impl Upkeep for NodeUpkeep {
         (!status.lacks_subnet && status.restart.is_none()).then_some(&self.held)
     }
 
-    fn loss(&self) -> Option<DaemonError> {
+    fn loss(&self) -> Option<SourceError> {
         let copy = self.original.map(|subnet| Loss::Copy { subnet }.into());
-        copy.or_else(|| self.status.borrow().restart.clone().map(DaemonError::Reassigned))
+        copy.or_else(|| self.status.borrow().restart.clone().map(SourceError::Reassigned))
     }
 
     fn is_ready(&self) -> bool {

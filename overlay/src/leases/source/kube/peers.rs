@@ -53,7 +53,7 @@ impl Cluster {
             let each = |node: Node| {
                 pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
                 table.insert(&node);
-                self.mailbox.handle_annotations(&node.annotations);
+                (self.on_annotations)(&node.annotations);
                 if node.name == self.own.name {
                     own = Some(node);
                 }
@@ -131,7 +131,7 @@ impl Cluster {
                 NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),
                 NodeEvent::Bookmark => continue,
             };
-            self.mailbox.handle_annotations(&node.annotations);
+            (self.on_annotations)(&node.annotations);
             if node.name == self.own.name {
                 self.node.send_replace(is_there.then_some(node));
             }

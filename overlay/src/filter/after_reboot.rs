@@ -1,0 +1,60 @@
+//! The rules between a reboot and the first answer of the store.
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::firewall::Firewall;
+use super::rules::FirewallConfig;
+use super::rules::basis::BasisChoice;
+use crate::config::Config;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::saved_config::read_config;
+use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy};
+use crate::host::watch::HostWatch;
+use crate::types::{DeviceName, Family, Routing};
+use crate::wire::env::Previous;
+use crate::wire::saved_subnet::SavedSubnet;
+
+/// Maintains the packet filter rules for the subnet from before the reboot, until `tasks` is dropped. Without
+/// masquerading they cannot reach the outside. No tunnel exists yet, so the rules are those of a backend without a tunnel.
+pub(crate) async fn keep_rules(
+    config: &Config,
+    saved: &SavedSubnet,
+    host_watch: &HostWatch,
+    netlink: &Netlink,
+    tasks: &mut JoinSet<()>,
+) {
+    let last = read_config(&config.kept("config.json"));
+    let Some(last) = last.filter(|_| config.subnet_file.exists()) else { return };
+    let routing = last.backend.routing();
+    for family in Family::ALL {
+        let before = Previous::of(family, &saved.subnet_env);
+        let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
+        let netlink = netlink.of(family);
+        // There was no reboot, only the file was deleted: the tunnel and its rules still exist.
+        if netlink.has_address(subnet.base()).await.unwrap_or(true) {
+            continue;
+        }
+        let Ok(host) = netlink.host_state(None, Some(network)).await else { continue };
+        let is_foreign = |r: &Reached| routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+        let networks = HostNetworks::new(network, host.networks.into_iter().filter(is_foreign));
+        let rule_set = BasisChoice::of(&networks, subnet);
+        let wanted = FirewallConfig {
+            network,
+            subnet,
+            vni: last.backend.vni(),
+            device: DeviceName::new(&host_watch.endpoint().external.name),
+            uplink: None,
+            basis: rule_set.basis,
+            is_divided: rule_set.is_divided,
+            ip_masq: config.ip_masq,
+            forward: config.forward_rules,
+            // Without the tunnel, these rules would accept from the uplink what may only come through the tunnel.
+            docker: config.docker_forward_rules && routing != Routing::Tunnel,
+            dns: config.names.is_some() && network == last.network,
+        };
+        if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
+            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(rule_set).1));
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Why the daemon cannot go on with the host as it is.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use super::kernel::netlink::NetlinkError;
+use super::underlay::endpoint::Endpoint;
+use super::underlay::iface::InterfaceError;
+use super::underlay::networks::Reached;
+use crate::types::Subnet;
+
+#[derive(Debug, thiserror::Error)]
+pub enum HostError {
+    #[error(transparent)]
+    Interface(#[from] InterfaceError),
+    /// The host's underlay address has changed. The daemon restarts with the new one.
+    #[error("this host has the address {} at {} now", .0.external.address, .0.external.name)]
+    Moved(Box<Endpoint>),
+    /// The store does not answer, and its name now resolves to an address that one of our routes hides. The daemon restarts
+    /// to reach it there.
+    #[error(
+        "the store does not answer, and its name now leads to {address}, which lies in another host's subnet {subnet}"
+    )]
+    StoreMoved { address: IpAddr, subnet: Subnet },
+    /// The host's own subnet overlaps a network that it reaches, and has no containers yet. The daemon restarts and leases
+    /// another subnet.
+    #[error("this host's own subnet {own} overlaps {reached}")]
+    Overlap { own: Subnet, reached: Reached },
+    #[error("flag -cni-conf: {}: {error}", path.display())]
+    CniConf { path: PathBuf, error: std::io::Error },
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}

@@ -1,0 +1,25 @@
+//! Waits for another process to release a device, a port or a name.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// How long to wait for a device or port that is taken. A child process holds our closed files until it runs its
+/// program (`iptables`), and an overlayd that was stopped may need a moment to end.
+const TAKEN: Duration = Duration::from_millis(500);
+
+const RETRY: Duration = Duration::from_millis(10);
+
+/// Opens a device or port; retries for a moment while another process has it.
+pub(crate) async fn retry_while_taken<T, E>(
+    open: impl Fn() -> Result<T, E>,
+    is_taken: impl Fn(&E) -> bool,
+) -> Result<T, E> {
+    let deadline = Instant::now() + TAKEN;
+    loop {
+        match open() {
+            Err(error) if is_taken(&error) && Instant::now() < deadline => sleep(RETRY).await,
+            outcome => return outcome,
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Saves this host's lease in the file that [`crate::host::saved_subnet`] reads after a reboot.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use tracing::warn;
+
+use super::lease::Held;
+use crate::config::Config;
+use crate::host::saved_subnet::now_s;
+use crate::host::system::file::{self, write_atomically};
+use crate::wire::saved_subnet::SavedSubnet;
+
+/// Writes the file after each change of the lease.
+#[derive(Debug)]
+pub(crate) struct Saver {
+    file: Option<PathBuf>,
+    subnet_env: String,
+    public_ip: IpAddr,
+    saved: Option<Held>,
+}
+
+impl Saver {
+    /// `subnet_env` is the current text of `subnet.env`.
+    pub(crate) fn new(config: &Config, subnet_env: String, public_ip: IpAddr) -> Self {
+        Self { file: config.saved_subnet_file.clone(), subnet_env, public_ip, saved: None }
+    }
+
+    /// Saves the lease if it has changed. Deletes the file if the lease is lost, because another host may take the subnet.
+    pub(crate) fn save(&mut self, held: Option<&Held>) {
+        let Some(file) = self.file.as_ref().filter(|_| self.saved.as_ref() != held) else { return };
+        self.saved = held.copied();
+        let outcome = match held {
+            Some(held) => {
+                let left_s = held.expires.map(|at| at.saturating_duration_since(Instant::now()).as_secs());
+                let saved_s = now_s();
+                let saved = SavedSubnet {
+                    subnet_env: self.subnet_env.clone(),
+                    public_ip: self.public_ip,
+                    saved_s,
+                    expires_s: left_s.map(|left_s| saved_s + left_s),
+                };
+                write_atomically(file, &saved.render())
+            }
+            None => file::remove(file),
+        };
+        if let Err(error) = outcome {
+            warn!(
+                "flag -saved-subnet-file: containers will wait for the store after a reboot, because {} cannot be written: {error}",
+                file.display()
+            );
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Why this host gets no lease, or has lost it.
+
+use std::path::PathBuf;
+
+use store_client::ClientError;
+
+use super::duplicate::DuplicateError;
+use crate::host::kernel::netlink::NetlinkError;
+use crate::host::underlay::networks::Reached;
+use crate::leases::kube::AccessError;
+use crate::leases::kube::own_node::NoSubnet;
+use crate::leases::lease::{LeaseError, Loss};
+use crate::leases::registry::RegistryError;
+use crate::types::Subnet;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// Kubernetes has assigned this host another subnet or address. The daemon restarts with it.
+    #[error("{0}")]
+    Reassigned(String),
+    #[error(transparent)]
+    PodCidr(#[from] NoSubnet),
+    #[error(
+        "this host's podCIDR {own} overlaps {reached}, which pods would hide: give the cluster a pod network that no host uses \
+         (--cluster-cidr of kube-controller-manager)"
+    )]
+    PodCidrInUse { own: Subnet, reached: Reached },
+    #[error("flag -kube-subnet-mgr: {0}")]
+    Kubernetes(#[from] AccessError),
+    #[error("flag -net-config-path: {}: {why}", path.display())]
+    NetConf { path: PathBuf, why: String },
+    /// The store's client cannot be set up.
+    #[error("flag {flag}: {error}")]
+    Store { flag: &'static str, error: ClientError },
+    /// The network config cannot be used, and waiting would not help.
+    #[error(transparent)]
+    Config(#[from] RegistryError),
+    #[error(transparent)]
+    Lease(#[from] LeaseError),
+    #[error(transparent)]
+    Duplicate(#[from] DuplicateError),
+    #[error(transparent)]
+    Lost(#[from] Loss),
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}
