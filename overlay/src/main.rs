@@ -10,7 +10,7 @@ use overlay::diagnosis::log::Log;
 use overlay::{daemon, names};
 
 fn main() -> ExitCode {
-    let code = obey();
+    let code = dispatch();
     if code != ExitCode::SUCCESS {
         names::free_port();
     }
@@ -18,7 +18,7 @@ fn main() -> ExitCode {
 }
 
 /// Does what the flags and variables ask for.
-fn obey() -> ExitCode {
+fn dispatch() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (config, is_names_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
         Ok(Command::Run(config)) => (*config, false),

@@ -19,9 +19,9 @@ pub const STEP: Duration = Duration::from_millis(500);
 /// The counters show the peer's keepalive a step late, which shortens the silence after it.
 const SLACK: Duration = Duration::from_millis(750);
 /// How long after the peer's keepalive was due this host sends another of its own.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a path counts as closed without another loss. One that is always busy is never tested again.
-const MEMORY: Duration = Duration::from_secs(600);
+const CLOSED_TTL: Duration = Duration::from_secs(600);
 /// The length of a keepalive of WireGuard itself. Those go on when the path is idle, so they are no traffic.
 const EMPTY_PACKET_BYTES: u64 = 32;
 
@@ -94,7 +94,7 @@ impl Verdict {
             Self::InDoubt { lost, answers: answers @ ..2, proofs } => {
                 Self::InDoubt { lost, answers: answers + 1, proofs: proofs + more }
             }
-            Self::Closed { lost, proofs } if now.duration_since(lost) < MEMORY => {
+            Self::Closed { lost, proofs } if now.duration_since(lost) < CLOSED_TTL => {
                 Self::Closed { lost, proofs: proofs + more }
             }
             _ => Self::Untested,
@@ -118,7 +118,7 @@ impl Keepalives {
     }
 
     /// Keepalives of two hosts that are closer than this have crossed, and no firewall forgets a flow so soon.
-    fn moment(&self) -> Duration {
+    fn collision_window(&self) -> Duration {
         (self.turn / 2).min(Duration::from_secs(3))
     }
 
@@ -154,7 +154,7 @@ impl Keepalives {
         let mut due = Vec::new();
         for peer in self.peers.values_mut().filter(|peer| peer.due <= now) {
             peer.sent = Some(Attempt { at: now, silence: now.duration_since(peer.busy), heard: peer.heard });
-            (peer.due, peer.busy) = (now + self.turn + PATIENCE, now);
+            (peer.due, peer.busy) = (now + self.turn + RETRY_DELAY, now);
             due.push(peer.target.clone());
         }
         due
@@ -162,7 +162,7 @@ impl Keepalives {
 
     /// Takes the results of the keepalives that were due.
     pub fn finish(&mut self, results: &[Probe], now: Instant) {
-        let moment = self.moment();
+        let collision_window = self.collision_window();
         for result in results {
             let Some(peer) = self.peers.get_mut(&result.subnet.base()) else { continue };
             let Some(attempt) = peer.sent else { continue };
@@ -171,7 +171,7 @@ impl Keepalives {
             } else if !result.has_left() {
                 // A peer is known before its route is there.
                 peer.due = now;
-            } else if attempt.silence >= moment {
+            } else if attempt.silence >= collision_window {
                 peer.verdict = peer.verdict.lost(attempt);
             } else if matches!(peer.verdict, Verdict::Open { .. }) {
                 peer.verdict = Verdict::Untested;
@@ -181,12 +181,13 @@ impl Keepalives {
 
     /// An echo of the request `id` came to this host, which has the address `own`.
     pub fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
-        let moment = self.moment();
+        let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         (peer.busy, peer.heard) = (now, Some(now));
         if id == ID {
             // Or both would send at the same moment for ever.
-            let goes_first = own < from && peer.sent.is_some_and(|sent| now.duration_since(sent.at) < moment);
+            let goes_first =
+                own < from && peer.sent.is_some_and(|sent| now.duration_since(sent.at) < collision_window);
             peer.due = now + if goes_first { self.turn / 2 } else { self.turn };
         }
     }

@@ -177,7 +177,7 @@ fn containers_packets_neither_show_a_path_open_nor_undo_that_it_was_closed() {
     pair.run_busy(60, 128);
     assert_eq!(pair.seen()[0], None);
     pair.run(40, &[0, 1]);
-    pair.run_busy(MEMORY.as_secs() - 20, 128);
+    pair.run_busy(CLOSED_TTL.as_secs() - 20, 128);
     assert_eq!(pair.seen()[0], Some(false));
     pair.run_busy(40, 128);
     assert_eq!(pair.seen()[0], None, "the firewall may have been mended since");
@@ -226,7 +226,7 @@ fn an_outage_is_not_taken_for_a_firewall() {
 
 #[test]
 fn a_peer_that_sends_none_gets_them_all_the_same() {
-    let mut pair = Pair::new([Some((IPIP_TURN + PATIENCE).as_secs()), None]);
+    let mut pair = Pair::new([Some((IPIP_TURN + RETRY_DELAY).as_secs()), None]);
     for _ in 0..100 {
         pair.run(1, &[0]);
         assert!(pair.can_begin(1));
