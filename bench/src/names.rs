@@ -12,14 +12,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use nix::sched::{CloneFlags, setns};
-use overlay::names::client::DnsClient;
-use overlay::names::containers::file::Writer;
-use overlay::names::containers::{Container, List};
-use overlay::names::records::{self, Records};
-use overlay::names::table::Table;
-use overlay::names::{Publisher, follow};
+use overlay::api::containers::{Container, List, Writer};
+use overlay::api::names::DnsClient;
+use overlay::api::wire::lease::lease_key;
+use overlay::testing::names::{Publisher, Table, follow};
+use overlay::testing::records::{self, Records};
 use overlay::types::Subnet;
-use overlay::wire::lease::lease_key;
 use prost::Message as _;
 use serde_json::json;
 use store_client::v3::proto::etcdserverpb::{PutRequest, WatchCreateRequest};
@@ -257,7 +255,7 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
     };
     let [ours, dockers] =
         thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
-    let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay::names::ZONE);
+    let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay::api::names::ZONE);
     let mut ways = [
         ("an answer of overlayd, µs", &ours, remote.as_str()),
         ("an answer of Docker's DNS for a container of its own, µs", &dockers, "asker"),
@@ -278,7 +276,7 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
 }
 
 fn wait_until_known(client: &DnsClient, name: &str) -> Result<()> {
-    let name = format!("{name}.{}", overlay::names::ZONE);
+    let name = format!("{name}.{}", overlay::api::names::ZONE);
     spin(&name, || client.lookup(&name).is_ok_and(|found| !found.is_empty()))
 }
 

@@ -33,16 +33,20 @@
     reason = "a comment that repeats a name says nothing; what a reader needs to know is there"
 )]
 
-pub mod backend;
-pub mod config;
-pub mod daemon;
-pub mod diagnosis;
-pub mod filter;
-pub mod host;
-pub mod leases;
-pub mod names;
-pub(crate) mod problem;
-pub mod wire;
+pub mod api;
+#[doc(hidden)]
+pub mod testing;
+
+mod backend;
+mod config;
+mod daemon;
+mod diagnosis;
+mod filter;
+mod host;
+mod leases;
+mod names;
+mod problem;
+mod wire;
 
 // Crates of their own, so that only the data path is compiled as one unit.
 pub use {overlay_datapath as datapath, overlay_types as types};

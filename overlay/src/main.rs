@@ -5,9 +5,9 @@
 
 use std::process::ExitCode;
 
-use overlay::config::{self, Command, Config};
-use overlay::diagnosis::log::Log;
-use overlay::{daemon, names};
+use overlay::api::config::{self, Command, Config};
+use overlay::api::daemon::{self, Log};
+use overlay::api::names;
 
 fn main() -> ExitCode {
     let code = dispatch();

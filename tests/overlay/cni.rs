@@ -14,8 +14,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::names::client::DnsClient;
-use overlay::wire::cni::{own_list_path, roots_list};
+use overlay::api::names::DnsClient;
+use overlay::api::wire::cni::{own_list_path, roots_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};

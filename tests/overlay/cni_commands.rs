@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay::api::wire::cni::CniNetwork;
 use overlay::types::Vni;
-use overlay::wire::cni::CniNetwork;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;

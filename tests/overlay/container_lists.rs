@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::names::containers::file::{Follower, NoList};
+use overlay::testing::containers::{Follower, NoList};
 use tempfile::TempDir;
 use weft_tests::command;
 use weft_tests::process::Process;

@@ -7,9 +7,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use overlay::names::client::DnsClient;
-use overlay::names::containers::file::Writer;
-use overlay::names::containers::{Container, List};
+use overlay::api::containers::{Container, List, Writer};
+use overlay::api::names::DnsClient;
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::nodes::{Node, Overlay};

@@ -4,9 +4,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use overlay::names::client::DnsClient;
-use overlay::names::containers::List;
-use overlay::names::containers::file::Writer;
+use overlay::api::containers::{List, Writer};
+use overlay::api::names::DnsClient;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};

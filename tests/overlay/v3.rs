@@ -5,8 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::config::EtcdApi;
-use overlay::leases::registry::{self, Condition, Keys, is_gap};
+use overlay::api::config::EtcdApi;
+use overlay::api::registry::{self, Condition, Keys};
+use overlay::testing::registry::is_gap;
 use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
 use store_client::{ClientError, Config};
 use weft_tests::cluster::{Cluster, Server};

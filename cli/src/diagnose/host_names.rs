@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay::{types::Subnet, wire::lease::Lease};
+use overlay::{api::wire::lease::Lease, types::Subnet};
 
 use crate::hosts::Host;
 

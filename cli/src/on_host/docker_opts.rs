@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
 
 use clap::Args;
 use flags::text;
-use overlay::wire::shell;
+use overlay::api::wire::shell;
 
 use crate::common::exit::Exit;
 use crate::common::replace::replace;

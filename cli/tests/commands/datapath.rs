@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use overlay::datapath::capture::{Capture, Direction};
 use overlay::datapath::status::{Engine, Kind, Report, Source};
-use overlay::diagnosis::status_socket::server::{Serving, StatusServer};
+use overlay::testing::status_socket::{Serving, StatusServer};
 use tokio::runtime::Runtime;
 use weft_test_support::programs::ours;
 

@@ -13,17 +13,17 @@
 //! `routed` manages direct routes that bypass a tunnel. `device` creates and repairs a tunnel's device, with the changes
 //! that [`plan`] computes. [`claim`] keeps two networks on one host from using the same VNI.
 
-pub(crate) mod device;
+mod device;
 mod host_gw;
 mod ipip;
-pub mod plan;
-pub mod repairs;
+pub(crate) mod plan;
+mod repairs;
 mod routed;
-pub mod shortcut;
+pub(crate) mod shortcut;
 mod status;
 mod tunnel;
 mod udp;
-pub mod vxlan;
+pub(crate) mod vxlan;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -33,10 +33,10 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, ready};
 use serde_json::Value;
 
-pub use self::device::DeviceError;
-pub use self::routed::remove_devices;
+pub(crate) use self::device::DeviceError;
+pub(crate) use self::routed::remove_devices;
 use self::shortcut::Reach;
-pub use self::status::DualStack;
+pub(crate) use self::status::DualStack;
 use self::vxlan::Vxlan;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::config::network::BackendConfig;
@@ -46,7 +46,7 @@ use crate::host::underlay::iface::External;
 use crate::types::{HostId, Mtu, Peer, Subnet};
 
 /// The backend that the network config names. Changes nothing on the host yet.
-pub fn select(config: &BackendConfig) -> Box<dyn Backend> {
+pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
     match config.clone() {
         BackendConfig::Vxlan(config) => Box::new(Vxlan::from(config)),
         BackendConfig::WireGuard(config) => Box::new(wireguard::WireGuard { config }),
@@ -58,7 +58,7 @@ pub fn select(config: &BackendConfig) -> Box<dyn Backend> {
 }
 
 /// Sets a backend up on this host.
-pub trait Backend: Send + Sync {
+pub(crate) trait Backend: Send + Sync {
     /// This host's VTEP address or WireGuard key from the previous run, if there is one.
     fn known_id<'a>(&'a self, _place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(ready(Ok(None)))
@@ -84,7 +84,7 @@ pub trait Backend: Send + Sync {
 }
 
 /// The data paths for IPv4 and IPv6.
-pub type BothFamilies = [Box<dyn DataPath>; 2];
+pub(crate) type BothFamilies = [Box<dyn DataPath>; 2];
 
 /// Sets up two independent data paths.
 fn open_each<B: Backend + ?Sized>(
@@ -111,7 +111,7 @@ pub struct Place {
 }
 
 /// The input of [`Backend::open`].
-pub struct HostSetup {
+pub(crate) struct HostSetup {
     pub place: Place,
     pub local: HostOptions,
     /// Random bytes for the MAC of a new device.

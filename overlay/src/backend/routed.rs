@@ -85,7 +85,7 @@ impl Routed {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub async fn remove_devices(
+pub(crate) async fn remove_devices(
     netlink: &Netlink,
     vni: Vni,
     networks: &[Subnet],

@@ -64,7 +64,7 @@ impl Source for DeviceStatus {
 }
 
 /// A dual-stack host: what the IPv4 half reports, with the hosts that the IPv6 half reaches.
-pub struct DualStack {
+pub(crate) struct DualStack {
     pub ipv4: Arc<dyn Source>,
     pub ipv6: Arc<dyn Source>,
 }

@@ -23,7 +23,7 @@ impl InterfaceChoice {
 }
 
 /// The flag with the address to advertise.
-pub fn public_ip_flag(family: Family) -> &'static str {
+pub(crate) fn public_ip_flag(family: Family) -> &'static str {
     match family {
         Family::V4 => "-public-ip",
         Family::V6 => "-public-ipv6",

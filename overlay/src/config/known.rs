@@ -9,7 +9,7 @@ pub(super) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
 }
 
 /// The flags that are accepted.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     flag(
         "etcd-endpoints",
         Kind::Value,

@@ -119,7 +119,7 @@ impl Prefix {
 }
 
 /// The API server's URL as the kubelet tells it to a pod.
-pub fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+pub(crate) fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let host = env("KUBERNETES_SERVICE_HOST").filter(|host| !host.is_empty())?;
     let port = env("KUBERNETES_SERVICE_PORT")?.parse().ok()?;
     Some(format!("https://{}", HostPort::new(&host, port)))

@@ -19,24 +19,27 @@ use store_client::TlsFiles;
 
 pub use self::datapath::DatapathOptions;
 pub use self::help::usage;
-pub use self::interface::{InterfaceChoice, public_ip_flag};
-pub use self::known::FLAGS;
+pub use self::interface::InterfaceChoice;
+pub(crate) use self::interface::public_ip_flag;
+pub(crate) use self::known::FLAGS;
 use self::known::{REFUSED, asks_for_nothing, flag};
-pub use self::kube::{KubeOptions, NodeName, Prefix};
-pub use self::names::{DEFAULT_CONTAINER_LIST, NamesOptions};
+pub use self::kube::Prefix;
+pub(crate) use self::kube::{KubeOptions, NodeName};
+pub use self::names::DEFAULT_CONTAINER_LIST;
+pub(crate) use self::names::NamesOptions;
 use crate::types::Family;
 use crate::wire::env::beside;
 
 mod datapath;
 mod help;
-pub mod interface;
+mod interface;
 mod known;
-pub mod kube;
+pub(crate) mod kube;
 mod names;
-pub mod network;
+pub(crate) mod network;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
-pub const ENV_PREFIX: &str = "FLANNELD";
+pub(crate) const ENV_PREFIX: &str = "FLANNELD";
 
 /// The flags that run only a part of the daemon, each with the flags whose variables it reads.
 const SMALL_JOBS: [(&str, &[&str]); 2] = [

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::backend::{DeviceError, remove_devices};
-use crate::filter::firewall::{Firewall, FirewallError, tunnel_only};
-use crate::filter::rules::FirewallConfig;
-use crate::filter::rules::basis::Basis;
+use crate::filter::firewall::tunnel_only;
+use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError};
 use crate::host::kernel::netlink::Netlink;
 use crate::types::{DeviceName, Family, Vni};
 use crate::wire::env::Previous;

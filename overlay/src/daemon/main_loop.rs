@@ -11,10 +11,9 @@ use tracing::{info, warn};
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
 use crate::host::system::service_manager::tell;
-use crate::leases::lease::events::LeaseEvent;
 use crate::leases::registry::Update;
-use crate::leases::saver::Saver;
 use crate::leases::source::Upkeep;
+use crate::leases::{LeaseEvent, Saver};
 use crate::wire::lease::{Lease, LeaseName};
 
 /// How long to wait after a device changes, so that a burst of changes is repaired at once.

@@ -20,7 +20,7 @@
 
 mod error;
 mod leasing;
-pub mod leftovers;
+pub(crate) mod leftovers;
 mod main_loop;
 mod second_stack;
 mod serving;
@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-pub use self::error::DaemonError;
+pub(crate) use self::error::DaemonError;
 use self::start::start;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;

@@ -11,7 +11,7 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::networks::HostNetworks;
 use crate::host::watch::HostWatch;
-use crate::leases::lease::Ipv6Settings;
+use crate::leases::Ipv6Settings;
 use crate::leases::source::Leases;
 use crate::types::{Family, HostId, Subnet, VtepMac};
 use crate::wire::env::Previous;

@@ -9,12 +9,10 @@ use tracing::{debug, info};
 
 use super::DaemonError;
 use crate::backend::DataPath;
-use crate::filter::rules::basis::BasisChoice;
+use crate::filter::BasisChoice;
 use crate::host::watch::HostWatch;
-use crate::leases::lease::peers::{Skipped, ThisHost};
-use crate::leases::lease::table::{LeaseTable, VerdictChange};
-use crate::leases::peer_log;
 use crate::leases::source::Upkeep;
+use crate::leases::{LeaseTable, Skipped, ThisHost, VerdictChange, peer_log};
 use crate::problem::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
 use crate::problem::stats;
 use crate::types::{Family, Peer, Subnet};

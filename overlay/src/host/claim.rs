@@ -57,7 +57,7 @@ impl fmt::Display for VniTaken {
 
 /// The right to use a VNI on this host, while it lives.
 #[derive(Debug)]
-pub struct VniClaim {
+pub(crate) struct VniClaim {
     _name: Option<UnixDatagram>,
     _lock: JoinSet<()>,
 }
@@ -67,7 +67,7 @@ impl VniClaim {
     ///
     /// # Errors
     /// When another process has it, and keeps it.
-    pub async fn take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
+    pub(crate) async fn take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         retry_while_taken(|| Self::try_take(vni, network), |_| true).await
     }
 
@@ -102,13 +102,13 @@ impl VniClaim {
 }
 
 /// Whether the containers of another network are behind this bridge: one that an overlayd of this host serves, and not `own`.
-pub fn is_of_another_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
+pub(crate) fn is_of_another_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
     serves_another(bridge, own, interfaces, &sockets)
 }
 
 /// The devices of networks, other than `own`, that an overlayd of this host serves.
-pub fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
+pub(crate) fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
     served(own, interfaces, &sockets).collect()
 }

@@ -105,7 +105,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
 }
 
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.
-pub fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
+pub(crate) fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
     if let Some(name) = below(&query.name, SEARCH_DOMAIN) {
         // Any word may be one of its links.
         return !name.contains('.') && table.is_unknown(client)

@@ -216,7 +216,7 @@ impl Query {
 }
 
 /// The response code of a message that has a whole header.
-pub fn code(reply: &[u8]) -> RCODE {
+pub(crate) fn code(reply: &[u8]) -> RCODE {
     header_buffer::rcode(reply).unwrap_or(RCODE::ServerFailure)
 }
 

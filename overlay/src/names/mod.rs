@@ -17,21 +17,21 @@
 //! | `saved` | keeps the table for a start without the store | |
 
 mod admission;
-pub mod answer;
-pub mod client;
-pub mod containers;
+pub(crate) mod answer;
+pub(crate) mod client;
+pub(crate) mod containers;
 mod forward;
 mod listener;
-pub mod message;
+pub(crate) mod message;
 mod port_holder;
 mod private;
-pub mod records;
-pub mod resolvers;
+pub(crate) mod records;
+pub(crate) mod resolvers;
 mod saved;
 mod server;
 mod service;
 mod store;
-pub mod table;
+pub(crate) mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
@@ -41,7 +41,7 @@ pub use self::listener::free_port;
 pub use self::records::HostContainers;
 pub(crate) use self::service::Names;
 pub use self::store::{Publisher, follow, read};
-pub use crate::wire::dns::{PORT, server_address};
+pub(crate) use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
 pub const ZONE: &str = "weft.internal";

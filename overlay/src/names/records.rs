@@ -20,7 +20,7 @@ use crate::wire::lease::LeaseName;
 pub type Records = BTreeMap<String, String>;
 
 /// A key below [`dir`] and its new value; `None` if it is deleted.
-pub type Change = (String, Option<String>);
+pub(crate) type Change = (String, Option<String>);
 
 /// What all keys begin with.
 pub fn dir(prefix: &str) -> String {
@@ -75,7 +75,7 @@ pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Record
 }
 
 /// Those of `records` that the host with this lease has published.
-pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
+pub(crate) fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
     // `0` follows the slash.
     let near = records.range(lease.clone()..format!("{lease}0"));
@@ -84,7 +84,7 @@ pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
 }
 
 /// What makes `wanted` of `stored`. Deletions come first, so that an address never has its old and its new name at once.
-pub fn changes(stored: &Records, wanted: &Records) -> Vec<Change> {
+pub(crate) fn changes(stored: &Records, wanted: &Records) -> Vec<Change> {
     let deleted = stored.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (key.clone(), None));
     let written = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(value));
     deleted.chain(written.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
@@ -99,7 +99,7 @@ pub fn container(key: &str, value: &str) -> Option<(LeaseName, Container)> {
 }
 
 /// The Compose services in a host's own record. None for any other record.
-pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
+pub(crate) fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
     let host = LeaseName::parse(key).and_then(|_| serde_json::from_str::<HostRecord>(value).ok());
     host.into_iter().flat_map(|host| host.services).take(MOST_SERVICES)
 }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use crate::types::Subnet;
 
 /// The port of DNS.
-pub const PORT: u16 = 53;
+pub(crate) const PORT: u16 = 53;
 /// How many name servers are asked, as in resolv.conf(5).
-pub const MOST_SERVERS: usize = 3;
+pub(crate) const MOST_SERVERS: usize = 3;
 
 /// Where the host with this subnet answers queries: at the address of its containers' bridge.
-pub fn server_address(subnet: Subnet) -> IpAddr {
+pub(crate) fn server_address(subnet: Subnet) -> IpAddr {
     subnet.first_host()
 }

@@ -5,12 +5,12 @@
 
 pub mod cni;
 pub mod config_keys;
-pub mod dns;
+pub(crate) mod dns;
 pub mod env;
 pub(crate) mod gojson;
 pub mod handover;
 pub mod lease;
-pub mod lease_key;
+mod lease_key;
 pub mod mesh;
 pub mod refusal;
 pub mod saved_subnet;

@@ -140,7 +140,7 @@ fn the_mesh_is_probed_on_request() {
             .map(|subnet| eventually("report", SOON, || hosts.get(&format!("mesh/results/{id}/{subnet}-24"))))
     };
     for report in ask("0123456789abcdef", r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":3000}"#) {
-        let report: overlay::wire::mesh::ProbeReport = serde_json::from_str(&report).unwrap();
+        let report: overlay::api::wire::mesh::ProbeReport = serde_json::from_str(&report).unwrap();
         let (dead, alive) = (
             report.probes.iter().find(|p| overlay::types::ipv4(p.public_ip).octets()[3] == 44),
             report.probes.iter().find(|p| overlay::types::ipv4(p.public_ip).octets()[3] != 44),

@@ -6,10 +6,10 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
-use overlay::backend::DataPath;
-use overlay::backend::vxlan::kernel::KernelVxlan;
-use overlay::config::network::vxlan::VxlanConfig;
-use overlay::host::kernel::netlink::Netlink;
+use overlay::api::host::Netlink;
+use overlay::testing::backend::DataPath;
+use overlay::testing::config::VxlanConfig;
+use overlay::testing::vxlan::KernelVxlan;
 use overlay::types::Vni;
 
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};

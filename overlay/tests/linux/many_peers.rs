@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use overlay::backend::DataPath;
-use overlay::backend::plan::PLAIN_ROUTES;
-use overlay::backend::vxlan::kernel::KernelVxlan;
-use overlay::config::network::vxlan::VxlanConfig;
-use overlay::host::kernel::netlink::Netlink;
+use overlay::api::host::Netlink;
+use overlay::testing::backend::{DataPath, PLAIN_ROUTES};
+use overlay::testing::config::VxlanConfig;
+use overlay::testing::vxlan::KernelVxlan;
 use overlay::types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
 
 use crate::namespace::{external, in_own_namespace, peers, sh};

@@ -9,10 +9,10 @@ use std::future::Future;
 use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
-use overlay::backend::DataPath;
-use overlay::config::InterfaceChoice;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::underlay::iface::{self, External};
+use overlay::api::host::Netlink;
+use overlay::testing::backend::DataPath;
+use overlay::testing::config::InterfaceChoice;
+use overlay::testing::host::{self, External};
 use overlay::types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
 
 /// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.
@@ -45,7 +45,7 @@ pub(crate) async fn external(netlink: &Netlink) -> External {
 
 pub(crate) async fn external_of(netlink: &Netlink, family: Family) -> External {
     let choice = InterfaceChoice { names: vec!["up0".into()], ..InterfaceChoice::default() };
-    iface::select(&choice, family, &netlink.interfaces().await.unwrap(), None, None).unwrap()
+    host::select(&choice, family, &netlink.interfaces().await.unwrap(), None, None).unwrap()
 }
 
 pub(crate) fn peers(count: u16) -> BTreeMap<Subnet, Peer> {

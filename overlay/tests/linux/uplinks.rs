@@ -1,7 +1,6 @@
 //! What the kernel says of a host's uplinks, and what they keep when the host begins to forward IPv6.
 
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::underlay::endpoint::{EndpointFlags, choose};
+use overlay::api::host::{EndpointFlags, Netlink, choose};
 use overlay::types::Family;
 
 use crate::namespace::{in_own_namespace, sh};

@@ -7,22 +7,22 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use overlay::config::network::NetworkConfig;
-use overlay::config::{self, Prefix};
+use overlay::api::config::{self, NetworkConfig, Prefix};
+use overlay::api::containers::{Container, List, Runtime};
+use overlay::api::kube::{Access, Families};
+use overlay::api::wire::env::{Previous, SubnetEnv, variables};
+use overlay::api::wire::lease::{self, LeaseValue};
+use overlay::api::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
+use overlay::api::{annotations, engine};
 use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
-use overlay::diagnosis::rounds::round::ProbeRound;
-use overlay::leases::kube::{Access, Families, NodeEvent, WatchLine, annotations};
-use overlay::names::answer::{Decision, decide};
-use overlay::names::containers::{Container, List, Runtime, engine};
-use overlay::names::message::{Query, Transport};
-use overlay::names::records;
-use overlay::names::table::Table;
+use overlay::testing::annotations::of_lease;
+use overlay::testing::diagnosis::ProbeRound;
+use overlay::testing::kube::{NodeEvent, WatchLine};
+use overlay::testing::names::{Decision, Query, Table, Transport, decide};
+use overlay::testing::records;
+use overlay::testing::wire::handover::Handover;
 use overlay::types::{Mtu, Subnet, Vni, vxlan};
-use overlay::wire::env::{Previous, SubnetEnv, variables};
-use overlay::wire::handover::Handover;
-use overlay::wire::lease::{self, LeaseValue};
-use overlay::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
 
 /// The readers, in the order of the first byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [
@@ -84,7 +84,7 @@ fn network_config(data: &[u8]) {
     assert!(range.len > config.network.len() && range.len <= 30);
     let mut taken: Vec<Subnet> = Vec::new();
     for random in [0, 7, u64::MAX] {
-        let Some(subnet) = overlay::leases::lease::alloc::choose(&range, &taken, random) else { break };
+        let Some(subnet) = overlay::testing::leases::choose(&range, &taken, random) else { break };
         assert!(
             range.fits(subnet)
                 && config.network.contains(subnet.base())
@@ -285,7 +285,7 @@ fn node_event(data: &[u8]) {
         let Ok(Some(lease)) = annotations::lease(&node, &prefix, families) else { continue };
         assert_eq!(node.subnet(lease.subnet.family()), Some(lease.subnet));
         let mut written = node.clone();
-        written.annotations = annotations::of_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
+        written.annotations = of_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
         let again =
             annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
         assert_eq!((again.name(), again.value.public_ip), (lease.name(), lease.value.public_ip));

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay::host::runtimes::RUNTIME_BRIDGES;
-use overlay::host::underlay::networks::is_overlay_device;
+use overlay::api::host::is_overlay_device;
+use overlay::api::runtimes::RUNTIME_BRIDGES;
 use pki::identity::HostIdentity;
 
 use super::steps::Cluster;

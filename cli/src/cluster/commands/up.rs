@@ -2,8 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::config::network::NetworkConfig;
-use overlay::types::Subnet;
+use overlay::{api::config::NetworkConfig, types::Subnet};
 
 use super::{session::Session, survey};
 use crate::{

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay::host::kernel::netlink::Netlink;
-use overlay::types::Subnet;
-use overlay::wire::env::variables;
+use overlay::{
+    api::{host::Netlink, wire::env::variables},
+    types::Subnet,
+};
 use serde_json::Value;
 
 use crate::{

@@ -13,14 +13,16 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use nix::sys::statvfs::statvfs;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::kernel::state::KindState;
-use overlay::host::kernel::{sysctl, wireguard};
-use overlay::host::runtimes::RUNTIME_BRIDGES;
-use overlay::host::underlay::endpoint::{EndpointFlags, choose};
-use overlay::host::underlay::networks::{Reached, ReachedBy, is_overlay_device};
-use overlay::types::{Family, Subnet};
-use overlay::wire::saved_subnet::SavedSubnet;
+use overlay::{
+    api::{
+        host::{EndpointFlags, KindState, Netlink, Reached, ReachedBy, choose, is_overlay_device},
+        runtimes::RUNTIME_BRIDGES,
+        sysctl,
+        wire::saved_subnet::SavedSubnet,
+        wireguard,
+    },
+    types::{Family, Subnet},
+};
 
 use super::{
     docker, names,

@@ -27,9 +27,10 @@ use nix::{
     fcntl::{Flock, FlockArg},
     unistd::geteuid,
 };
-use overlay::daemon::leftovers;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::types::{Family, Vni};
+use overlay::{
+    api::{host::Netlink, leftovers},
+    types::{Family, Vni},
+};
 use pki::{
     issue,
     key::{KeySpec, PrivateKey},

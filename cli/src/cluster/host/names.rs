@@ -3,9 +3,7 @@
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::config::DEFAULT_CONTAINER_LIST;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::runtimes::slices::PODMAN_BRIDGE;
+use overlay::api::{config::DEFAULT_CONTAINER_LIST, host::Netlink, runtimes::PODMAN_BRIDGE};
 use tokio::net::UdpSocket;
 
 use super::{docker, system};

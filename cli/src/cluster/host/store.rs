@@ -16,10 +16,14 @@ use etcd_proto::etcdserverpb::{
     request_op,
 };
 use futures_util::future::{join_all, select_ok};
-use overlay::config::EtcdApi;
-use overlay::leases::registry::{self, Keys};
-use overlay::wire::lease::{LeaseValue, leases_dir};
-use overlay::wire::mesh::node_report::{NodeReport, reports_dir};
+use overlay::api::{
+    config::EtcdApi,
+    registry::{self, Keys},
+    wire::{
+        lease::{LeaseValue, leases_dir},
+        mesh::node_report::{NodeReport, reports_dir},
+    },
+};
 use pki::identity::{CertificateIdentity, Revocation};
 use store_client::{ClientError, Config, Node, TlsFiles, v3::Client};
 use tokio::time::timeout;

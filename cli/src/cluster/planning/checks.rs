@@ -2,8 +2,7 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use overlay::config::network::NetworkConfig;
-use overlay::types::Subnet;
+use overlay::{api::config::NetworkConfig, types::Subnet};
 
 use super::{dockerd, finding::Finding, inspected::InspectedHost, names, tunnel};
 use crate::{

@@ -1,6 +1,6 @@
 //! Plans container names and the network `weft`: what each host supports, and the work that remains. Pure.
 
-use overlay::host::runtimes::slices::Runtimes;
+use overlay::api::runtimes::Runtimes;
 
 use super::{
     dockerd::{self, Setup},

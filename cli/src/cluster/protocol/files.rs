@@ -5,8 +5,10 @@
 use std::{io, net::Ipv4Addr, path::Path};
 
 use aws_lc_rs::digest;
-use overlay::config::network::NetworkConfig;
-use overlay::types::{Subnet, TypeError};
+use overlay::{
+    api::config::NetworkConfig,
+    types::{Subnet, TypeError},
+};
 
 use crate::hosts::Host;
 pub(crate) use crate::hosts::client_url;

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use overlay::names::containers::file::Writer;
+use overlay::api::containers::Writer;
 
 use self::command_lines::shell_line;
 use self::daemon::{DemoProgram, stop_all};

@@ -1,9 +1,8 @@
 //! The step in which a container finds another by its name.
 
 use anyhow::{Context, Result, ensure};
-use overlay::names::client::DnsClient;
-use overlay::names::containers::file::Writer;
-use overlay::names::containers::{Container, Health, List, LocalNames, Network, Runtime, Text};
+use overlay::api::containers::{Container, Health, List, LocalNames, Network, Runtime, Text, Writer};
+use overlay::api::names::DnsClient;
 
 use super::DemoCluster;
 use super::checks::{TRAFFIC_TIMEOUT, retry_for};

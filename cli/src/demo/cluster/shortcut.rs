@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay::api::status_socket::Client;
 use overlay::datapath::status::{Report, ShortcutReport};
-use overlay::diagnosis::status_socket::client::Client;
 use tokio::runtime::Runtime;
 
 use super::DemoCluster;

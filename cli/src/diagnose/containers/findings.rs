@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use overlay::names::ZONE;
-use overlay::names::containers::{Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
+use overlay::api::containers::{Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
+use overlay::api::names::ZONE;
 use serde::Serialize;
 
 use super::inventory::{Entry, Host, Inventory, is_in};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay::names::HostContainers;
-use overlay::names::containers::{Container, List};
+use overlay::api::containers::{Container, List};
+use overlay::api::names::HostContainers;
+use overlay::api::wire::lease::Lease;
 use overlay::types::Subnet;
-use overlay::wire::lease::Lease;
 
 use crate::{diagnose::host_names, hosts};
 

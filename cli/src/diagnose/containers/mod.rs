@@ -14,10 +14,12 @@ use std::{io::Write, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use overlay::config::EtcdApi;
-use overlay::leases::registry::{self, Registry};
-use overlay::names;
-use overlay::wire::lease::Lease;
+use overlay::api::{
+    config::EtcdApi,
+    names,
+    registry::{self, Registry},
+    wire::lease::Lease,
+};
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::names::ZONE;
-use overlay::names::containers::{Container, Name, RESOLV_CONF};
+use overlay::api::containers::{Container, Name, RESOLV_CONF};
+use overlay::api::names::ZONE;
 
 use super::inventory::{Entry, Host, is_in};
 use crate::diagnose::section::several;

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::net::IpAddr;
 
-use overlay::names::containers::{Health, Runtime, Text};
+use overlay::api::containers::{Health, Runtime, Text};
 use overlay::types::Subnet;
 use serde::Serialize;
 

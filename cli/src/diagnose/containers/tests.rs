@@ -1,8 +1,8 @@
 //! What `cli containers` prints for lists that hosts have published.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay::names::HostContainers;
-use overlay::names::containers::Text;
+use overlay::api::containers::Text;
+use overlay::api::names::HostContainers;
 use serde_json::{Value, json};
 
 use super::inventory::Inventory;

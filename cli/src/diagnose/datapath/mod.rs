@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use overlay::api::status_socket::Client;
 use overlay::datapath::recording::Limits;
 use overlay::datapath::status::DEFAULT_SOCKET;
-use overlay::diagnosis::status_socket::client::Client;
 use store_client::Printable;
 
 use crate::common::exit::Exit;

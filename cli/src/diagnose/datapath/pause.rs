@@ -3,8 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use overlay::diagnosis::status_socket::client::Client;
-use overlay::diagnosis::status_socket::server::LONGEST_PAUSE;
+use overlay::api::status_socket::{Client, LONGEST_PAUSE};
 use serde_json::json;
 
 use super::number::span;

@@ -7,9 +7,9 @@ use std::io::{self, ErrorKind, IsTerminal as _, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use overlay::api::status_socket::{CaptureStream, Client};
 use overlay::datapath::pcapng::Scanner;
 use overlay::datapath::recording::Limits;
-use overlay::diagnosis::status_socket::client::{CaptureStream, Client};
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

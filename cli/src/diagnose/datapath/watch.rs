@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use overlay::api::status_socket::Client;
 use overlay::datapath::status::{Engine, Report, Share, ShortcutReport};
-use overlay::diagnosis::status_socket::client::Client;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::number::{bit_rate, per_second, percent, ratio, share};

@@ -1,14 +1,20 @@
-//! Asks every overlayd for a report through the store. [`overlay::wire::mesh::node_report`] defines request and report.
+//! Asks every overlayd for a report through the store. [`overlay::api::wire::mesh::node_report`] defines request and report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use overlay::leases::registry::{Condition, Keys};
-use overlay::types::Subnet;
-use overlay::wire::lease::Lease;
-use overlay::wire::mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key};
+use overlay::{
+    api::{
+        registry::{Condition, Keys},
+        wire::{
+            lease::Lease,
+            mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
+        },
+    },
+    types::Subnet,
+};
 use store_client::ClientError;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use overlay::wire::mesh::Encryption;
+use overlay::api::wire::mesh::Encryption;
 use serde::Serialize;
 
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;

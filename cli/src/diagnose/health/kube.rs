@@ -5,9 +5,10 @@ use std::{
     io::{self, Write},
 };
 
-use overlay::types::Subnet;
-use overlay::wire::config_keys::unknown_keys;
-use overlay::wire::mesh::node_report::NodeReport;
+use overlay::{
+    api::wire::{config_keys::unknown_keys, mesh::node_report::NodeReport},
+    types::Subnet,
+};
 use serde::Serialize;
 
 use super::{

@@ -23,9 +23,9 @@ use std::{
     time::Duration,
 };
 
-use ::overlay::{
+use ::overlay::api::{
     config::EtcdApi,
-    leases::registry::{self, Keys},
+    registry::{self, Keys},
 };
 use clap::Args;
 use futures_util::future::join_all;

@@ -8,11 +8,16 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use overlay::host::runtimes::Runtime;
-use overlay::host::runtimes::slices::DOCKER_BRIDGE;
-use overlay::types::Subnet;
-use overlay::wire::lease::{Lease, TTL_S};
-use overlay::wire::mesh::node_report::{NodeReport, request_key};
+use overlay::{
+    api::{
+        runtimes::{DOCKER_BRIDGE, Runtime},
+        wire::{
+            lease::{Lease, TTL_S},
+            mesh::node_report::{NodeReport, request_key},
+        },
+    },
+    types::Subnet,
+};
 use serde::Serialize;
 use store_client::ClientError;
 

@@ -1,8 +1,10 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of nodes.
 
-use overlay::wire::lease::LeaseValue;
-use overlay::wire::mesh::node_report::{Containers, STOPPED, Warning};
+use overlay::api::wire::{
+    lease::LeaseValue,
+    mesh::node_report::{Containers, STOPPED, Warning},
+};
 use time::macros::datetime;
 
 use super::*;

@@ -10,14 +10,19 @@ use std::{
     time::Duration,
 };
 
-use overlay::config::network::NetworkConfig;
-use overlay::leases::lease::events;
-use overlay::leases::lease::peers::{Judgement, Skipped};
-use overlay::leases::registry::Keys;
-use overlay::types::{Subnet, VtepMac};
-use overlay::wire::config_keys::unknown_keys;
-use overlay::wire::lease::{Lease, VXLAN, lease_key, leases_dir};
-use overlay::wire::refusal::{self, Refusal, refusals_dir};
+use overlay::{
+    api::{
+        config::NetworkConfig,
+        leases::{self, Judgement, Skipped},
+        registry::Keys,
+        wire::{
+            config_keys::unknown_keys,
+            lease::{Lease, VXLAN, lease_key, leases_dir},
+            refusal::{self, Refusal, refusals_dir},
+        },
+    },
+    types::{Subnet, VtepMac},
+};
 use serde::Serialize;
 use store_client::{ClientError, Node, Response};
 
@@ -84,7 +89,7 @@ fn judge(prefix: &str, response: &Response) -> Option<OverlayReport> {
     let find = |key: &str| nodes.iter().find(|node| node.key == key);
     let config_key = format!("{prefix}/config");
     let listing =
-        events::listing(&Response { node: find(&leases_dir(prefix)).cloned(), ..Response::default() });
+        leases::listing(&Response { node: find(&leases_dir(prefix)).cloned(), ..Response::default() });
     let refusals = find(&refusals_dir(prefix)).map_or(&[][..], |dir| &dir.nodes);
     let config =
         find(&config_key).map(|node| NetworkConfig::parse(node.value.as_deref().unwrap_or_default()));

@@ -3,10 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use overlay::diagnosis::exchange::kube::{ANNOTATION, Answer, NodeRequest, PORT};
-use overlay::leases::kube::{ApiError, escape};
-use overlay::types::Subnet;
-use overlay::wire::mesh::{self, ProbeRequest};
+use overlay::{
+    api::{
+        kube::{ApiError, escape},
+        mailbox::{ANNOTATION, Answer, NodeRequest, PORT},
+        wire::mesh::{self, ProbeRequest},
+    },
+    types::Subnet,
+};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};
 

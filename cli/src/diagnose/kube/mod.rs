@@ -4,7 +4,7 @@
 //! |---|---|
 //! | this one | the options; reads the Nodes and the network config |
 //! | [`nodes`] | which Nodes are in the network, and why the others are not |
-//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::diagnosis::exchange::kube`] describes |
+//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::api::mailbox`] describes |
 //! | [`pods`] | why pods get no network |
 
 pub(crate) mod ask;
@@ -14,9 +14,10 @@ pub(crate) mod pods;
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use overlay::config::Prefix;
-use overlay::config::network::NetworkConfig;
-use overlay::leases::kube::{self, Access, AccessError, ApiError, Client};
+use overlay::api::{
+    config::{NetworkConfig, Prefix},
+    kube::{self, Access, AccessError, ApiError, Client},
+};
 use serde_json::Value;
 
 use self::nodes::{ListedNode, Members};

@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay::config::Prefix;
-use overlay::config::network::NetworkConfig;
-use overlay::leases::kube::{Families, Node, annotations};
-use overlay::leases::lease::peers::Judgement;
-use overlay::types::{Family, Subnet};
-use overlay::wire::lease::Lease;
+use overlay::{
+    api::{
+        annotations,
+        config::{NetworkConfig, Prefix},
+        kube::{Families, Node},
+        leases::Judgement,
+        wire::lease::Lease,
+    },
+    types::{Family, Subnet},
+};
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -155,7 +159,7 @@ mod tests {
     #[test]
     fn each_node_outside_the_network_has_its_reason() {
         let text = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "host-gw"}}"#;
-        let (config, _) = overlay::leases::kube::network_config(text).expect("a config");
+        let (config, _) = overlay::api::kube::network_config(text).expect("a config");
         let nodes = [
             node("a", "10.244.0.0/24", Some("host-gw")),
             node("twin", "10.244.0.0/24", Some("host-gw")),

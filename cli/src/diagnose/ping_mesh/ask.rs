@@ -2,11 +2,19 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay::leases::registry::{Condition, Keys};
-use overlay::types::Subnet;
-use overlay::wire::lease::{Lease, parse_subnet_key};
-use overlay::wire::mesh::node_report::{NodeReport, reports_dir};
-use overlay::wire::mesh::{self, ProbeReport, ProbeRequest};
+use overlay::{
+    api::{
+        registry::{Condition, Keys},
+        wire::{
+            lease::{Lease, parse_subnet_key},
+            mesh::{
+                self, ProbeReport, ProbeRequest,
+                node_report::{NodeReport, reports_dir},
+            },
+        },
+    },
+    types::Subnet,
+};
 use store_client::{ClientError, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -1,9 +1,15 @@
 //! The network config in the store, and the cures that change it. Pure.
 
-use overlay::config::network::NetworkConfig;
-use overlay::types::Family;
-use overlay::wire::config_keys::may_hold_secret;
-use overlay::wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn};
+use overlay::{
+    api::{
+        config::NetworkConfig,
+        wire::{
+            config_keys::may_hold_secret,
+            mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
+        },
+    },
+    types::Family,
+};
 use serde_json::{Map, Value, json};
 
 use crate::common::output::MAX_TEXT;

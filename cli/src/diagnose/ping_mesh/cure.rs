@@ -6,10 +6,14 @@
 
 use std::time::Duration;
 
-use overlay::config::network::NetworkConfig;
-use overlay::host::runtimes::RUNTIME_BRIDGES;
-use overlay::types::{Subnet, Wrapping};
-use overlay::wire::mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose};
+use overlay::{
+    api::{
+        config::NetworkConfig,
+        runtimes::RUNTIME_BRIDGES,
+        wire::mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
+    },
+    types::{Subnet, Wrapping},
+};
 
 use crate::common::output::quoted;
 

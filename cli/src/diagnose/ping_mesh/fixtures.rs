@@ -3,9 +3,13 @@
 
 use std::net::IpAddr;
 
-use overlay::types::{Subnet, VtepMac};
-use overlay::wire::lease::{Lease, LeaseValue};
-use overlay::wire::mesh::{Probe, ProbeReport, Rtt};
+use overlay::{
+    api::wire::{
+        lease::{Lease, LeaseValue},
+        mesh::{Probe, ProbeReport, Rtt},
+    },
+    types::{Subnet, VtepMac},
+};
 
 use crate::hosts::Host;
 

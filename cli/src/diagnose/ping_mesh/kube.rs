@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use overlay::wire::mesh::ProbeRequest;
+use overlay::api::wire::mesh::ProbeRequest;
 
 use super::{
     MeshError, PingMeshArgs, Reports,

@@ -6,10 +6,16 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::types::{Family, Subnet};
-use overlay::wire::lease::Lease;
-use overlay::wire::mesh::node_report::{ENDED, NodeReport};
-use overlay::wire::mesh::{HostState, Probe, ProbeReport, Rtt, Unprobed};
+use overlay::{
+    api::wire::{
+        lease::Lease,
+        mesh::{
+            HostState, Probe, ProbeReport, Rtt, Unprobed,
+            node_report::{ENDED, NodeReport},
+        },
+    },
+    types::{Family, Subnet},
+};
 
 use crate::{common::output, diagnose::host_names::HostNames, hosts::Host};
 

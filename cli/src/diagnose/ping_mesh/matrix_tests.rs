@@ -1,9 +1,10 @@
 //! What is said of a mesh, given leases and reports.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay::wire::lease::{Ipv6Half, LeaseValue};
-use overlay::wire::mesh::node_report::STOPPED;
-use overlay::wire::mesh::{Crossing, Encryption, PathDetails};
+use overlay::api::wire::{
+    lease::{Ipv6Half, LeaseValue},
+    mesh::{Crossing, Encryption, PathDetails, node_report::STOPPED},
+};
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -335,7 +336,7 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
             ..probe(to, 3, 3)
         };
         let (subnet, told) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
-        let fault = |(what, is_guess): &(&str, bool)| overlay::wire::mesh::Fault {
+        let fault = |(what, is_guess): &(&str, bool)| overlay::api::wire::mesh::Fault {
             what: (*what).to_owned(),
             cure: "do it".to_owned(),
             is_guess: *is_guess,

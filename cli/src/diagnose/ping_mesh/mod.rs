@@ -1,7 +1,7 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
 //! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
-//! probes and writes back a report (see [`overlay::wire::mesh`]). The rest is pure: [`matrix`] combines leases and reports, [`way`] locates the
+//! probes and writes back a report (see [`overlay::api::wire::mesh`]). The rest is pure: [`matrix`] combines leases and reports, [`way`] locates the
 //! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
 
 mod ask;
@@ -25,10 +25,14 @@ use std::{
 };
 
 use clap::Args;
-use overlay::config::EtcdApi;
-use overlay::leases::registry::{self, Keys, Registry};
-use overlay::types::Subnet;
-use overlay::wire::mesh::{self, ProbeReport, ProbeRequest};
+use overlay::{
+    api::{
+        config::EtcdApi,
+        registry::{self, Keys, Registry},
+        wire::mesh::{self, ProbeReport, ProbeRequest},
+    },
+    types::Subnet,
+};
 use store_client::{ClientError, Printable};
 
 use self::{

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::wire::mesh::HostState;
-use overlay::wire::mesh::turns::UNTIL_SEEN_S;
+use overlay::api::wire::mesh::HostState;
+use overlay::api::wire::mesh::turns::UNTIL_SEEN_S;
 
 use super::{
     matrix::{Mesh, MeshNode},

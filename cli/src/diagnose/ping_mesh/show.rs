@@ -8,8 +8,10 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::types::{Subnet, Wrapping};
-use overlay::wire::mesh::{HostState, Rtt};
+use overlay::{
+    api::wire::mesh::{HostState, Rtt},
+    types::{Subnet, Wrapping},
+};
 use serde::Serialize;
 
 use super::{

@@ -1,6 +1,6 @@
 //! The reasons that are given for a node without a report. Pure.
 
-use overlay::wire::mesh::node_report::{ENDED, NodeReport, STOPPED};
+use overlay::api::wire::mesh::node_report::{ENDED, NodeReport, STOPPED};
 
 use crate::common::output::quoted;
 

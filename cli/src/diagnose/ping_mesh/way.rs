@@ -3,8 +3,10 @@
 //! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
 //! that forward what containers send, room for its full length, and the shortcut where a host has it.
 
-use overlay::types::{Routing, Wrapping};
-use overlay::wire::mesh::{HostState, PathDetails, Probe, Unprobed};
+use overlay::{
+    api::wire::mesh::{HostState, PathDetails, Probe, Unprobed},
+    types::{Routing, Wrapping},
+};
 
 /// What does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -190,7 +192,7 @@ fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
 
 #[cfg(test)]
 mod tests {
-    use overlay::wire::mesh::Crossing;
+    use overlay::api::wire::mesh::Crossing;
 
     use super::*;
     use crate::diagnose::ping_mesh::fixtures::probe;

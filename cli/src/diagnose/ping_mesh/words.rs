@@ -1,9 +1,15 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
-use overlay::host::runtimes::Runtime;
-use overlay::types::Wrapping;
-use overlay::wire::mesh::turns::{UNTIL_SEEN_S, wireguard_turn};
-use overlay::wire::mesh::{HostState, Unprobed};
+use overlay::{
+    api::{
+        runtimes::Runtime,
+        wire::mesh::{
+            HostState, Unprobed,
+            turns::{UNTIL_SEEN_S, wireguard_turn},
+        },
+    },
+    types::Wrapping,
+};
 
 use super::{
     cure::{self, Needs},

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
 
-use overlay::host::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
-use overlay::host::kernel::netlink::{Netlink, NetlinkError};
-use overlay::wire::cni::WAIT_FOR;
+use overlay::api::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
+use overlay::api::wire::cni::WAIT_FOR;
 use serde_json::{Value, json};
 
 use super::DATA_DIR;

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use overlay::names::ENV_VARIABLE;
-use overlay::names::containers::engine::FullId;
-use overlay::names::containers::{Container, Health, LocalNames, Network, Runtime, Text};
-use overlay::wire::env::variables;
+use overlay::api::containers::{Container, Health, LocalNames, Network, Runtime, Text};
+use overlay::api::engine::FullId;
+use overlay::api::names::ENV_VARIABLE;
+use overlay::api::wire::env::variables;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

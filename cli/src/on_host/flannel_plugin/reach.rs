@@ -7,10 +7,10 @@ use std::{env, fs, io, thread};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sched::{CloneFlags, setns};
-use overlay::host::kernel::netlink::{Netlink, NetlinkError};
-use overlay::host::kernel::sysctl;
+use overlay::api::host::{Netlink, NetlinkError};
+use overlay::api::sysctl;
+use overlay::api::wire::env::{VERSION_FILE, beside};
 use overlay::types::Subnet;
-use overlay::wire::env::{VERSION_FILE, beside};
 
 use super::result::Expected;
 

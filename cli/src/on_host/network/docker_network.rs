@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
-use overlay::host::runtimes::slices::{NAMED_BRIDGE, Slice};
-use overlay::types::{Subnet, number};
+use overlay::{
+    api::runtimes::{NAMED_BRIDGE, Slice},
+    types::{Subnet, number},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{NAME, settings::Layout};

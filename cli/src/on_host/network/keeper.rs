@@ -3,8 +3,10 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Result;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use overlay::api::{
+    host::Netlink,
+    runtimes::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
+};
 
 use super::{docker, podman, read_layout, resolv_conf, settings::Layout};
 use crate::common::output::{say, with_causes};

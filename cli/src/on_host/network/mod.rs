@@ -23,8 +23,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use nix::unistd::geteuid;
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::runtimes::slices::Slice;
+use overlay::api::{host::Netlink, runtimes::Slice};
 
 use self::settings::{Layout, Settings};
 use crate::common::{

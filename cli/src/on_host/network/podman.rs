@@ -6,9 +6,10 @@
 use std::{fmt::Write as _, fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::host::kernel::netlink::Netlink;
-use overlay::host::runtimes::Runtime;
-use overlay::host::runtimes::slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice};
+use overlay::api::{
+    host::Netlink,
+    runtimes::{DNS_BRIDGE, PODMAN_BRIDGE, Runtime, Slice},
+};
 use serde_json::{Value, json};
 
 use super::{NAME, settings::Layout};

@@ -7,9 +7,8 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::names::SEARCH_DOMAIN;
-use overlay::names::containers::RESOLV_CONF;
-use overlay::names::resolvers::Resolvers;
+use overlay::api::containers::RESOLV_CONF;
+use overlay::api::names::{Resolvers, SEARCH_DOMAIN};
 
 /// The `host`'s options and search domains, after our own, with overlayd as the only server.
 fn render(host: &[u8], server: IpAddr) -> String {

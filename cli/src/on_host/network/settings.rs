@@ -3,9 +3,13 @@
 use std::{fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail};
-use overlay::host::runtimes::slices::{Runtimes, Slice, Slices};
-use overlay::types::{Family, Subnet};
-use overlay::wire::env::{Previous, variables};
+use overlay::{
+    api::{
+        runtimes::{Runtimes, Slice, Slices},
+        wire::env::{Previous, variables},
+    },
+    types::{Family, Subnet},
+};
 
 /// Without this file, docker0 has the whole subnet and there is no named network.
 pub(crate) const FILE: &str = "/etc/weft/network.env";

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use overlay::names::containers::engine::InvalidAnswer;
+use overlay::api::engine::InvalidAnswer;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 

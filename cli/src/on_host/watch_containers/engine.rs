@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use overlay::names::containers::engine::{self, ApiVersion, FullId, Running};
-use overlay::names::containers::{Name, Runtime};
+use overlay::api::containers::{Name, Runtime};
+use overlay::api::engine::{self, ApiVersion, FullId, Running};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Part;

@@ -1,7 +1,7 @@
 //! `cli watch-containers`: keeps the list of this host's containers in a file, for overlayd.
 //!
 //! It is a separate process because access to a runtime's socket amounts to root. It needs no network, only reads, and passes on nothing
-//! but [`overlay::names::containers::List`].
+//! but [`overlay::api::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
@@ -22,9 +22,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::config::DEFAULT_CONTAINER_LIST;
-use overlay::names::containers::file::Writer;
-use overlay::names::containers::{Container, List, Name, Runtime};
+use overlay::api::config::DEFAULT_CONTAINER_LIST;
+use overlay::api::containers::{Container, List, Name, Runtime, Writer};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -132,7 +131,7 @@ fn merge(parts: &Parts) -> List {
 
 #[cfg(test)]
 mod tests {
-    use overlay::names::containers::{Health, LocalNames, Text};
+    use overlay::api::containers::{Health, LocalNames, Text};
 
     use super::*;
 

@@ -32,7 +32,7 @@ pub const PLAIN_ROUTES: usize = 1000;
 const QUEUE_LENGTH: u32 = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Desired {
+pub(crate) struct Desired {
     pub link: LinkSpec,
     /// Its only address, a /32 or /128; `None` before there is a lease.
     pub address: Option<IpAddr>,
@@ -47,7 +47,7 @@ pub struct Desired {
 /// As in flannel, the port is compared only if the config sets one. Unlike in flannel, learning is compared too, because a
 /// learning device lets anybody poison the FDB. For a TAP only the options fixed at creation count; the rest are set
 /// whenever it is opened.
-pub fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<String> {
+pub(crate) fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<String> {
     match (&spec.kind, &state.kind) {
         (KindSpec::Vxlan(spec), KindState::Vxlan(state)) => vxlan_incompatibility(spec, state),
         (KindSpec::Vxlan(_), other) => Some(differs("link type", &"vxlan", &other.name())),
@@ -105,7 +105,7 @@ fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String>
 }
 
 /// The changes that turn `observed` into `desired`, in the order in which they must be made.
-pub fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
+pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     let mut changes = Vec::new();
     let bare = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
     let incompatible = observed.link.as_ref().and_then(|link| incompatibility(&desired.link, link));
@@ -124,7 +124,11 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
 }
 
 /// The changes that add `new` peers to a state that is otherwise correct. Stays fast with thousands of peers.
-pub fn additions(link: &LinkSpec, new: &BTreeMap<Subnet, VxlanPeer>, observed: &Observed) -> Vec<Change> {
+pub(crate) fn additions(
+    link: &LinkSpec,
+    new: &BTreeMap<Subnet, VxlanPeer>,
+    observed: &Observed,
+) -> Vec<Change> {
     let neighbours = new.iter().map(|(subnet, peer)| (subnet.base(), peer.mac));
     let wrong = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
     let mut changes: Vec<Change> = wrong.map(|(ip, mac)| Change::SetNeighbour(ip, mac)).collect();

@@ -43,7 +43,7 @@ pub enum Reach {
 
 /// This host's part of the network, for one address family.
 #[derive(Debug, Clone)]
-pub struct Half {
+pub(crate) struct Half {
     pub network: Subnet,
     pub own: Subnet,
     /// The device through which packets leave for other hosts; `uplink` is the interface below it.
@@ -52,7 +52,7 @@ pub struct Half {
 }
 
 /// Returns the data path's status extended by the shortcut's, and the future that maintains the shortcut while it is polled.
-pub fn start(
+pub(crate) fn start(
     netlink: Netlink,
     vni: Vni,
     halves: Vec<Half>,
@@ -97,7 +97,7 @@ async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChan
 }
 
 /// Removes the filters of the previous run. They have been idle since it ended.
-pub async fn remove(netlink: Netlink, vni: Vni) {
+pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
     let (slot, devices) = (Slot::shortcut(vni), netlink.wiring().await.unwrap_or_default());
     for (device, side) in filters_in(&devices, slot) {
         let _ = netlink.remove_filter(device, side, slot).await;

@@ -11,11 +11,11 @@
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
 
 mod before_linux_6;
-pub mod kernel;
+pub(crate) mod kernel;
 mod queues;
 mod status;
-pub mod userspace;
-pub mod waiting;
+pub(crate) mod userspace;
+pub(crate) mod waiting;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,19 +6,19 @@
 //! backend is `vxlan`, where flannel's is `udp`.
 
 mod backend;
-pub mod options;
-pub mod vxlan;
-pub mod wireguard;
+mod options;
+pub(crate) mod vxlan;
+pub(crate) mod wireguard;
 
 use std::net::IpAddr;
 
 use serde_json::{Map, Value};
 
-pub use self::backend::BackendConfig;
+pub(crate) use self::backend::BackendConfig;
 use self::options::BackendError;
 use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
 use crate::wire::gojson;
-pub use crate::wire::gojson::JsonError;
+pub(crate) use crate::wire::gojson::JsonError;
 
 /// The checked configuration of the whole overlay network.
 #[derive(Debug, Clone)]

@@ -32,7 +32,7 @@ fn advice(given: &str) -> String {
 ///
 /// # Errors
 /// When the value is invalid.
-pub fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
+pub(super) fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
     let text = gojson::string(options, "Datapath").map_err(|error| error.to_string())?;
     let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
     choice.map_err(|error: TypeError| format!("Datapath: {error}"))

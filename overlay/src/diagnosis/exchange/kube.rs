@@ -125,7 +125,7 @@ impl Requests {
 
 /// Where the watch of Nodes puts requests, and where reports wait for `cli`.
 #[derive(Clone, Default)]
-pub struct Mailbox {
+pub(crate) struct Mailbox {
     requests: Arc<Mutex<Requests>>,
     arrived: Arc<Notify>,
 }
@@ -136,7 +136,7 @@ impl Mailbox {
     }
 
     /// Looks for a request among the annotations of a Node.
-    pub fn handle_annotations(&self, annotations: &BTreeMap<String, String>) {
+    pub(crate) fn handle_annotations(&self, annotations: &BTreeMap<String, String>) {
         if annotations.get(ANNOTATION).is_some_and(|text| self.requests().add(text, Instant::now())) {
             self.arrived.notify_one();
         }

@@ -5,18 +5,18 @@
 //! | `store` | keys in the store |
 //! | [`kube`] | an annotation of a Node, and a port that the API server's proxy reaches |
 
-pub mod kube;
+pub(crate) mod kube;
 mod store;
 
 use store_client::ClientError;
 use tokio::sync::mpsc;
 
-pub use self::store::StoreKeys;
+pub(crate) use self::store::StoreKeys;
 use crate::types::Subnet;
 
 /// What `cli` asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Request {
+pub(crate) enum Request {
     /// A [`crate::wire::mesh::node_report`]. The number tells one request from the next.
     Report(u64),
     /// Probes. `text` is an unparsed [`crate::wire::mesh::ProbeRequest`]. The same request may arrive more than once.
@@ -25,14 +25,14 @@ pub enum Request {
 
 /// The channel to `cli`: the store or Kubernetes.
 #[derive(Clone)]
-pub enum Exchange {
+pub(crate) enum Exchange {
     Store(StoreKeys),
     Kube(kube::Mailbox),
 }
 
 impl Exchange {
     /// Passes on all requests, until the task is aborted.
-    pub async fn receive(&self, requests: mpsc::Sender<Request>) {
+    pub(crate) async fn receive(&self, requests: mpsc::Sender<Request>) {
         match self {
             Self::Store(store) => store.receive(requests).await,
             Self::Kube(mailbox) => mailbox.receive(requests).await,
@@ -43,7 +43,7 @@ impl Exchange {
     ///
     /// # Errors
     /// When the store refuses it, or does not answer.
-    pub async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
+    pub(crate) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
         match self {
             Self::Store(store) => store.report(subnet, json).await,
             Self::Kube(mailbox) => {
@@ -54,7 +54,7 @@ impl Exchange {
     }
 
     /// What to do if reports are refused.
-    pub fn cure(&self) -> String {
+    pub(crate) fn cure(&self) -> String {
         match self {
             Self::Store(store) => store.cure(),
             Self::Kube(_) => String::new(),
@@ -62,7 +62,7 @@ impl Exchange {
     }
 
     /// Announces that a result for these probes will follow.
-    pub async fn started(&self, id: u64, subnet: Subnet) {
+    pub(crate) async fn started(&self, id: u64, subnet: Subnet) {
         match self {
             Self::Store(store) => store.started(id, subnet).await,
             // The port announces every request that this host has seen.
@@ -71,7 +71,7 @@ impl Exchange {
     }
 
     /// Publishes the result of probes.
-    pub async fn result(&self, id: u64, subnet: Subnet, json: String) {
+    pub(crate) async fn result(&self, id: u64, subnet: Subnet, json: String) {
         match self {
             Self::Store(store) => store.result(id, subnet, json).await,
             Self::Kube(mailbox) => mailbox.result(id, &json),

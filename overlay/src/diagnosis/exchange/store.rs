@@ -21,7 +21,7 @@ const RESYNC: Duration = Duration::from_secs(30);
 
 /// The keys of one network.
 #[derive(Clone)]
-pub struct StoreKeys {
+pub(crate) struct StoreKeys {
     pub keys: Keys,
     pub prefix: String,
 }

@@ -9,8 +9,8 @@
 //! | [`interface`] | what to do where another host is reached by another interface than overlayd's |
 //! | [`counters`] | what else the kernel has counted: a full table of connections, a way back that leads elsewhere |
 
-pub(crate) mod counters;
-pub(crate) mod drops;
-pub(crate) mod interface;
-pub(crate) mod legacy;
-pub(crate) mod rule;
+pub(super) mod counters;
+pub(super) mod drops;
+pub(super) mod interface;
+pub(super) mod legacy;
+pub(super) mod rule;

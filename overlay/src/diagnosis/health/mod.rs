@@ -25,7 +25,7 @@ use crate::host::kernel::netlink::Netlink;
 use crate::problem::repeated_warning::standing;
 use crate::problem::stats;
 
-pub struct Health {
+pub(crate) struct Health {
     listener: TcpListener,
 }
 
@@ -34,21 +34,13 @@ impl Health {
     ///
     /// # Errors
     /// When the address is in use or not one of this host's.
-    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub(crate) async fn bind(address: SocketAddr) -> io::Result<Self> {
         Ok(Self { listener: TcpListener::bind(address).await? })
-    }
-
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// When the system cannot tell.
-    pub fn address(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
     }
 
     /// Serves until the task is aborted. `datapath` holds the data path's status once there is one; `netlink` reads the
     /// counters of the kernel's device.
-    pub async fn serve(
+    pub(crate) async fn serve(
         self,
         ready: watch::Receiver<bool>,
         datapath: watch::Receiver<Option<Arc<dyn Source>>>,

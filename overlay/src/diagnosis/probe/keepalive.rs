@@ -23,7 +23,7 @@ const KEEPALIVE: ProbeRequest = ProbeRequest {
 };
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
-pub async fn send_keepalives(prober: Arc<Prober>) {
+pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
     let Some(keepalives) = &prober.keepalives else { return };
     let mut targets = prober.context.targets.clone();
     targets.mark_changed();

@@ -7,13 +7,13 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
-pub(crate) mod encryption;
-pub(crate) mod examine;
-pub(crate) mod forwarding;
+pub(super) mod encryption;
+pub(super) mod examine;
+pub(super) mod forwarding;
 mod keepalive;
-pub(crate) mod named;
+mod named;
 mod outside;
-pub(crate) mod port_check;
+mod port_check;
 mod prober;
 mod refusals;
 mod shortcut;
@@ -38,9 +38,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
-pub use self::keepalive::send_keepalives;
-pub use self::prober::Prober;
-pub use self::watch::watch;
+pub(crate) use self::keepalive::send_keepalives;
+pub(crate) use self::prober::Prober;
+pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
 use super::rounds::heard::Senders;
 use super::rounds::round::ProbeRound;
@@ -56,7 +56,7 @@ use crate::wire::mesh::{
 };
 
 /// The most echoes answered in a second.
-pub const REPLIES_PER_S: u32 = 5_000;
+pub(crate) const REPLIES_PER_S: u32 = 5_000;
 /// Requests carried out at the same time; more are refused with a warning.
 const CONCURRENT: usize = 4;
 /// Datagrams sent back to back before a pause of a millisecond, so that a large mesh does not flood its uplink.
@@ -71,7 +71,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// This host in one address family, as its reports describe it.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// Our subnet; its base is the address to bind.
     pub subnet: Subnet,
     /// Our address on the underlay.
@@ -100,7 +100,7 @@ impl Identity {
 
 /// Who has sent echoes to this host. [`respond`] counts them, and [`serve`] reports them.
 #[derive(Clone, Default)]
-pub struct SharedSenders(Arc<Mutex<Senders>>);
+pub(crate) struct SharedSenders(Arc<Mutex<Senders>>);
 
 impl SharedSenders {
     fn with<T>(&self, act: impl FnOnce(&mut Senders) -> T) -> T {
@@ -109,7 +109,7 @@ impl SharedSenders {
 }
 
 /// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
-pub async fn respond(prober: Arc<Prober>) {
+pub(crate) async fn respond(prober: Arc<Prober>) {
     let address = SocketAddr::new(prober.me.subnet.base(), PORT);
     let mut complained = false;
     loop {
@@ -172,7 +172,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
 }
 
 /// What [`serve`] needs to find out why packets do not arrive.
-pub struct ProbeContext {
+pub(crate) struct ProbeContext {
     pub heard: SharedSenders,
     /// The overlay, as packet filter rules see it.
     pub wanted: FirewallConfig,
@@ -191,7 +191,7 @@ pub struct ProbeContext {
 
 /// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
 /// each request for a [`crate::wire::mesh::node_report`] is sent to `asked`.
-pub async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
+pub(crate) async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
         if prober.context.targets.clone().wait_for(Option::is_some).await.is_err() {

@@ -18,7 +18,7 @@ use crate::wire::mesh::ProbeTarget;
 const PEERS: usize = 3;
 
 /// What probes by one address family, and what it needs for that.
-pub struct Prober {
+pub(crate) struct Prober {
     pub(super) me: Identity,
     pub(super) context: ProbeContext,
     /// Tells of the shortcut.
@@ -37,7 +37,12 @@ pub struct Prober {
 
 impl Prober {
     /// `first` is the prober of the other family, if there is one already.
-    pub fn new(me: Identity, context: ProbeContext, status: Arc<dyn Source>, first: Option<&Self>) -> Self {
+    pub(crate) fn new(
+        me: Identity,
+        context: ProbeContext,
+        status: Arc<dyn Source>,
+        first: Option<&Self>,
+    ) -> Self {
         let is_second = first
             .is_some_and(|first| first.me.device == me.device && first.context.address == context.address);
         let (stand_ins, listeners) = (StandIns::default(), Listeners::default());

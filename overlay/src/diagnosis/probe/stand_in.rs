@@ -344,7 +344,7 @@ impl StandIn {
         send: impl Fn(IpAddr, u64, u16),
     ) -> BTreeMap<Subnet, Crossing> {
         let end = now() + time;
-        self.with(|state| state.rounds.insert(id, Crossings::new(id, full, stations.values().copied())));
+        self.with(|state| state.rounds.insert(id, Crossings::new(full, stations.values().copied())));
         let is_complete = || self.with(|state| state.rounds.get(&id).is_none_or(Crossings::is_complete));
         while !is_complete() && now() < end {
             let next = now() + INTERVAL;

@@ -24,7 +24,7 @@ const AGAIN: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)]
 const QUICK: u32 = 5;
 
 /// Looks until the task is aborted.
-pub async fn watch(prober: Arc<Prober>) {
+pub(crate) async fn watch(prober: Arc<Prober>) {
     let (changed, mut changes) = mpsc::channel(1);
     let watching = async {
         let mut known: BTreeMap<String, Trouble> = BTreeMap::new();

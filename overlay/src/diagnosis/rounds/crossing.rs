@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use super::frames::least;
 use crate::types::Family;
-use crate::wire::mesh::{Crossing, Echo};
+use crate::wire::mesh::Crossing;
 
 /// The most packets of a kind to each peer.
 const TRIES: u32 = 50;
@@ -36,26 +36,20 @@ struct CrossingTally {
 
 /// The bookkeeping of one request.
 #[derive(Debug)]
-pub struct Crossings {
-    id: u64,
+pub(crate) struct Crossings {
     full: u16,
     peers: BTreeMap<IpAddr, CrossingTally>,
 }
 
 impl Crossings {
     /// Starts with the stand-ins to reach, and the MTU that containers use.
-    pub fn new(id: u64, full: u16, stations: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub(crate) fn new(full: u16, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, CrossingTally::default())).collect();
-        Self { id, full, peers }
-    }
-
-    /// The echo in a packet of this length.
-    pub fn echo(&self, length: u16) -> Echo {
-        Echo { reply: false, id: self.id, sequence: u32::from(length) }
+        Self { full, peers }
     }
 
     /// What to send at `now`: stations and lengths.
-    pub fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
+    pub(crate) fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
         let full = self.full;
         let mut searches = 0;
         let mut due = Vec::new();
@@ -85,7 +79,7 @@ impl Crossings {
     }
 
     /// A reply of `length` bytes came from `station` at `now`.
-    pub fn received(&mut self, station: IpAddr, length: u16, now: Instant) {
+    pub(crate) fn received(&mut self, station: IpAddr, length: u16, now: Instant) {
         let Some(tally) = self.peers.get_mut(&station) else { return };
         let Some(sent) = tally.waiting.remove(&length) else { return };
         let rtt_us = u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX);
@@ -95,19 +89,19 @@ impl Crossings {
 
     /// A router has said that a packet of `length` bytes to `station` was too long. Containers are told as well, so that is as good
     /// as an answer. Longer ones may be lost before they come to the router, and nobody is told.
-    pub fn told(&mut self, station: IpAddr, length: u16) {
+    pub(crate) fn told(&mut self, station: IpAddr, length: u16) {
         if let Some(tally) = self.peers.get_mut(&station).filter(|tally| tally.passed > 0) {
             tally.passed = tally.passed.max(length.min(self.full));
         }
     }
 
     /// Whether nothing more can be learnt.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.peers.values().all(|tally| tally.is_complete(self.full))
     }
 
     /// The result for each station.
-    pub fn finish(self) -> BTreeMap<IpAddr, Crossing> {
+    pub(crate) fn finish(self) -> BTreeMap<IpAddr, Crossing> {
         let crossing = |tally: CrossingTally| Crossing {
             longest: tally.passed,
             rtt_us: tally.rtt_us,
@@ -145,7 +139,7 @@ mod tests {
 
     /// Lets packets of up to `limit` bytes pass; returns the result and how often something was sent.
     fn run(full: u16, limit: u16) -> (Crossing, u32) {
-        let mut crossings = Crossings::new(7, full, [PEER]);
+        let mut crossings = Crossings::new(full, [PEER]);
         let start = Instant::now();
         let mut rounds = 0;
         while !crossings.is_complete() && rounds < 20 {
@@ -175,7 +169,7 @@ mod tests {
 
     #[test]
     fn who_is_told_of_a_smaller_mtu_loses_nothing() {
-        let mut crossings = Crossings::new(7, 1450, [PEER]);
+        let mut crossings = Crossings::new(1450, [PEER]);
         let now = Instant::now();
         crossings.send(now);
         crossings.told(PEER, 1450);

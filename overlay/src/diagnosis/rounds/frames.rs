@@ -27,13 +27,13 @@ const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 const ASKED: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 
 /// The least length of an echo's IP packet: the headers of IP and UDP, and the datagram.
-pub fn least(family: Family) -> u16 {
+pub(crate) fn least(family: Family) -> u16 {
     const _: () = assert!(ECHO_BYTES == 24);
     ip_header_bytes(family) + 8 + 24
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StandInAddress {
+pub(crate) struct StandInAddress {
     /// On the overlay.
     pub ip: IpAddr,
     /// On the bridge.
@@ -42,7 +42,7 @@ pub struct StandInAddress {
 
 /// What a frame means for a stand-in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FrameMeaning {
+pub(crate) enum FrameMeaning {
     /// Somebody asks for its hardware address.
     Question { answer: Vec<u8> },
     /// Another station has its IP address.
@@ -62,7 +62,7 @@ impl StandInAddress {
     /// The stand-in of a subnet: the last host address, which container runtimes give away last. `None` if there are too
     /// few addresses. The hardware address is the one that dockerd would make of it, so that neighbour entries that are
     /// left behind are right for a container that gets the address later.
-    pub fn of(subnet: Subnet) -> Option<Self> {
+    pub(crate) fn of(subnet: Subnet) -> Option<Self> {
         let ip = probe_address(subnet)?;
         let [.., a, b, c, d] = number(ip).to_be_bytes();
         // A bridge has a stand-in for each family.
@@ -71,7 +71,7 @@ impl StandInAddress {
     }
 
     /// Asks who has the address, without claiming it (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
-    pub fn question(&self) -> Vec<u8> {
+    pub(crate) fn question(&self) -> Vec<u8> {
         let IpAddr::V6(own) = self.ip else { return self.ask([0; 4]) };
         let group = Ipv6Addr::from_bits(ASKED.to_bits() | own.to_bits() & 0xff_ffff);
         self.discovery([Ipv6Addr::UNSPECIFIED, group], None, Icmpv6Type::NeighborSolicitation, &own.octets())
@@ -82,7 +82,7 @@ impl StandInAddress {
     ///
     /// In IPv6 it asks for routers, which note who asks (RFC 4861 section 6.2.6). That works at once also at a bridge without containers,
     /// whose own addresses the kernel uses only a second or two after the first port has come.
-    pub fn announcement(&self) -> Vec<u8> {
+    pub(crate) fn announcement(&self) -> Vec<u8> {
         match self.ip {
             IpAddr::V4(own) => self.ask(own.octets()),
             IpAddr::V6(own) => {
@@ -129,12 +129,19 @@ impl StandInAddress {
     }
 
     /// An echo to another stand-in in an IP packet of `length` bytes, [`least`] or more, by way of the bridge.
-    pub fn echo(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16) -> Vec<u8> {
+    pub(crate) fn echo(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16) -> Vec<u8> {
         self.echo_with_ttl(bridge, to, echo, length, HOPS)
     }
 
     /// The same with a TTL of `hops`.
-    pub fn echo_with_ttl(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16, hops: u8) -> Vec<u8> {
+    pub(crate) fn echo_with_ttl(
+        &self,
+        bridge: [u8; 6],
+        to: IpAddr,
+        echo: &Echo,
+        length: u16,
+        hops: u8,
+    ) -> Vec<u8> {
         let mut payload = echo.encode().to_vec();
         payload.resize(ECHO_BYTES + usize::from(length.saturating_sub(least(Family::of(to)))), 0);
         let (source, destination) = ports(echo);
@@ -147,7 +154,7 @@ impl StandInAddress {
 
     /// The beginning of a TCP connection to the port of the echoes at another host, by way of the bridge. Nobody listens there, and the host
     /// says so.
-    pub fn connect(&self, bridge: [u8; 6], to: IpAddr, port: u16) -> Vec<u8> {
+    pub(crate) fn connect(&self, bridge: [u8; 6], to: IpAddr, port: u16) -> Vec<u8> {
         let packet = self.packet(bridge, to, HOPS).tcp(port, PORT, 1, u16::MAX).syn();
         let mut frame = Vec::new();
         // Writing to a vector does not fail.
@@ -156,7 +163,7 @@ impl StandInAddress {
     }
 
     /// What a frame from the bridge means; `None` if nothing.
-    pub fn hear(&self, frame: &[u8]) -> Option<FrameMeaning> {
+    pub(crate) fn hear(&self, frame: &[u8]) -> Option<FrameMeaning> {
         let packet = SlicedPacket::from_ethernet(frame).ok()?;
         let (from, to, length): (IpAddr, IpAddr, u16) = match packet.net? {
             NetSlice::Arp(packet) => return self.asked(&packet.to_packet().try_eth_ipv4().ok()?),

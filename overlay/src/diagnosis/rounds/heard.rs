@@ -10,11 +10,11 @@ const SENDERS: usize = 8192;
 
 /// Counts of echoes by request and sender.
 #[derive(Debug, Default)]
-pub struct Senders(VecDeque<(u64, BTreeMap<IpAddr, u32>)>);
+pub(crate) struct Senders(VecDeque<(u64, BTreeMap<IpAddr, u32>)>);
 
 impl Senders {
     /// An echo of the request `id` came from this address.
-    pub fn count(&mut self, id: u64, from: IpAddr) {
+    pub(crate) fn count(&mut self, id: u64, from: IpAddr) {
         let at = self.0.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
             if self.0.len() == REQUESTS {
                 self.0.pop_front();
@@ -30,7 +30,7 @@ impl Senders {
     }
 
     /// How many echoes of the request came from this address.
-    pub fn of(&self, id: u64, from: IpAddr) -> u32 {
+    pub(crate) fn of(&self, id: u64, from: IpAddr) -> u32 {
         let request = self.0.iter().find(|(known, _)| *known == id);
         request.and_then(|(_, senders)| senders.get(&from)).copied().unwrap_or_default()
     }

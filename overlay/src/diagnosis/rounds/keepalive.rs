@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use crate::wire::mesh::{Probe, ProbeTarget};
 
 /// The number of the request in the echoes that are keepalives.
-pub const ID: u64 = 0;
+pub(crate) const ID: u64 = 0;
 /// How often the caller asks what is due, and passes the tunnel's counters.
-pub const STEP: Duration = Duration::from_millis(500);
+pub(crate) const STEP: Duration = Duration::from_millis(500);
 /// The counters show the peer's keepalive a step late, which shortens the silence after it.
 const SLACK: Duration = Duration::from_millis(750);
 /// How long after the peer's keepalive was due this host sends another of its own.
@@ -26,7 +26,7 @@ const CLOSED_TTL: Duration = Duration::from_secs(600);
 const EMPTY_PACKET_BYTES: u64 = 32;
 
 #[derive(Debug)]
-pub struct Keepalives {
+pub(crate) struct Keepalives {
     /// How long after a peer's keepalive this host sends its own.
     turn: Duration,
     /// By the bases of their subnets.
@@ -113,7 +113,7 @@ impl Verdict {
 }
 
 impl Keepalives {
-    pub fn new(turn: Duration) -> Self {
+    pub(crate) fn new(turn: Duration) -> Self {
         Self { turn, peers: BTreeMap::new() }
     }
 
@@ -123,7 +123,7 @@ impl Keepalives {
     }
 
     /// Forgets all other peers, and what it has seen of those whose address has changed.
-    pub fn set_peers(&mut self, targets: &[ProbeTarget], now: Instant) {
+    pub(crate) fn set_peers(&mut self, targets: &[ProbeTarget], now: Instant) {
         let mut known = std::mem::take(&mut self.peers);
         for target in targets.iter().filter(|target| target.skip.is_none()) {
             let base = target.subnet.base();
@@ -141,7 +141,7 @@ impl Keepalives {
     }
 
     /// Takes the tunnel's counters of the bytes to and from a peer. IP in IP has none, so there only echoes count as traffic.
-    pub fn count(&mut self, peer: IpAddr, bytes: [u64; 2], now: Instant) {
+    pub(crate) fn count(&mut self, peer: IpAddr, bytes: [u64; 2], now: Instant) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         let before = peer.bytes.replace(bytes).unwrap_or(bytes);
         if before.into_iter().zip(bytes).any(|(before, after)| before.abs_diff(after) > EMPTY_PACKET_BYTES) {
@@ -150,7 +150,7 @@ impl Keepalives {
     }
 
     /// The peers that get a keepalive now.
-    pub fn take_due(&mut self, now: Instant) -> Vec<ProbeTarget> {
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<ProbeTarget> {
         let mut due = Vec::new();
         for peer in self.peers.values_mut().filter(|peer| peer.due <= now) {
             peer.sent = Some(Attempt { at: now, silence: now.duration_since(peer.busy), heard: peer.heard });
@@ -161,7 +161,7 @@ impl Keepalives {
     }
 
     /// Takes the results of the keepalives that were due.
-    pub fn finish(&mut self, results: &[Probe], now: Instant) {
+    pub(crate) fn finish(&mut self, results: &[Probe], now: Instant) {
         let collision_window = self.collision_window();
         for result in results {
             let Some(peer) = self.peers.get_mut(&result.subnet.base()) else { continue };
@@ -180,7 +180,7 @@ impl Keepalives {
     }
 
     /// An echo of the request `id` came to this host, which has the address `own`.
-    pub fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
+    pub(crate) fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
         let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         (peer.busy, peer.heard) = (now, Some(now));
@@ -193,7 +193,7 @@ impl Keepalives {
     }
 
     /// Whether this host can begin to send to the peer after a silence, as far as that was seen.
-    pub fn is_open(&self, peer: IpAddr) -> Option<bool> {
+    pub(crate) fn is_open(&self, peer: IpAddr) -> Option<bool> {
         match self.peers.get(&peer)?.verdict {
             Verdict::Open { .. } => Some(true),
             Verdict::Closed { .. } => Some(false),

@@ -1,9 +1,9 @@
 //! The state of probes. No I/O.
 
-pub mod crossing;
-pub mod frames;
-pub mod heard;
-pub mod keepalive;
-pub mod port_check;
-pub mod round;
-pub mod train;
+pub(super) mod crossing;
+pub(crate) mod frames;
+pub(super) mod heard;
+pub(super) mod keepalive;
+pub(super) mod port_check;
+pub(crate) mod round;
+pub(super) mod train;

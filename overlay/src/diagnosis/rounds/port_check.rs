@@ -19,7 +19,7 @@ const TRIES: u32 = 3;
 
 /// A question to the tunnel's port, or its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PortProbe {
+pub(crate) struct PortProbe {
     pub reply: bool,
     /// The request it belongs to.
     pub id: u64,
@@ -28,14 +28,14 @@ pub struct PortProbe {
 }
 
 impl PortProbe {
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let sequence = u32::from(Family::of(self.from).bits());
         let echo = Echo { reply: self.reply, id: self.id, sequence };
         [&echo.encode()[..], &number(self.from).to_be_bytes()].concat()
     }
 
     /// Reads a datagram; `None` for anything that is not exactly one of ours.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (echo, from) = bytes.split_at_checked(ECHO_BYTES)?;
         let (echo, from) = (Echo::decode(echo)?, u128::from_be_bytes(from.try_into().ok()?));
         let from = match echo.sequence {
@@ -47,14 +47,14 @@ impl PortProbe {
     }
 
     /// Reads what a raw socket for UDP has received, which has its IP header only by IPv4. Also returns the source port.
-    pub fn from_raw(family: Family, packet: &[u8]) -> Option<(Self, u16)> {
+    pub(crate) fn from_raw(family: Family, packet: &[u8]) -> Option<(Self, u16)> {
         let ip_header = if family == Family::V4 { usize::from(packet.first()? & 0x0f) * 4 } else { 0 };
         let (header, payload) = UdpHeader::from_slice(packet.get(ip_header..)?).ok()?;
         Some((Self::decode(payload)?, header.source_port))
     }
 
     /// With its UDP header, for a raw socket.
-    pub fn to_raw(&self, from: SocketAddr, to: SocketAddr) -> Option<Vec<u8>> {
+    pub(crate) fn to_raw(self, from: SocketAddr, to: SocketAddr) -> Option<Vec<u8>> {
         let payload = self.encode();
         let mut header = UdpHeader::without_ipv4_checksum(from.port(), to.port(), payload.len()).ok()?;
         let (from, to) = (from.ip(), to.ip());
@@ -69,37 +69,37 @@ impl PortProbe {
 
 /// The bookkeeping of one test. Hosts are known by the bases of their subnets.
 #[derive(Debug)]
-pub struct PortTest {
+pub(crate) struct PortTest {
     /// Those that have not answered, and how often each was asked while it listened.
     waiting: BTreeMap<IpAddr, u32>,
     open: BTreeSet<IpAddr>,
 }
 
 impl PortTest {
-    pub fn new(hosts: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub(crate) fn new(hosts: impl IntoIterator<Item = IpAddr>) -> Self {
         Self { waiting: hosts.into_iter().map(|host| (host, 0)).collect(), open: BTreeSet::new() }
     }
 
     /// The hosts to ask now. Silence means nothing before a host `is_listening`: it may get the request late.
-    pub fn send(&mut self, is_listening: impl Fn(IpAddr) -> bool) -> Vec<IpAddr> {
+    pub(crate) fn send(&mut self, is_listening: impl Fn(IpAddr) -> bool) -> Vec<IpAddr> {
         for (host, tries) in &mut self.waiting {
             *tries += u32::from(is_listening(*host));
         }
         self.waiting.keys().copied().collect()
     }
 
-    pub fn answered(&mut self, host: IpAddr) {
+    pub(crate) fn answered(&mut self, host: IpAddr) {
         if self.waiting.remove(&host).is_some() {
             self.open.insert(host);
         }
     }
 
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.waiting.is_empty()
     }
 
     /// Whether the port is open, for the hosts of which that is known.
-    pub fn finish(self) -> BTreeMap<IpAddr, bool> {
+    pub(crate) fn finish(self) -> BTreeMap<IpAddr, bool> {
         let closed = self.waiting.into_iter().filter(|(_, tries)| *tries >= TRIES);
         closed.map(|(host, _)| (host, false)).chain(self.open.into_iter().map(|host| (host, true))).collect()
     }

@@ -23,11 +23,11 @@ const CONTROLS: u32 = 10;
 /// Chooses the TTL of a stand-in's echoes. To the shortcut, a changed TTL starts a new flow. So echoes with a changing TTL
 /// all take the normal path through the packet filter, like the first packets of containers.
 #[derive(Debug, Default)]
-pub struct TtlChooser(u8);
+pub(crate) struct TtlChooser(u8);
 
 impl TtlChooser {
     /// The TTL of the next echo with this number, or of the answer to it.
-    pub fn of(&mut self, id: u64) -> u8 {
+    pub(crate) fn of(&mut self, id: u64) -> u8 {
         if id & !PORT_BITS == TRAIN {
             return HOPS;
         }
@@ -45,7 +45,7 @@ struct Answers {
 
 /// The state of the test for one request.
 #[derive(Debug)]
-pub struct PacketTrains {
+pub(crate) struct PacketTrains {
     train: u64,
     beside: u64,
     rounds: u32,
@@ -54,7 +54,7 @@ pub struct PacketTrains {
 
 impl PacketTrains {
     /// Starts with the request's id, and the stand-ins that answer on the normal path.
-    pub fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub(crate) fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, Answers::default())).collect();
         // Ports that differ from each other, and from that of the request's other echoes.
         let [train, beside] = [TRAIN | (id ^ 0x1000) & PORT_BITS, BESIDE | (id ^ 0x2000) & PORT_BITS];
@@ -62,7 +62,7 @@ impl PacketTrains {
     }
 
     /// The next round: the destination and id of each echo. Empty when all are sent.
-    pub fn send(&mut self) -> Vec<(IpAddr, u64)> {
+    pub(crate) fn send(&mut self) -> Vec<(IpAddr, u64)> {
         self.rounds = self.rounds.saturating_add(1);
         // The train's echo goes first, so that it is overdue by the time the control is answered.
         let ids = match self.rounds.saturating_sub(ENOUGH) {
@@ -75,7 +75,7 @@ impl PacketTrains {
     }
 
     /// An answer with this number came from `station`.
-    pub fn received(&mut self, station: IpAddr, id: u64) {
+    pub(crate) fn received(&mut self, station: IpAddr, id: u64) {
         if let Some(answers) = self.peers.get_mut(&station) {
             answers.train = answers.train.saturating_add(u32::from(id == self.train));
             answers.beside = answers.beside.saturating_add(u32::from(id == self.beside));
@@ -83,12 +83,12 @@ impl PacketTrains {
     }
 
     /// Whether nothing more can be learnt.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.peers.values().all(|answers| answers.train >= ENOUGH || answers.beside >= CONTROLS)
     }
 
     /// Whether the train came back, for each station where the answers tell.
-    pub fn finish(self) -> BTreeMap<IpAddr, bool> {
+    pub(crate) fn finish(self) -> BTreeMap<IpAddr, bool> {
         let verdict = |answers: &Answers| match answers.train {
             ENOUGH.. => Some(true),
             // Not even the first echo was answered, so something other than the shortcut blocks this flow.

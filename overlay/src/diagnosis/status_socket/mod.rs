@@ -6,8 +6,8 @@
 //! | `GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N` | a capture as a pcapng stream, see [`crate::datapath::recording`] |
 //! | `POST /v1/datapath/pause?ms=N` | a line of text, once the shortcut is paused for so long; 0 ends a pause |
 
-pub mod client;
-pub mod server;
+pub(crate) mod client;
+pub(crate) mod server;
 
 /// Reports and a source for tests.
 #[cfg(test)]

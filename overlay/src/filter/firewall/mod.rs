@@ -5,7 +5,7 @@
 mod docker;
 mod kube_proxy;
 pub(crate) mod program;
-pub mod tunnel_only;
+pub(crate) mod tunnel_only;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-pub use self::program::FirewallError;
+pub(crate) use self::program::FirewallError;
 use self::program::{find, run};
 use super::rules::basis::{Basis, BasisChoice};
 use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, fix};
@@ -47,7 +47,7 @@ enum Tool {
 }
 
 /// Keeps our packet filter rules in place.
-pub struct Firewall {
+pub(crate) struct Firewall {
     tool: Tool,
     /// The other mode's program, for cleaning up what an earlier run left there.
     other: Option<Tool>,
@@ -59,7 +59,7 @@ pub struct Firewall {
 impl Firewall {
     /// Finds a program: `iptables`, or `ip6tables` for IPv6, where it is installed, else `nft`; the other way round with `prefer_nft`
     /// (`EnableNFTables`). `None`, with a warning that says what to install, where there is neither.
-    pub fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
+    pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
         let family = wanted.network.family();
         let name = match family {
             Family::V4 => "iptables",
@@ -94,7 +94,7 @@ impl Firewall {
 
     /// Removes the rules that a previous run made with the other program, then checks our rules at this interval and after
     /// changes. `rule_set` selects which set to keep.
-    pub async fn keep(mut self, every: Duration, rule_set: watch::Receiver<BasisChoice>) {
+    pub(crate) async fn keep(mut self, every: Duration, rule_set: watch::Receiver<BasisChoice>) {
         self.spare_other_networks().await;
         self.clean_other().await;
         let (changed, changes) = mpsc::channel(1);
@@ -261,7 +261,7 @@ impl Firewall {
     }
 
     /// Removes the rules for the earlier network, unless another one of this host has its addresses by now.
-    pub async fn remove(mut self) {
+    pub(crate) async fn remove(mut self) {
         self.spare_other_networks().await;
         if self.previous.is_none() {
             return;

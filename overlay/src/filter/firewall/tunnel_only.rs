@@ -14,7 +14,7 @@ use crate::types::{Family, Subnet};
 
 /// What the kernel has of the filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FilterState {
+pub(crate) enum FilterState {
     /// With the packets that it has dropped since its rules were last written: those that would have left unencrypted, and those that came so.
     InPlace { dropped_out: u64, dropped_in: u64 },
     /// A sentence with the cause and the cure.
@@ -22,7 +22,7 @@ pub enum FilterState {
 }
 
 /// Asks the kernel for the filter of this network.
-pub async fn state(network: Subnet) -> FilterState {
+pub(crate) async fn state(network: Subnet) -> FilterState {
     let tools = Tool::all(network.family());
     for tool in &tools {
         if let Some(installed) = tool.read().await.filter(|installed| installed.network == network) {
@@ -48,7 +48,7 @@ fn unprotected(network: Subnet, why: &str) -> String {
 ///
 /// # Errors
 /// When there is one, and it stays.
-pub async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallError> {
+pub(crate) async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallError> {
     for tool in Tool::all(family).iter().take(if is_expected { usize::MAX } else { 1 }) {
         tool.remove().await?;
     }

@@ -12,7 +12,7 @@ pub(super) const KUBE_PROXY_MARK: &str = "-m mark --mark 0x4000/0x4000";
 
 /// By what the rules tell the overlay's packets from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Basis {
+pub(crate) enum Basis {
     /// By the addresses of the overlay network.
     Network,
     /// By this host's subnet and the overlay's device, because the host has networks of its own inside the overlay network: what goes
@@ -25,7 +25,7 @@ pub enum Basis {
 
 /// What fits a host, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BasisChoice {
+pub(crate) struct BasisChoice {
     /// By what the rules are to go.
     pub basis: Basis,
     /// A network of the host's own inside the overlay network, if there is one.
@@ -36,7 +36,7 @@ pub struct BasisChoice {
 
 impl BasisChoice {
     /// What fits a host with the subnet `own`, and these networks.
-    pub fn of(networks: &HostNetworks, own: Subnet) -> Self {
+    pub(crate) fn of(networks: &HostNetworks, own: Subnet) -> Self {
         let inside = networks.inside_besides(own).cloned();
         let by_subnet = Basis::Subnet { former: networks.former(own) };
         let basis = if inside.is_some() { by_subnet } else { Basis::Network };
@@ -44,7 +44,7 @@ impl BasisChoice {
     }
 
     /// Says what the rules go by from now on, and why.
-    pub fn explain(&self, wanted: &FirewallConfig) -> String {
+    pub(crate) fn explain(&self, wanted: &FirewallConfig) -> String {
         let FirewallConfig { network, subnet, .. } = wanted;
         match &self.inside {
             None => format!(

@@ -22,7 +22,7 @@ use crate::host::underlay::networks::is_overlay_device;
 use crate::types::{DeviceName, Family, Subnet, Vni};
 
 /// dockerd's table, in the families `ip` and `ip6`.
-pub const DOCKER_TABLE: &str = "docker-bridges";
+pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
 /// Where it drops what leaves through its bridges.
 const FORWARD: &str = "filter-FORWARD";
 /// What it calls the chains in which it does so: this, and the name of the bridge.
@@ -40,20 +40,20 @@ fn elsewhere(family: Family) -> IpAddr {
 const COMMENT_BYTES: usize = 128;
 
 /// The name of our table. Each network of a host has its own.
-pub fn table(vni: Vni) -> String {
+pub(crate) fn table(vni: Vni) -> String {
     format!("overlayd-docker-{vni}")
 }
 
 /// A mark that dockerd accepts: a packet's has this value where the mask has ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub(crate) struct Mark {
     value: u32,
     mask: u32,
 }
 
 impl Mark {
     /// The one that dockerd was given, if it was given one, in its table as `nft list` prints it.
-    pub fn accepted(listing: &str) -> Option<Self> {
+    pub(crate) fn accepted(listing: &str) -> Option<Self> {
         let chains = rules(listing);
         let mut rules =
             chains.iter().filter(|(chain, _)| chain.starts_with(FORWARD_IN)).flat_map(|(_, rules)| rules);
@@ -78,7 +78,7 @@ impl Mark {
 
 /// Our table. Each rule has a comment that says what it was made for, because `nft` prints the rest in other words, which depend on its
 /// version.
-pub fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+pub(crate) fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     let (ip, name) = (nftables::family(wanted.network.family()), table(wanted.vni));
     let mut text = format!("add table {ip} {name}\ndelete table {ip} {name}\ntable {ip} {name} {{\n");
     for (chain, priority, rule) in chains(wanted, mark) {
@@ -148,7 +148,7 @@ fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 }
 
 /// Whether our table, as `nft list table` prints it, is the one that is wanted.
-pub fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
+pub(crate) fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
     let (listed, wanted_chains) = (rules(listing), chains(wanted, mark));
     let end = format!(" comment \"{}\"", purpose(wanted, mark));
     let is_there = |chain| {
@@ -161,7 +161,7 @@ pub fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -
 
 /// What is to be changed in dockerd's table, given `nft -a list table`; empty if nothing is. Earlier versions had a rule in its other
 /// chain too.
-pub fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
+pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
     let of =

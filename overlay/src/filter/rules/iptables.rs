@@ -10,7 +10,7 @@ const DEEPEST: u8 = 16;
 
 /// The chains of a table, or one of them, as `iptables -S` prints them.
 #[derive(Debug, Clone, Default)]
-pub struct RuleListing<'a>(BTreeMap<&'a str, Vec<&'a str>>);
+pub(crate) struct RuleListing<'a>(BTreeMap<&'a str, Vec<&'a str>>);
 
 /// The first packet of a connection.
 #[derive(Debug, Clone, Copy, Default)]
@@ -31,7 +31,7 @@ enum End {
 
 impl<'a> RuleListing<'a> {
     /// Reads the output; lines that are none of `-P`, `-N` and `-A` say nothing about rules.
-    pub fn parse(text: &'a str) -> Self {
+    pub(crate) fn parse(text: &'a str) -> Self {
         let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for line in text.lines() {
             let mut words = line.trim_end().splitn(3, ' ');
@@ -46,12 +46,12 @@ impl<'a> RuleListing<'a> {
     }
 
     /// Whether there is such a chain.
-    pub fn has(&self, chain: &str) -> bool {
+    pub(crate) fn has(&self, chain: &str) -> bool {
         self.0.contains_key(chain)
     }
 
     /// The rules of a chain, without `-A CHAIN`; none if there is no such chain.
-    pub fn rules(&self, chain: &str) -> &[&'a str] {
+    pub(crate) fn rules(&self, chain: &str) -> &[&'a str] {
         self.0.get(chain).map(Vec::as_slice).unwrap_or_default()
     }
 
@@ -149,10 +149,9 @@ fn word<'r>(rest: &mut &'r str) -> &'r str {
 
 /// Where in a chain our rules belong.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Position {
-    /// Anywhere; the first ones are appended.
-    End,
-    /// The same, but before the rules by which a container runtime masquerades this subnet's containers: theirs spare only packets within the
+#[expect(clippy::enum_variant_names, reason = "without `Before` they would name rules, not positions")]
+pub(crate) enum Position {
+    /// Appended, but before the rules by which a container runtime masquerades this subnet's containers: theirs spare only packets within the
     /// subnet, so other hosts would not see the containers' addresses.
     BeforeMasquerade(Subnet),
     /// Before a rule that ends the chain for every packet.
@@ -166,7 +165,7 @@ pub enum Position {
 
 /// A chain and our rules in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChainRules {
+pub(crate) struct ChainRules {
     /// `nat`, `filter` or `raw`.
     pub table: &'static str,
     pub chain: &'static str,
@@ -180,14 +179,14 @@ pub struct ChainRules {
 impl ChainRules {
     /// Whether something is missing if the kernel has no such table. Without it nobody drops anything there, and what would only let the
     /// overlay's packets pass is not needed.
-    pub fn needs_table(&self) -> bool {
+    pub(crate) fn needs_table(&self) -> bool {
         !self.rules.is_empty() && !matches!(self.position, Position::BeforeDropsTo(_))
     }
 }
 
 /// How to recognise rules that are ours, and not wanted any more unless they are in [`ChainRules::rules`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stale {
+pub(crate) enum Stale {
     /// Those for POSTROUTING and FORWARD of these networks, whatever subnet and device they name.
     OfNetworks(Vec<Subnet>),
     /// Those for DOCKER-USER, raw PREROUTING and INPUT.
@@ -204,7 +203,7 @@ impl Stale {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum IptablesCall {
+pub(crate) enum IptablesCall {
     /// `-D`.
     Delete(String),
     /// `-A`.
@@ -217,12 +216,11 @@ pub enum IptablesCall {
 ///
 /// Other rules are not touched. What is missing is put in, where the rules that it replaces stand. Only if ours are out of order or
 /// behind a rule that they belong before, they are all deleted first.
-pub fn fix(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec<IptablesCall> {
+pub(crate) fn fix(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec<IptablesCall> {
     let listed = listing.rules(chain.chain);
     let is_ours = |rule: &str| chain.rules.iter().any(|ours| ours == rule);
     let is_stale = |rule: &str| !is_ours(rule) && chain.stale.has(rule);
     let before = match &chain.position {
-        Position::End => None,
         Position::BeforeMasquerade(subnet) => listed
             .iter()
             .position(|rule| !is_ours(rule) && !is_stale(rule) && masquerades_containers(rule, *subnet)),

@@ -65,24 +65,24 @@ use crate::host::underlay::networks::is_overlay_device;
 use crate::types::{DeviceName, Subnet, Vni};
 use crate::wire::dns;
 
-pub mod basis;
+pub(super) mod basis;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod basis_tests;
-pub mod docker_table;
-pub mod iptables;
-pub mod nftables;
+pub(crate) mod docker_table;
+pub(super) mod iptables;
+pub(crate) mod nftables;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
-pub mod tunnel_only;
+pub(crate) mod tunnel_only;
 
 use self::basis::{Basis, lets_in, marked};
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each turns a set of rules on")]
-pub struct FirewallConfig {
+pub(crate) struct FirewallConfig {
     pub network: Subnet,
     pub subnet: Subnet,
     /// Distinguishes the rules of different networks on this host.
@@ -146,13 +146,13 @@ impl FirewallConfig {
 }
 
 /// Whether dockerd's rules drop packets that arrive on other devices than its bridges.
-pub fn dockerd_drops(filter: &RuleListing<'_>) -> bool {
+pub(crate) fn dockerd_drops(filter: &RuleListing<'_>) -> bool {
     filter.has("DOCKER-USER") && filter.rules("DOCKER").iter().any(|rule| rule.ends_with("-j DROP"))
 }
 
 /// The chains, each with our rules for it. `previous` is an earlier network whose rules are to be removed. `filter` is the
 /// current content of the table `filter`.
-pub fn chains(
+pub(crate) fn chains(
     wanted: &FirewallConfig,
     previous: Option<Subnet>,
     filter: &RuleListing<'_>,

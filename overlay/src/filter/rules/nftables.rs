@@ -8,7 +8,7 @@ use super::basis::KUBE_PROXY_MARK;
 use crate::types::{Family, Vni};
 
 /// The family of our table as `nft` calls it.
-pub fn family(family: Family) -> &'static str {
+pub(crate) fn family(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip",
         Family::V6 => "ip6",
@@ -16,7 +16,7 @@ pub fn family(family: Family) -> &'static str {
 }
 
 /// The name of our table. Each network of a host has its own; the default network's are those of newer flannels.
-pub fn table(of: Family, vni: Vni) -> String {
+pub(crate) fn table(of: Family, vni: Vni) -> String {
     let name = match of {
         Family::V4 => "flannel-ipv4",
         Family::V6 => "flannel-ipv6",
@@ -56,7 +56,7 @@ fn translated(rule: &str, device: &str, family: &str) -> String {
 }
 
 /// The whole table, one transaction: ours is replaced, nothing else touched.
-pub fn ruleset(wanted: &FirewallConfig) -> String {
+pub(crate) fn ruleset(wanted: &FirewallConfig) -> String {
     let family = wanted.network.family();
     let name = table(family, wanted.vni);
     let mut text = removal(family, &name);
@@ -69,13 +69,13 @@ pub fn ruleset(wanted: &FirewallConfig) -> String {
 }
 
 /// Removes a table, whether it exists or not.
-pub fn removal(of: Family, table: &str) -> String {
+pub(crate) fn removal(of: Family, table: &str) -> String {
     let family = family(of);
     format!("add table {family} {table}\ndelete table {family} {table}\n")
 }
 
 /// Whether our table, as `nft list table` prints it, holds exactly our rules.
-pub fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
+pub(crate) fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
     let listed = rules(listing);
     let wanted = chains(wanted);
     wanted.len() == listed.len()
@@ -85,7 +85,7 @@ pub fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
 }
 
 /// The table in which earlier versions kept the rules of every network, if it holds this one's: it is to go then.
-pub fn is_outdated(wanted: &FirewallConfig, listing: &str) -> bool {
+pub(crate) fn is_outdated(wanted: &FirewallConfig, listing: &str) -> bool {
     let rule = format!("{} saddr {} ", family(wanted.network.family()), wanted.network);
     wanted.vni != Vni::DEFAULT && listing.lines().any(|line| line.trim().starts_with(&rule))
 }

@@ -33,7 +33,7 @@ use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overl
 use crate::types::Subnet;
 
 /// The table of nftables, in the families `ip` and `ip6`.
-pub const TABLE: &str = "overlayd-tunnel-only";
+pub(crate) const TABLE: &str = "overlayd-tunnel-only";
 
 /// The interfaces, beside the runtimes' bridges, on which nothing readable leaves the host. `*` stands for any ending.
 const SAFE: [&str; 4] = ["flannel-wg", "flannel-wg-v6", "lo", "cni-*"];
@@ -76,13 +76,13 @@ const DIRECTIONS: [Direction; 2] = [
 ];
 
 /// Whether a chain of nftables or iptables belongs to this filter.
-pub fn is_ours(table: &str, chain: &str) -> bool {
+pub(crate) fn is_ours(table: &str, chain: &str) -> bool {
     table == TABLE || DIRECTIONS.iter().any(|direction| direction.chain == chain)
 }
 
 /// The filter for one address family, and what it is made from. It is saved for the next boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TunnelOnly {
+pub(crate) struct TunnelOnly {
     pub network: Subnet,
     /// This host's subnet.
     own: Option<Subnet>,
@@ -103,7 +103,7 @@ pub struct TunnelOnly {
 
 /// A rule for addresses of the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rule {
+pub(crate) enum Rule {
     /// These addresses, or all, pass on this interface.
     Pass(Option<Subnet>, String),
     /// These addresses, or all, are dropped.
@@ -114,25 +114,25 @@ pub enum Rule {
 
 impl TunnelOnly {
     /// The filter of a host of which nothing is known.
-    pub fn new(network: Subnet) -> Self {
+    pub(crate) fn new(network: Subnet) -> Self {
         let (members, connected, routed) = Default::default();
         Self { network, own: None, former: None, leasable: None, leased: None, members, connected, routed }
     }
 
     /// Takes over where hosts may lease subnets; `None` if that is anywhere.
-    pub fn set_range(&mut self, range: Option<Range>) {
+    pub(crate) fn set_range(&mut self, range: Option<Range>) {
         self.leasable =
             range.and_then(|range| Some((range.min, Subnet::containing(range.max, range.len)?.last())));
     }
 
     /// Takes over this host's subnet, and those of the others if they are known.
-    pub fn set_leases(&mut self, own: Subnet, others: Option<BTreeSet<Subnet>>) {
+    pub(crate) fn set_leases(&mut self, own: Subnet, others: Option<BTreeSet<Subnet>>) {
         self.own = Some(own);
         self.leased = others.or(self.leased.take());
     }
 
     /// Takes over what the host reaches: its networks and routes, and the members of the store.
-    pub fn set_host(&mut self, reached: Vec<Reached>) {
+    pub(crate) fn set_host(&mut self, reached: Vec<Reached>) {
         let (members, others): (Vec<_>, Vec<_>) = reached.into_iter().partition(|r| r.by == ReachedBy::Store);
         let networks = HostNetworks::new(self.network, others);
         let inside = networks.taken().filter(|r| !networks.covering().contains(r));
@@ -158,7 +158,7 @@ impl TunnelOnly {
     }
 
     /// The rules, in their order.
-    pub fn rules(&self) -> Vec<Rule> {
+    pub(crate) fn rules(&self) -> Vec<Rule> {
         let pass = |(network, interface): &(Subnet, String)| {
             is_plain_name(interface).then(|| Rule::Pass(Some(*network), interface.clone()))
         };
@@ -202,7 +202,7 @@ impl TunnelOnly {
     }
 
     /// A warning if containers do not reach a network of the host's, because a host may yet lease its addresses.
-    pub fn gap(&self) -> Option<String> {
+    pub(crate) fn gap(&self) -> Option<String> {
         let (leased, _) = self.leased.as_ref().zip(self.leasable)?;
         let is_free = |to: &Subnet| !leased.iter().any(|subnet| subnet.contains_subnet(*to));
         let (to, interface) = self.closed_to_containers().find(|(to, _)| is_free(to))?;
@@ -215,7 +215,7 @@ impl TunnelOnly {
     }
 
     /// Input for `nft -f -` that replaces the table in one transaction.
-    pub fn for_nft(&self) -> String {
+    pub(crate) fn for_nft(&self) -> String {
         let (network, rules) = (self.network, self.rules());
         let ip = nftables::family(network.family());
         let mut text = nftables::removal(network.family(), TABLE);
@@ -243,7 +243,7 @@ impl TunnelOnly {
     }
 
     /// Input for `iptables-restore --noflush` that does the same. `saved` is the table `mangle` as it is.
-    pub fn for_iptables(&self, saved: &str) -> String {
+    pub(crate) fn for_iptables(&self, saved: &str) -> String {
         let (mut text, rules) = (emptied(saved), self.rules());
         for Direction { chain, built_in, options: [address, interface, near], .. } in &DIRECTIONS {
             let _ = writeln!(text, "-I {built_in} 1 -j {chain}");
@@ -293,7 +293,7 @@ fn emptied(saved: &str) -> String {
 }
 
 /// Input for `iptables-restore --noflush` that removes the filter; `None` if the table `mangle` has nothing of it.
-pub fn removal_from_iptables(saved: &str) -> Option<String> {
+pub(crate) fn removal_from_iptables(saved: &str) -> Option<String> {
     let [first, second] = DIRECTIONS.map(|direction| direction.chain);
     let is_there = saved.contains(first) || saved.contains(second);
     is_there.then(|| format!("{}-X {first}\n-X {second}\nCOMMIT\n", emptied(saved)))
@@ -310,7 +310,7 @@ fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64,
 
 /// A filter that the kernel has: both chains are asked, are for the same network, and end by dropping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Installed {
+pub(crate) struct Installed {
     pub network: Subnet,
     /// The rules of both chains as they are listed, without counters.
     pub rules: Vec<String>,
@@ -330,7 +330,7 @@ impl Installed {
     }
 
     /// Reads the output of `nft list table`.
-    pub fn of_nft(listing: &str) -> Option<Self> {
+    pub(crate) fn of_nft(listing: &str) -> Option<Self> {
         if listing.contains("flags dormant") {
             return None;
         }
@@ -353,7 +353,7 @@ impl Installed {
     }
 
     /// Reads the output of `iptables-save -c -t mangle`. A rule before the jump to our chain might accept anything.
-    pub fn of_iptables(saved: &str) -> Option<Self> {
+    pub(crate) fn of_iptables(saved: &str) -> Option<Self> {
         Self::of(|Direction { chain, built_in, .. }| {
             let is_first = saved_rules(saved, built_in).next()?.1.strip_prefix("-j ") == Some(*chain);
             let rules: Vec<String> = saved_rules(saved, chain).map(|(_, rule)| rule.to_owned()).collect();

@@ -37,7 +37,7 @@ impl fmt::Display for CardMac {
 ///
 /// # Errors
 /// Without `CAP_NET_RAW`, and when the interface is down.
-pub async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>> {
+pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>> {
     let IpAddr::V4(address) = address else { return Ok(None) };
     let interfaces: Vec<InterfaceAddress> = getifaddrs()?.collect();
     let Some((link, own)) = interface_of(address, &interfaces) else { return Ok(None) };

@@ -22,7 +22,7 @@ const SECONDS: u32 = 10;
 ///
 /// # Errors
 /// When the kernel cannot be asked. It is not looked at whether it had such entries.
-pub fn expire_soon(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
+pub(crate) fn expire_soon(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
     let socket = Socket::new(PROTOCOL)?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
     for some in connections.chunks(128) {

@@ -21,7 +21,7 @@ use super::decode::interface;
 /// `devices` is removed. Ends when the receiver is dropped.
 ///
 /// If the kernel gives no notifications, logs that and ends; changes are then found by the periodic comparison.
-pub async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
+pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     let groups =
         [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr, MulticastGroup::Tc];
     let (connection, _handle, mut messages) = match rtnetlink::new_multicast_connection(&groups) {
@@ -63,12 +63,12 @@ pub async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
 }
 
 /// The kernel's word that a link, an address, a queue or a filter has changed. What it says is not read: not every queue and filter can be.
-pub struct WiringChanges(TokioSocket);
+pub(crate) struct WiringChanges(TokioSocket);
 
 impl WiringChanges {
     /// # Errors
     /// When no socket can be had.
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         let groups =
             libc::RTMGRP_LINK | libc::RTMGRP_TC | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
         let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
@@ -77,13 +77,13 @@ impl WiringChanges {
     }
 
     /// Waits for a change. May be cancelled.
-    pub async fn next(&self) {
+    pub(crate) async fn next(&self) {
         // An error says that some were lost.
         let _ = self.0.recv_from(&mut Vec::with_capacity(16)).await;
     }
 
     /// Forgets the changes until now.
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
     }
 }

@@ -18,7 +18,7 @@ fn write(path: &str, value: &str) -> io::Result<()> {
 }
 
 /// Whether `/proc/sys` is mounted as in a container.
-pub fn is_read_only() -> bool {
+pub(crate) fn is_read_only() -> bool {
     let opened = fs::OpenOptions::new().write(true).open("/proc/sys/net/ipv4/ip_forward");
     opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem)
 }
@@ -38,14 +38,14 @@ pub fn forwards(family: Family) -> Option<bool> {
 }
 
 /// Whether the kernel forwards IPv4 packets that come in through `device`. `None` when that cannot be read.
-pub fn forwards_from(device: &str) -> Option<bool> {
+pub(crate) fn forwards_from(device: &str) -> Option<bool> {
     let path = format!("/proc/sys/net/ipv4/conf/{device}/forwarding");
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
 }
 
 /// The parameter that shows bridged packets of this family to the packet filter, and whether it is on. `None` without the module
 /// `br_netfilter`.
-pub fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>) {
+pub(crate) fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>) {
     let parameter = match family {
         Family::V4 => "net.bridge.bridge-nf-call-iptables",
         Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
@@ -55,7 +55,7 @@ pub fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>) {
 }
 
 /// Whether the kernel has next hop objects (Linux 5.3), and shows gateway and interface of the routes that use them.
-pub fn shows_next_hops() -> bool {
+pub(crate) fn shows_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")
 }
 
@@ -64,12 +64,12 @@ pub fn shows_next_hops() -> bool {
 ///
 /// # Errors
 /// When the parameter cannot be written; a kernel without IPv6 does not have it.
-pub fn ignore_router_advertisements(device: &str) -> io::Result<()> {
+pub(crate) fn ignore_router_advertisements(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
 }
 
 /// Whether `device` acts as an IPv6 router's, and by default ignores other routers. `None` when that cannot be read.
-pub fn is_ipv6_router(device: &str) -> Option<bool> {
+pub(crate) fn is_ipv6_router(device: &str) -> Option<bool> {
     let path = format!("/proc/sys/net/ipv6/conf/{device}/forwarding");
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
 }
@@ -78,7 +78,7 @@ pub fn is_ipv6_router(device: &str) -> Option<bool> {
 ///
 /// # Errors
 /// When the parameter cannot be written.
-pub fn keep_router_advertisements(device: &str) -> io::Result<bool> {
+pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
     let path = format!("/proc/sys/net/ipv6/conf/{device}/accept_ra");
     let is_default = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "1");
     if is_default {
@@ -91,7 +91,7 @@ pub fn keep_router_advertisements(device: &str) -> io::Result<bool> {
 ///
 /// # Errors
 /// As [`ignore_router_advertisements`].
-pub fn no_ipv6(device: &str) -> io::Result<()> {
+pub(crate) fn no_ipv6(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
 }
 
@@ -99,7 +99,7 @@ pub fn no_ipv6(device: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// When the parameter cannot be written.
-pub fn accept_local(device: &str) -> io::Result<()> {
+pub(crate) fn accept_local(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
 
@@ -107,7 +107,7 @@ pub fn accept_local(device: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// Names the parameter that cannot be written. One that this kernel does not have, or not yet, is no error.
-pub fn track_sampled_connections() -> Result<Vec<String>, String> {
+pub(crate) fn track_sampled_connections() -> Result<Vec<String>, String> {
     let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
     let least = [

@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A peer as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WantedPeer {
+pub(crate) struct WantedPeer {
     pub key: WireGuardKey,
     pub endpoint: SocketAddr,
     pub subnets: BTreeSet<Subnet>,
@@ -53,7 +53,7 @@ impl WantedPeer {
 
 /// A change to a device. `None` leaves a value as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DeviceChange {
+pub(crate) struct DeviceChange {
     pub private_key: Option<[u8; 32]>,
     pub port: Option<u16>,
     pub peers: Vec<WantedPeer>,
@@ -63,7 +63,7 @@ pub struct DeviceChange {
 
 /// A peer as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerState {
+pub(crate) struct PeerState {
     pub endpoint: Option<SocketAddr>,
     pub allowed: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
@@ -76,7 +76,7 @@ pub struct PeerState {
 
 /// A device as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DeviceState {
+pub(crate) struct DeviceState {
     pub private_key: Option<[u8; 32]>,
     pub port: u16,
     pub peers: BTreeMap<WireGuardKey, PeerState>,
@@ -86,7 +86,7 @@ pub struct DeviceState {
 ///
 /// # Errors
 /// When there is none of this name, or it is no WireGuard device.
-pub fn read(device: &str) -> io::Result<DeviceState> {
+pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
     at_device(device, |program| read_from_program(&ask(program, "get=1\n\n")?), || read_from_kernel(device))
 }
 
@@ -94,7 +94,7 @@ pub fn read(device: &str) -> io::Result<DeviceState> {
 ///
 /// # Errors
 /// When there is none of this name, it is no WireGuard device, or the change is refused.
-pub fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
+pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     at_device(
         device,
         |program| ask(program, &in_words(change)).map(drop),

@@ -1,6 +1,6 @@
 //! The container runtimes: their bridges, and how to make each use a new subnet or MTU. No I/O.
 
-pub mod slices;
+pub(crate) mod slices;
 
 use self::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::types::Subnet;
@@ -12,7 +12,7 @@ pub const RUNTIME_BRIDGES: [&str; 6] =
     [DOCKER_BRIDGE, "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
 
 /// Whether `name` is one of [`RUNTIME_BRIDGES`], or the bridge of an additional overlay network ([`crate::wire::cni`]).
-pub fn is_runtime_bridge(name: &str) -> bool {
+pub(crate) fn is_runtime_bridge(name: &str) -> bool {
     RUNTIME_BRIDGES.contains(&name) || name.starts_with("cni-")
 }
 

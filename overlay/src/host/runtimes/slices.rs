@@ -24,7 +24,7 @@ pub const PODMAN_BRIDGE: &str = "weft1";
 /// server is on [`PODMAN_BRIDGE`].
 pub const DNS_BRIDGE: &str = "weft-dns";
 /// The bridges that have containers in a divided subnet.
-pub const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
+pub(crate) const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
 
 /// The smallest half has 8 addresses.
 const LEAST_HOST_BITS: u8 = 4;
@@ -99,17 +99,17 @@ fn halves(subnet: Subnet) -> Option<[Subnet; 2]> {
 }
 
 /// Whether `network` is a half or a quarter of a subnet with the prefix length `len`.
-pub fn has_size_of_slice(network: Subnet, len: u8) -> bool {
+pub(crate) fn has_size_of_slice(network: Subnet, len: u8) -> bool {
     matches!(network.len().checked_sub(len), Some(1 | 2))
 }
 
 /// Whether the bridge `name` with these addresses is that of a named network in `subnet`.
-pub fn is_named_bridge(name: &str, addresses: &[IpAddr], subnet: Subnet) -> bool {
+pub(crate) fn is_named_bridge(name: &str, addresses: &[IpAddr], subnet: Subnet) -> bool {
     [NAMED_BRIDGE, PODMAN_BRIDGE].contains(&name) && addresses.iter().any(|address| subnet.contains(*address))
 }
 
 /// The gateway of the slice that has the last addresses of `subnet`.
-pub fn last_gateway(subnet: Subnet) -> Option<IpAddr> {
+pub(crate) fn last_gateway(subnet: Subnet) -> Option<IpAddr> {
     halves(subnet).map(|[_, second]| second.first_host())
 }
 
@@ -124,7 +124,12 @@ impl Containers {
 
 /// The faults of the `named` bridges, Docker's and podman's, each with its cure. `first` has, or should have, the subnet's
 /// first address.
-pub fn faults(subnet: Subnet, mtu: u16, first: &Containers, named: &[Option<Containers>; 2]) -> Vec<String> {
+pub(crate) fn faults(
+    subnet: Subnet,
+    mtu: u16,
+    first: &Containers,
+    named: &[Option<Containers>; 2],
+) -> Vec<String> {
     const ASK: &str = "run `cli network show` there, which says why";
     // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };

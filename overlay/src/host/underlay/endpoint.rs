@@ -158,7 +158,7 @@ fn select_uplink(
 ///
 /// # Errors
 /// When `-public-ip` is in one of the host's networks, but is not the host's address.
-pub fn check(
+pub(crate) fn check(
     wishes: &EndpointFlags,
     endpoint: &Endpoint,
     host: &HostInterfaces,
@@ -180,7 +180,7 @@ pub fn check(
 
 /// What to do about the endpoint in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EndpointVerdict {
+pub(crate) enum EndpointVerdict {
     Good,
     /// No packets can pass, for this reason. Check again soon.
     Waiting(String),
@@ -192,7 +192,7 @@ pub enum EndpointVerdict {
 
 /// Tracks the endpoint in use.
 #[derive(Debug)]
-pub struct Watch {
+pub(crate) struct Watch {
     in_use: Endpoint,
     /// Since when no packets have been able to pass.
     gone: Option<Instant>,
@@ -204,21 +204,26 @@ pub struct Watch {
 
 impl Watch {
     /// Starts with an endpoint that was just chosen.
-    pub fn new(in_use: Endpoint) -> Self {
+    pub(crate) fn new(in_use: Endpoint) -> Self {
         Self { in_use, gone: None, lost: None, next: None }
     }
 
-    pub fn in_use(&self) -> &Endpoint {
+    pub(crate) fn in_use(&self) -> &Endpoint {
         &self.in_use
     }
 
     /// Whether the host has its address at `now`, or lost it only a moment ago. After that, another machine may get it.
-    pub fn has_address(&self, now: Instant) -> bool {
+    pub(crate) fn has_address(&self, now: Instant) -> bool {
         self.lost.is_none_or(|since| now.duration_since(since) < SETTLED)
     }
 
     /// Compares the endpoint with the host as it is at `now`.
-    pub fn judge(&mut self, wishes: &EndpointFlags, host: &HostInterfaces, now: Instant) -> EndpointVerdict {
+    pub(crate) fn judge(
+        &mut self,
+        wishes: &EndpointFlags,
+        host: &HostInterfaces,
+        now: Instant,
+    ) -> EndpointVerdict {
         let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
         self.lost = if is_held { None } else { self.lost.or(Some(now)) };
         let next = choose(wishes, host).and_then(|next| check(wishes, &next, host).map(|()| next));

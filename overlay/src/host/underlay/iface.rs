@@ -157,7 +157,7 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, String>
 ///
 /// # Errors
 /// When its MTU is too small.
-pub fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
+pub(crate) fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
     // The loopback device has 65536; no packet of ours is longer than 65535.
     let mtu = Mtu::try_from(u64::from(interface.mtu).min(65_535));
     let mtu = mtu.map_err(|e| InterfaceError::Mtu(interface.name.clone(), e))?;

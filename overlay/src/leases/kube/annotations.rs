@@ -141,7 +141,7 @@ fn data_text(backend_type: &str, data: Option<&Value>, vni: Vni) -> String {
 }
 
 /// The MAC address that a Node's VXLAN device of this family had last.
-pub fn former_mac(node: &Node, prefix: &Prefix, family: Family) -> Option<VtepMac> {
+pub(crate) fn former_mac(node: &Node, prefix: &Prefix, family: Family) -> Option<VtepMac> {
     let backend_data = prefix.data(node, family).ok()?;
     let value = LeaseValue {
         public_ip: family.unspecified(),
@@ -169,7 +169,7 @@ pub fn overwrite(node: &Node, prefix: &Prefix, family: Family) -> Option<(String
 }
 
 /// What is wrong with the annotations that the user has written. These count as absent.
-pub fn mistakes(node: &Node, prefix: &Prefix) -> Vec<String> {
+pub(crate) fn mistakes(node: &Node, prefix: &Prefix) -> Vec<String> {
     let of_family = |family| {
         let Names { node_public_ip, overwrite, .. } = names(family);
         [node_public_ip, overwrite].map(|name| prefix.address(node, name, family).err())

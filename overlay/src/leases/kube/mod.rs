@@ -16,17 +16,18 @@
 //! Only `connection` and `client` do I/O, and `access` reads files.
 
 mod access;
-pub mod annotations;
+pub(crate) mod annotations;
 mod client;
 mod connection;
 mod network;
 mod node;
-pub mod own_node;
-pub mod table;
+pub(crate) mod own_node;
+pub(super) mod table;
 
 pub use self::access::{Access, AccessError};
 pub use self::annotations::Families;
-pub use self::client::{ApiError, Client, NodeWatch, escape};
+pub(crate) use self::client::NodeWatch;
+pub use self::client::{ApiError, Client, escape};
 pub use self::network::network_config;
 pub use self::node::{Node, NodeEvent, WatchLine};
 

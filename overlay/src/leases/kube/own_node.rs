@@ -48,7 +48,7 @@ impl NoSubnet {
 
 /// This host's Node, and the network that it is to be in.
 #[derive(Debug, Clone)]
-pub struct OwnNode {
+pub(crate) struct OwnNode {
     pub name: String,
     pub prefix: Prefix,
     /// That of IPv4, or of IPv6 where that is alone.
@@ -59,7 +59,7 @@ pub struct OwnNode {
 
 /// What a running daemon stands on.
 #[derive(Debug, Clone)]
-pub struct Announced {
+pub(crate) struct Announced {
     pub name: LeaseName,
     pub value: LeaseValue,
     pub vni: Vni,
@@ -69,7 +69,7 @@ pub struct Announced {
 
 /// What is to be done about the Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need {
+pub(crate) enum Need {
     Nothing,
     /// To write these annotations, which are missing or differ.
     Patch(BTreeMap<String, Option<String>>),
@@ -83,7 +83,7 @@ impl OwnNode {
     ///
     /// # Errors
     /// Why there are none that fit the network.
-    pub fn subnets(&self, node: Option<&Node>) -> Result<LeaseName, NoSubnet> {
+    pub(crate) fn subnets(&self, node: Option<&Node>) -> Result<LeaseName, NoSubnet> {
         let name = || self.name.clone();
         let node = node.ok_or_else(|| NoSubnet::NoNode(name()))?;
         if node.pod_cidrs.is_empty() {
@@ -99,12 +99,12 @@ impl OwnNode {
     }
 
     /// What the user has given `node` in place of `-public-ip` and `-public-ipv6`.
-    pub fn public_ips(&self, node: &Node) -> [Option<IpAddr>; 2] {
+    pub(crate) fn public_ips(&self, node: &Node) -> [Option<IpAddr>; 2] {
         Family::ALL.map(|family| annotations::node_public_ip(node, &self.prefix, family))
     }
 
     /// What `node` needs so that it says what is `announced`.
-    pub fn need(&self, node: Option<&Node>, announced: &Announced) -> Need {
+    pub(crate) fn need(&self, node: Option<&Node>, announced: &Announced) -> Need {
         let (name, node) = match (self.subnets(node), node) {
             (Ok(name), Some(node)) => (name, node),
             (Err(why), _) if why.is_fatal() => {
@@ -131,7 +131,7 @@ impl OwnNode {
 }
 
 /// What is wrong with the annotation `key`, whose `address` lies in the network of this host's `interface`.
-pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
+pub(crate) fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
     format!(
         "the Node's annotation {key}: {address} is no address of this host, and lies in the network of its interface {interface}, so what \
          other Nodes send there does not arrive; write an address that this host has, or remove the annotation"
@@ -142,7 +142,7 @@ pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
 ///
 /// Nothing marks a route as flanneld's. So one counts only beside such a route to a Node that exists, which shows that flanneld ran last and
 /// what its routes look like, and only if its gateway is no router to anything else.
-pub fn left_by_flanneld(
+pub(crate) fn left_by_flanneld(
     reached: &[Reached],
     network: Subnet,
     pod_cidrs: &BTreeSet<Subnet>,
@@ -166,7 +166,7 @@ pub fn left_by_flanneld(
 }
 
 /// The patch that tells the scheduler that pods have a network on a Node, in flanneld's words. `now_s` is in seconds since 1970.
-pub fn network_available(now_s: u64) -> Value {
+pub(crate) fn network_available(now_s: u64) -> Value {
     let now = i64::try_from(now_s).ok().and_then(|now_s| OffsetDateTime::from_unix_timestamp(now_s).ok());
     let now = now.and_then(|now| now.format(&Rfc3339).ok());
     json!({ "status": { "conditions": [{

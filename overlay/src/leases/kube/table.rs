@@ -13,7 +13,7 @@ use crate::leases::lease::events::{LeaseEvent, Listing};
 use crate::wire::lease::{Lease, LeaseName};
 
 #[derive(Debug, Clone)]
-pub struct NodeTable {
+pub(crate) struct NodeTable {
     own: String,
     prefix: Prefix,
     families: Families,
@@ -23,32 +23,32 @@ pub struct NodeTable {
 
 impl NodeTable {
     /// Without a Node. `own` is the name of this host's.
-    pub fn new(own: &str, prefix: &Prefix, families: Families) -> Self {
+    pub(crate) fn new(own: &str, prefix: &Prefix, families: Families) -> Self {
         Self { own: own.to_owned(), prefix: prefix.clone(), families, nodes: BTreeMap::new() }
     }
 
     /// Takes a Node of a list, after which [`Self::listing`] is asked.
-    pub fn insert(&mut self, node: &Node) {
+    pub(crate) fn insert(&mut self, node: &Node) {
         self.replace(&node.name, annotations::lease(node, &self.prefix, self.families).transpose());
     }
 
     /// Takes a Node that is new or has changed.
-    pub fn put(&mut self, node: &Node) -> Vec<LeaseEvent> {
+    pub(crate) fn put(&mut self, node: &Node) -> Vec<LeaseEvent> {
         self.change(&node.name, annotations::lease(node, &self.prefix, self.families).transpose())
     }
 
     /// The Node of this name has been deleted.
-    pub fn remove(&mut self, name: &str) -> Vec<LeaseEvent> {
+    pub(crate) fn remove(&mut self, name: &str) -> Vec<LeaseEvent> {
         self.change(name, None)
     }
 
     /// The leases of the other Nodes, with their names.
-    pub fn others(&self) -> impl Iterator<Item = (&str, &Lease)> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = (&str, &Lease)> {
         self.leases().filter(|(name, _)| *name != self.own)
     }
 
     /// The leases that count.
-    pub fn listing(&self) -> Listing {
+    pub(crate) fn listing(&self) -> Listing {
         let mut holders: Vec<(&str, &Lease)> = self.leases().collect();
         holders.sort_by_key(|&(name, lease)| (lease.subnet, lease.rest.as_str(), self.rank(name, lease)));
         holders.dedup_by(|(name, lease), (holder, first)| {

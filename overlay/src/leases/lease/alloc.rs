@@ -8,7 +8,7 @@ use crate::config::network::Range;
 use crate::types::{Family, Subnet, number};
 
 /// How many free subnets are gathered before one is drawn.
-pub const CANDIDATES: usize = 100;
+pub(crate) const CANDIDATES: usize = 100;
 
 /// Draws one of the first [`CANDIDATES`] free subnets of `range`; `None` when every one is taken.
 ///

@@ -54,7 +54,7 @@ impl Listing {
 ///
 /// # Errors
 /// The node as [`InvalidKey`] when key or value is not a lease's.
-pub fn lease(node: &Node) -> Result<Lease, InvalidKey> {
+pub(crate) fn lease(node: &Node) -> Result<Lease, InvalidKey> {
     let invalid =
         |name, why: String| InvalidKey { key: node.key.clone(), name, index: node.modified_index, why };
     let Some(name) = LeaseName::parse(&node.key) else {
@@ -87,7 +87,7 @@ pub fn listing(response: &Response) -> Listing {
 }
 
 /// Reads the answer to a watch of the leases' directory below `prefix`.
-pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
+pub(crate) fn event(prefix: &str, response: &Response) -> LeaseEvent {
     let Some(node) = &response.node else { return LeaseEvent::Unrelated };
     let removed = matches!(response.action.as_str(), "delete" | "expire" | "compareAndDelete");
     let dir = leases_dir(prefix);

@@ -74,7 +74,7 @@ pub enum Reply {
 
 /// What the watch saw of our own subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OwnLeaseEvent {
+pub(crate) enum OwnLeaseEvent {
     /// All leases were listed, at this index of the store's.
     Listed {
         index: u64,

@@ -31,16 +31,16 @@
 //! reply to a write is lost, the key is read.
 
 mod acquisition;
-pub mod alloc;
-pub mod events;
+pub(crate) mod alloc;
+pub(crate) mod events;
 mod messages;
-pub mod peers;
+pub(crate) mod peers;
 mod renewal;
-pub mod table;
+pub(super) mod table;
 
 use std::time::{Duration, Instant};
 
-pub use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
+pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
 use self::peers::Skipped;
 use crate::config::network::Range;
 use crate::host::underlay::networks::HostNetworks;
@@ -49,14 +49,14 @@ use crate::types::{HostId, Subnet};
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 
 /// How often another host may win the race for a subnet before this host gives up.
-pub const MAX_ROUNDS: u32 = 10;
+pub(crate) const MAX_ROUNDS: u32 = 10;
 
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// This host, and the subnets that it may lease.
 #[derive(Debug, Clone)]
-pub struct KeeperSettings {
+pub(crate) struct KeeperSettings {
     /// The value of our lease.
     pub value: LeaseValue,
     /// Our VTEP address or WireGuard key. A lease with it is ours even if our public address has changed.
@@ -81,7 +81,7 @@ pub struct KeeperSettings {
 
 /// Which IPv6 subnets a dual-stack host may lease.
 #[derive(Debug, Clone)]
-pub struct Ipv6Settings {
+pub(crate) struct Ipv6Settings {
     pub network: Subnet,
     pub range: Range,
     /// The host's own networks inside `network`.
@@ -91,7 +91,7 @@ pub struct Ipv6Settings {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
+pub(crate) struct Held {
     pub subnet: Subnet,
     /// Index of the last write of our value.
     pub modified_index: u64,
@@ -100,7 +100,7 @@ pub struct Held {
 }
 
 #[derive(Debug)]
-pub struct Keeper {
+pub(crate) struct Keeper {
     settings: KeeperSettings,
     /// The IPv6 subnet of the lease that is requested or held.
     ipv6: Option<Subnet>,
@@ -125,7 +125,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// Starts without a lease. The first request lists the leases.
-    pub fn new(settings: KeeperSettings) -> Self {
+    pub(crate) fn new(settings: KeeperSettings) -> Self {
         Self {
             settings,
             ipv6: None,
@@ -144,13 +144,13 @@ impl Keeper {
         }
     }
 
-    pub fn value(&self) -> LeaseValue {
+    pub(crate) fn value(&self) -> LeaseValue {
         let value = &self.settings.value;
         if self.has_address { value.clone() } else { value.without_address() }
     }
 
     /// The IPv6 subnet that belongs to the same lease.
-    pub fn ipv6(&self) -> Option<Subnet> {
+    pub(crate) fn ipv6(&self) -> Option<Subnet> {
         self.ipv6
     }
 
@@ -160,17 +160,17 @@ impl Keeper {
     }
 
     /// The lease, once acquired and until lost.
-    pub fn held(&self) -> Option<&Held> {
+    pub(crate) fn held(&self) -> Option<&Held> {
         self.held.as_ref()
     }
 
     /// Why the lease is lost, once it is. Nothing else happens after that.
-    pub fn lost(&self) -> Option<&Loss> {
+    pub(crate) fn lost(&self) -> Option<&Loss> {
         self.lost.as_ref()
     }
 
     /// The next request to perform; `None` while one is in flight or nothing is due.
-    pub fn poll_request(&mut self) -> Option<LeaseRequest> {
+    pub(crate) fn poll_request(&mut self) -> Option<LeaseRequest> {
         if self.in_flight.is_some() || self.lost.is_some() {
             return None;
         }
@@ -180,12 +180,12 @@ impl Keeper {
     }
 
     /// When to call [`Keeper::handle_timeout`].
-    pub fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.deadline.filter(|_| self.lost.is_none() && self.in_flight.is_none())
     }
 
     /// Renews or retries, if that is due.
-    pub fn handle_timeout(&mut self, now: Instant) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
@@ -196,7 +196,7 @@ impl Keeper {
     /// Notes whether the host has its address. Without one, the lease's address is cleared: otherwise the next owner of the
     /// old address would receive our containers' packets, and could not get a lease. A reservation keeps its address,
     /// because it is found by that.
-    pub fn handle_address(&mut self, is_there: bool) {
+    pub(crate) fn handle_address(&mut self, is_there: bool) {
         let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
         if self.has_address != is_there && !is_reservation {
             self.has_address = is_there;
@@ -209,7 +209,7 @@ impl Keeper {
     /// # Errors
     /// When there is no subnet for us. A lease that is lost after it was held is not an error here, see
     /// [`Keeper::lost`].
-    pub fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
+    pub(crate) fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
         let Some(request) = self.in_flight.take() else { return Ok(()) };
         if self.held.is_some() {
             self.held_reply(&request, reply, now);
@@ -220,7 +220,7 @@ impl Keeper {
 
     /// Handles a lease from the watch. Ours is lost if another host with our public address started at the same time and
     /// wrote its lease first.
-    pub fn handle_other(&mut self, lease: &Lease) {
+    pub(crate) fn handle_other(&mut self, lease: &Lease) {
         let Some(held) = self.held else { return };
         if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
             let (subnet, public_ip) = (lease.subnet, lease.value.public_ip);
@@ -240,7 +240,7 @@ impl Keeper {
 
     /// Handles the leases that were not programmed. If one shows that this host is a clone, this host gives up its lease:
     /// the peers send only to the original. The next process takes a new VTEP address.
-    pub fn handle_skipped(&mut self, skipped: &[Skipped]) {
+    pub(crate) fn handle_skipped(&mut self, skipped: &[Skipped]) {
         let original = skipped.iter().find(|skipped| skipped.is_our_original);
         if let Some(original) = original.filter(|_| self.held.is_some()) {
             self.held = None;

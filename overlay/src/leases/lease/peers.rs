@@ -13,7 +13,7 @@ use crate::types::{HostId, Peer, Subnet, not_of_a_host};
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
 /// The shortest prefix that a subnet from the store can have: there is room for four.
-pub fn shortest(network: Subnet) -> u8 {
+pub(crate) fn shortest(network: Subnet) -> u8 {
     network.len() + 2
 }
 
@@ -197,7 +197,7 @@ impl Judgement {
 
 /// Whether a host could have leased `subnet` under some configuration of `network`: it lies inside, there is room for at
 /// least four of its size, and it has a few addresses.
-pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
+pub(crate) fn is_possible(subnet: Subnet, network: Subnet) -> bool {
     network.contains_subnet(subnet) && (shortest(network)..=longest(network)).contains(&subnet.len())
 }
 

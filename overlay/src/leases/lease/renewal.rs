@@ -10,7 +10,7 @@ use crate::wire::lease::{Lease, TTL_S};
 
 impl Keeper {
     /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
-    pub fn handle_own_event(&mut self, seen: OwnLeaseEvent, now: Instant) {
+    pub(crate) fn handle_own_event(&mut self, seen: OwnLeaseEvent, now: Instant) {
         let Some(held) = self.held else { return };
         match seen {
             // Either the listing was read before our last write, or the store was restored from a backup or replaced. In

@@ -9,7 +9,7 @@ use crate::wire::lease::{Lease, LeaseName};
 
 /// The leases, and the judgement on them.
 #[derive(Debug)]
-pub struct LeaseTable {
+pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseName, Lease>,
     judged: Judgement,
     /// A lease has changed or gone since.
@@ -20,7 +20,7 @@ pub struct LeaseTable {
 
 /// How the verdict has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum VerdictChange {
+pub(crate) enum VerdictChange {
     /// These peers are new, and nothing else has changed.
     Added(BTreeMap<Subnet, Peer>),
     /// In any way, if at all. This is how it was before.
@@ -29,25 +29,25 @@ pub enum VerdictChange {
 
 impl LeaseTable {
     /// Without a lease.
-    pub fn new(us: ThisHost) -> Self {
+    pub(crate) fn new(us: ThisHost) -> Self {
         // The first verdict is news, also that there is nobody else.
         let (judged, is_outdated) = (Judgement::new([], us), true);
         Self { leases: BTreeMap::new(), judged, is_outdated, new: Vec::new() }
     }
 
-    pub fn leases(&self) -> impl ExactSizeIterator<Item = &Lease> {
+    pub(crate) fn leases(&self) -> impl ExactSizeIterator<Item = &Lease> {
         self.leases.values()
     }
 
     /// Which of them are peers, as of [`LeaseTable::judge`].
-    pub fn verdict(&self) -> &Verdict {
+    pub(crate) fn verdict(&self) -> &Verdict {
         self.judged.verdict()
     }
 
     /// Takes a lease over. Any host may write any lease by mistake: one that no host can have does not end a good one, unless its
     /// host says that it has lost its address. `false` if that is why the earlier one stays.
     #[must_use]
-    pub fn take(&mut self, lease: Lease) -> bool {
+    pub(crate) fn take(&mut self, lease: Lease) -> bool {
         let name = lease.name();
         match self.leases.get(&name) {
             None => self.new.push(name.clone()),
@@ -67,19 +67,19 @@ impl LeaseTable {
     }
 
     /// The lease of this name has gone.
-    pub fn remove(&mut self, name: &LeaseName) {
+    pub(crate) fn remove(&mut self, name: &LeaseName) {
         self.is_outdated |= self.leases.remove(name).is_some();
     }
 
     /// Only these are left.
-    pub fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
+    pub(crate) fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
         let before = self.leases.len();
         self.leases.retain(|name, _| listed.contains(name));
         self.is_outdated |= self.leases.len() != before;
     }
 
     /// Brings the verdict up to date. While only new leases come, that takes no longer with thousands of others.
-    pub fn judge(&mut self, us: &ThisHost) -> Option<VerdictChange> {
+    pub(crate) fn judge(&mut self, us: &ThisHost) -> Option<VerdictChange> {
         let is_valid = !self.is_outdated && self.judged.us() == Some(us);
         if is_valid && self.new.is_empty() {
             return None;

@@ -24,10 +24,12 @@ use store_client::{ClientError, Node, Response};
 use tokio::sync::mpsc;
 use tracing::info;
 
-pub use self::error::RegistryError;
+pub(crate) use self::error::RegistryError;
 use self::error::refusal;
-pub use self::keys::{Changes, Condition, Keys, is_gap};
-pub use self::search::{FoundNetwork, find};
+pub(crate) use self::keys::Changes;
+pub use self::keys::{Condition, Keys, is_gap};
+pub(crate) use self::search::FoundNetwork;
+pub use self::search::find;
 use super::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use super::lease::{LeaseRequest, Reply};
 use crate::config::network::NetworkConfig;

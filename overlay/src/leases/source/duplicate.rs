@@ -69,7 +69,7 @@ pub enum DuplicateError {
 
 /// What this host knows about itself before it has a lease.
 #[derive(Debug, Clone, Copy)]
-pub struct Claim {
+pub(crate) struct Claim {
     pub public_ip: IpAddr,
     /// Its VTEP address or WireGuard key from the previous run, if known.
     pub id: Option<HostId>,
@@ -121,7 +121,7 @@ impl Claim {
 ///
 /// # Errors
 /// When another host advertises our public address, or another machine has it.
-pub async fn check_duplicates(
+pub(crate) async fn check_duplicates(
     registry: &Registry,
     netlink: &Netlink,
     claim: Claim,

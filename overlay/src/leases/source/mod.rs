@@ -3,10 +3,10 @@
 //! The daemon uses three traits in turn. A [`LeaseSource`] yields the network config and the network's [`Leases`]. Those
 //! yield this host's lease and the [`Upkeep`] that renews it.
 
-pub mod duplicate;
+pub(super) mod duplicate;
 mod error;
 mod kube;
-pub(crate) mod network_config;
+mod network_config;
 mod store;
 mod store_upkeep;
 
@@ -18,7 +18,7 @@ use store_client::v3::Client;
 use tokio::sync::mpsc;
 
 use self::duplicate::Claim;
-pub use self::error::SourceError;
+pub(crate) use self::error::SourceError;
 use super::lease::peers::Skipped;
 use super::lease::{Held, KeeperSettings};
 use super::registry::{Keys, Update};

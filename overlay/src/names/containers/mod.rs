@@ -6,8 +6,8 @@
 //!
 //! Only [`mod@file`] does I/O.
 
-pub mod engine;
-pub mod file;
+pub(crate) mod engine;
+pub(crate) mod file;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::text::{InvalidText, Name, Text};
+pub use self::text::{Name, Text};
 
 /// The systemd unit that writes the list.
 pub const UNIT: &str = "weft-containers.service";
@@ -29,17 +29,17 @@ pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
 /// Containers in the list of one host.
 pub const MOST_CONTAINERS: usize = 2000;
 /// Networks of one container.
-pub const MOST_NETWORKS: usize = 16;
+pub(crate) const MOST_NETWORKS: usize = 16;
 /// Addresses of one container in one network.
-pub const MOST_ADDRESSES: usize = 4;
+pub(crate) const MOST_ADDRESSES: usize = 4;
 /// Aliases of one container in one network.
-pub const MOST_ALIASES: usize = 32;
+pub(crate) const MOST_ALIASES: usize = 32;
 /// Links of one container. Compose makes three for each linked replica.
-pub const MOST_LINKS: usize = 128;
+pub(crate) const MOST_LINKS: usize = 128;
 /// Services in the list of one host.
-pub const MOST_SERVICES: usize = 500;
+pub(crate) const MOST_SERVICES: usize = 500;
 /// The size of a list as text.
-pub const MOST_BYTES: usize = 4 << 20;
+pub(crate) const MOST_BYTES: usize = 4 << 20;
 
 /// All running containers of a host. Fields that a later version adds are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,0 +1,65 @@
+//! What integration tests, fuzz targets and `bench` use besides [`crate::api`]. No program uses it.
+
+pub mod annotations {
+    pub use crate::leases::kube::annotations::of_lease;
+}
+
+pub mod backend {
+    pub use crate::backend::plan::PLAIN_ROUTES;
+    pub use crate::backend::{DataPath, Place};
+}
+
+pub mod config {
+    pub use crate::config::network::vxlan::VxlanConfig;
+    pub use crate::config::{DatapathOptions, InterfaceChoice, UsageError};
+}
+
+pub mod containers {
+    pub use crate::names::containers::file::{Follower, NoList};
+}
+
+pub mod diagnosis {
+    pub use crate::diagnosis::rounds::round::ProbeRound;
+}
+
+pub mod host {
+    pub use crate::host::underlay::iface::{External, select};
+}
+
+pub mod kube {
+    pub use crate::leases::kube::{NodeEvent, WatchLine};
+}
+
+pub mod leases {
+    pub use crate::leases::lease::alloc::choose;
+}
+
+pub mod names {
+    pub use crate::names::answer::{Decision, decide};
+    pub use crate::names::message::{Query, Transport};
+    pub use crate::names::table::Table;
+    pub use crate::names::{Publisher, follow};
+}
+
+pub mod records {
+    pub use crate::names::records::{Records, container, dir, hosts, of_host};
+}
+
+pub mod registry {
+    pub use crate::leases::registry::is_gap;
+}
+
+pub mod status_socket {
+    pub use crate::diagnosis::status_socket::server::{Serving, StatusServer};
+}
+
+pub mod vxlan {
+    pub use crate::backend::vxlan::kernel::KernelVxlan;
+    pub use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
+    pub use crate::backend::vxlan::waiting::Waiting;
+    pub use crate::backend::vxlan::{Vxlan, open, resume};
+}
+
+pub mod wire {
+    pub use crate::wire::handover;
+}
