@@ -1,31 +1,22 @@
-//! The overlay network daemon `overlayd`, which is compatible with flannel, and the parts of it that `cli` uses.
+//! The overlay network daemon `overlayd`, which is compatible with flannel. This crate is internal to Weft:
+//! anything in it may change in any release. [`api`] has what the programs `overlayd` and `cli` use.
 //!
-//! | module | what it does |
-//! |---|---|
-//! | [`daemon`] | starts everything in order, then runs the main loop |
-//! | [`config`], [`netconf`] | parse flags and environment variables; parse the network config |
-//! | [`registry`], [`kube`] | read and write leases, in the store or in Kubernetes' Nodes |
-//! | [`lease`] | decides which subnet this host leases, when it renews the lease, and which leases are peers |
-//! | [`underlay`] | decides which interface and address the overlay uses, and which subnets it leaves to the host |
-//! | [`plan`], [`masq`] | decide what the kernel should hold: device, routes and neighbours; packet filter rules |
-//! | [`net`] | reads and changes the kernel's state |
-//! | [`backend`] | sets up and repairs the backend that the network config names: VXLAN, host-gw, ... |
-//! | [`datapath`] | loads the BPF programs of [`overlay_bpf`], or carries VXLAN in user space on hosts without BPF |
-//! | [`status_socket`] | answers `cli overlay datapath` |
-//! | [`shortcut`] | attaches the BPF programs that let established flows bypass the bridge, packet filter and routing |
-//! | [`runtimes`] | how Docker, podman and CNI share the host's subnet, and how each takes a new subnet or MTU |
-//! | [`containers`] | the list of this host's containers, and their names |
-//! | [`names`] | publishes this host's containers, and answers DNS queries for those of all hosts |
-//! | [`mesh`] | the messages of `cli ping-mesh` and `cli health` |
-//! | [`exchange`] | receives those requests and returns the reports, through the store or Kubernetes |
-//! | [`probe`], `diagnosis` | send and answer the probes of `cli ping-mesh`; explain why probes were lost |
-//! | [`health`] | the health port, with the metrics |
-//! | `telemetry` | records warnings and repairs |
-//! | `system` | files, locks, systemd |
-//! | [`wire`], [`types`] | file and message formats; validated values |
+//! Each folder is one subject, and uses only those of lower levels. `docs/architecture.md` has the picture.
 //!
-//! [`config`], [`lease`], [`masq`], [`mesh`], [`netconf`], [`plan`], [`runtimes`], [`types`], [`underlay`] and [`wire`] do no I/O and read no
-//! clock.
+//! | level | folder | subject |
+//! |---|---|---|
+//! | 6 | `daemon` | the start, the main loop, and the wiring between the subjects |
+//! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
+//! | 4 | `leases` | which subnet this host has, and which hosts are its peers |
+//! | 4 | `backend` | how packets get to the peers |
+//! | 4 | `filter` | the packet filter rules |
+//! | 4 | `names` | the names of containers, and the DNS server |
+//! | 3 | `host` | this machine: its kernel, its own networks, its container runtimes and its files |
+//! | 2 | `config` | the flags and the network config |
+//! | 2 | `problem` | warnings and counters |
+//! | 1 | `wire` | the formats of files, keys and messages |
+//!
+//! All levels may use the crates [`types`] and [`datapath`].
 
 #![deny(unsafe_code)]
 #![allow(

@@ -1,6 +1,6 @@
 //! The backends: ways to carry containers' packets from host to host. The network config names one of them for all hosts.
 //!
-//! Each is a module with a type that implements [`Backend`], and has a line in [`read`]:
+//! Each is a module with a type that implements [`Backend`], and has a line in [`select`]:
 //!
 //! | backend | packets travel |
 //! |---|---|
@@ -10,8 +10,9 @@
 //! | `ipip` | in IP |
 //! | `udp` | in UDP, through this process |
 //!
-//! `routed` manages direct routes that bypass a tunnel. `device` creates and repairs a tunnel's device, with the changes
-//! that [`plan`] computes. [`claim`] keeps two networks on one host from using the same VNI.
+//! [`plan`] decides, without I/O, which changes a tunnel's device needs, and `device` makes them. `routed`
+//! manages direct routes that bypass a tunnel. [`shortcut`] takes established flows past the host's bridge,
+//! packet filter and routing. The backends' options are in [`BackendConfig`].
 
 mod device;
 mod host_gw;

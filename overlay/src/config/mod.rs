@@ -1,5 +1,5 @@
-//! Parses overlayd's flags and environment variables into a [`Config`]. No I/O: the caller passes the arguments and the
-//! environment.
+//! What the operator has asked for, as plain data: this host's flags and environment variables in a [`Config`],
+//! and the settings of all hosts in the [`network`] config. No I/O: the caller passes the text.
 //!
 //! overlayd knows every flag of flanneld v0.10 and its successors, and ignores none. It either supports a flag, or refuses
 //! it with an error that says what to do instead. An unsupported flag is accepted if its value has no effect.

@@ -12,6 +12,9 @@
 //! The daemon goes through these steps again, in the same process, when the host's underlay address changes, or when a new
 //! network overlaps its subnet before any container uses that.
 //!
+//! Subjects of one level meet here: a `Stack` for each address family passes the peers from `leases` to
+//! `backend`, `filter` and `names`.
+//!
 //! On exit the device, routes, rules, `subnet.env` and lease all stay, so a restart does not interrupt traffic.
 //!
 //! Departures from flannel v0.10: a lost lease exits with 1 (flannel exits with 0). So does a `subnet.env` that cannot be

@@ -1,4 +1,13 @@
-//! The packet filter.
+//! The packet filter rules. They let containers' packets pass the host's firewall and Docker's, masquerade those
+//! that leave the overlay, and keep plain packets out of an encrypted network. Other programs change the same
+//! tables, so overlayd keeps comparing and repairing its rules.
+//!
+//! | module | job | pure |
+//! |---|---|---|
+//! | [`rules`] | which rules the host needs, and the commands that install them | yes |
+//! | [`firewall`] | runs `iptables` or `nft` | |
+//! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
+//! | [`after_reboot`] | keeps the other rules until the store answers | |
 
 pub(crate) mod after_reboot;
 pub(crate) mod firewall;

@@ -1,4 +1,14 @@
-//! Leases.
+//! Which subnet this host has, and which hosts are its peers. A lease ties a subnet to a host's address. It is
+//! a key in the store, or the annotations of a Node in Kubernetes. The daemon sees both through [`source`], and
+//! feeds the leases into a [`LeaseTable`], which yields the peers.
+//!
+//! | module | job | pure |
+//! |---|---|---|
+//! | [`lease`] | which subnet to ask for, when to renew it, which leases become peers | yes |
+//! | [`registry`] | reads, writes and watches the keys in the store | |
+//! | [`kube`] | leases as Nodes, and a client of the API server | except for the client |
+//! | [`source`] | the tasks that acquire, renew and follow leases | |
+//! | `saver`, [`peer_log`] | saves this host's lease for a reboot; logs changes of the peers | |
 
 pub(crate) mod kube;
 pub(crate) mod lease;

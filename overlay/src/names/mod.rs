@@ -3,6 +3,7 @@
 //!
 //! | file | job | pure |
 //! |---|---|---|
+//! | [`containers`] | the list of this host's containers, and their names | except for `file` |
 //! | [`records`] | the keys and values in the store | yes |
 //! | [`table`] | which addresses a name has, and which name an address | yes |
 //! | `private` | the same for networks outside the overlay | yes |

@@ -3,7 +3,6 @@
 //! | file | holds |
 //! |---|---|
 //! | `before_linux_6` | whether our programs can guide the device of an older kernel |
-//! | `config` | the options in the network config |
 //! | [`kernel`] | the kernel's VXLAN device |
 //! | [`userspace`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
 //! | `queues` | opens and tests the queues and sockets of our own data path |

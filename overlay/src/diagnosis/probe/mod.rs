@@ -87,7 +87,7 @@ pub(crate) struct Identity {
     pub is_encrypted: bool,
     /// The MTU that containers are to use.
     pub mtu: Mtu,
-    /// The bridge that is expected to get our subnet. [`Bridge::of_containers`] finds the one that really has it.
+    /// The bridge that is expected to get our subnet. [`Bridge::of_containers`](crate::host::kernel::bridge::Bridge::of_containers) finds the one that really has it.
     pub bridge: String,
 }
 

@@ -1,4 +1,4 @@
-//! Converts rtnetlink messages into the types of [`crate::backend::plan`] and [`crate::host::underlay::iface`]. No I/O.
+//! Converts rtnetlink messages into the types of [`super::state`] and [`crate::host::underlay::iface`]. No I/O.
 
 use std::net::IpAddr;
 

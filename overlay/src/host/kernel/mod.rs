@@ -1,5 +1,5 @@
-//! Reads and changes the kernel's network state. What to change is decided in [`crate::backend::plan`], [`super::underlay::iface`] and
-//! [`crate::filter::rules`]; setting up and repairing the data path is the work of [`crate::backend`].
+//! Reads and changes the kernel's network state, mostly through [`netlink`]. [`state`] describes that state as
+//! plain data. The callers decide what to change.
 
 mod advertisements;
 mod answers;

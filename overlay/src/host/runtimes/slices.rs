@@ -84,7 +84,7 @@ impl Slice {
         [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last()]
     }
 
-    /// The first and the last address that users may choose. The one before the broadcast address is the [`probe_address`].
+    /// The first and the last address that users may choose. The one before the broadcast address is the [`probe_address`](crate::wire::mesh::probe_address).
     pub fn fixed_range(self) -> [IpAddr; 2] {
         [self.fixed.base(), self.subnet.family().address(number(self.fixed.last()) - 2)]
     }

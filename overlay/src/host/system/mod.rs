@@ -1,4 +1,4 @@
-//! Small services of the operating system and the process, for all other folders: files, locks, an HTTP port, systemd.
+//! Small services of the operating system and the process: files, locks, name lookups, an HTTP port, systemd.
 
 pub(crate) mod file;
 pub(crate) mod http;

@@ -1,5 +1,5 @@
 //! Decides which subnets the overlay must leave to this host, because the host reaches something else there. No I/O:
-//! [`crate::host::kernel::host`] reads what the host reaches.
+//! [`crate::host::kernel`] reads what the host reaches.
 //!
 //! The kernel uses the most specific route. So an overlay subnet *hides* whatever this host reached by a route that is
 //! equally or less specific. More specific routes keep working.

@@ -1,5 +1,4 @@
-//! The messages of `cli ping-mesh`, and the results of one round of probes. [`node_report`] has those of `cli health`. No
-//! I/O.
+//! The messages of `cli ping-mesh`. [`node_report`] has those of `cli health`. No I/O.
 //!
 //! 1. `cli` writes a [`ProbeRequest`] to `<prefix>/mesh/requests/<id>` (id: 16 hex digits; TTL [`TTL_S`]).
 //! 2. Every daemon sees it, sends an [`Echo`] over the overlay to the device address (the subnet base) of every other
@@ -7,10 +6,8 @@
 //!    TTL.
 //! 3. `cli` reads the reports. A lease without a report belongs to a host whose daemon is down or is flanneld.
 //!
-//! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in* ([`frames`]).
-//! Probes between stand-ins take the path of containers' packets. If the host has the shortcut, further probes test that
-//! ([`train`]). If one host's probes could open a stateful firewall for the other's, the [`port_test`] shows whether each
-//! host can start a flow. Without ports, or behind a closed one, [`keepalive`]s do.
+//! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in*.
+//! Probes between stand-ins take the path of containers' packets. `diagnosis::rounds` lists all kinds of probes.
 //!
 //! A daemon that needs longer writes [`started_key`], and `cli` then waits for it.
 //!
