@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod headers_corpus;
 mod image_crash;
 mod keyspace_size;
 mod parsers_corpus;

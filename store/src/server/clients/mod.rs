@@ -33,7 +33,7 @@ mod first_line;
 mod grpc_status;
 mod health;
 mod host_shares;
-mod http2;
+pub mod http2;
 pub mod identity;
 pub mod listen;
 mod membership;

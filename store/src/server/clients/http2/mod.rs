@@ -5,10 +5,10 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`requests`] | finds the header blocks in what the client sends |
-//! | [`hpack`] | replaces an `:authority` in them that the library would refuse |
-//! | [`resets`] | finds the protocol errors in what the library answers, for the log |
-//! | [`tasks`] | runs the requests in the connection's task |
+//! | `requests` | finds the header blocks in what the client sends |
+//! | `hpack` | replaces an `:authority` in them that the library would refuse |
+//! | `resets` | finds the protocol errors in what the library answers, for the log |
+//! | `tasks` | runs the requests in the connection's task |
 
 mod hpack;
 mod requests;
@@ -23,7 +23,7 @@ use bytes::{Buf as _, Bytes};
 use h2::Reason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use self::requests::RequestFrames;
+pub use self::requests::RequestFrames;
 use self::resets::Resets;
 
 /// Bytes before the payload of a frame (RFC 9113 section 4.1).
@@ -68,7 +68,7 @@ impl<S, F: Fn(Reason)> Http2Stream<S, F> {
     pub(super) fn new(stream: S, on_error: F) -> Self {
         Http2Stream {
             stream,
-            requests: RequestFrames::new(),
+            requests: RequestFrames::default(),
             unread: Bytes::new(),
             resets: Resets::default(),
             on_error,

@@ -21,7 +21,7 @@ const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
 /// Follows the frames of one client.
-pub(super) struct RequestFrames {
+pub struct RequestFrames {
     /// Bytes that pass before the next frame begins.
     skip: usize,
     /// The start of a frame's head or of a header block, until the rest has come.
@@ -36,13 +36,15 @@ enum NoBlock {
     Refused,
 }
 
-impl RequestFrames {
-    pub(super) fn new() -> RequestFrames {
+impl Default for RequestFrames {
+    fn default() -> RequestFrames {
         RequestFrames { skip: PREFACE.len(), held: Vec::new(), blocks: HeaderBlocks::default() }
     }
+}
 
+impl RequestFrames {
     /// Takes what has come, and returns what is to be passed on instead; `None` for the same.
-    pub(super) fn pass(&mut self, come: &[u8]) -> Option<Vec<u8>> {
+    pub fn pass(&mut self, come: &[u8]) -> Option<Vec<u8>> {
         let mut held = std::mem::take(&mut self.held);
         let was_held = !held.is_empty();
         if was_held {
@@ -155,7 +157,7 @@ mod tests {
 
     /// What is passed on of these frames when they come `size` bytes at a time.
     fn passed(frames: &[u8], size: usize) -> Vec<u8> {
-        let mut requests = RequestFrames::new();
+        let mut requests = RequestFrames::default();
         let sent = [PREFACE, frames].concat();
         let passed = sent.chunks(size).flat_map(|come| requests.pass(come).unwrap_or_else(|| come.to_vec()));
         passed.skip(PREFACE.len()).collect()

@@ -1,0 +1,76 @@
+//! What must hold for the filter that rewrites the HPACK headers of HTTP/2 requests, whatever a client sends.
+//! The first byte chooses the reader. The fuzz target `headers` feeds this, and `headers_corpus.rs` replays
+//! its corpus.
+
+use futures_util::FutureExt as _;
+use store::server::clients::http2::RequestFrames;
+use tokio::io::AsyncWriteExt as _;
+
+/// The readers, in the order of the first byte.
+pub(crate) const READERS: [fn(&[u8]); 2] = [frames, blocks];
+
+/// A client's preface, and its empty `SETTINGS` frame.
+const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// A `HEADERS` frame's type, and the flags `END_STREAM` and `END_HEADERS`.
+const WHOLE_REQUEST: [u8; 2] = [1, 5];
+/// Fewer requests than h2 lets a client have refused.
+const MAX_REQUESTS: usize = 16;
+
+pub(crate) fn headers(data: &[u8]) {
+    let Some((&first, rest)) = data.split_first() else { return };
+    READERS[usize::from(first) % READERS.len()](rest);
+}
+
+/// `size:u8 frames...`: the result does not depend on how TCP divides the bytes, and is not much longer.
+fn frames(data: &[u8]) {
+    let Some((&size, frames)) = data.split_first() else { return };
+    let sent = [START, frames].concat();
+    let passed = filtered(&sent, usize::MAX);
+    assert_eq!(filtered(&sent, usize::from(size) + 1), passed);
+    // An empty `:authority` from the static table grows from one byte to three.
+    assert!(passed.len() <= 3 * sent.len(), "{} bytes became {}", sent.len(), passed.len());
+    assert_eq!(filtered(&passed, usize::MAX), passed, "something was left to repair");
+}
+
+/// `(length:u8 block)...`: every request that h2 accepts without the filter means the same with it.
+fn blocks(data: &[u8]) {
+    let sent = connection(data);
+    let with_filter = accepted(&filtered(&sent, usize::MAX));
+    for request in accepted(&sent) {
+        assert!(with_filter.contains(&request), "{request} is not among {with_filter:#?}");
+    }
+}
+
+/// What a client sends that has a request for each of these blocks.
+pub(crate) fn connection(mut blocks: &[u8]) -> Vec<u8> {
+    let mut sent = START.to_vec();
+    for stream in (1_u32..).step_by(2).take(MAX_REQUESTS) {
+        let Some((&length, rest)) = blocks.split_first() else { break };
+        let Some((block, rest)) = rest.split_at_checked(length.into()) else { break };
+        sent.extend([&[0, 0, length][..], &WHOLE_REQUEST, &stream.to_be_bytes(), block].concat());
+        blocks = rest;
+    }
+    sent
+}
+
+pub(crate) fn filtered(sent: &[u8], size: usize) -> Vec<u8> {
+    let mut filter = RequestFrames::default();
+    sent.chunks(size).flat_map(|piece| filter.pass(piece).unwrap_or_else(|| piece.to_vec())).collect()
+}
+
+/// The requests that h2 reads from these bytes, as text.
+pub(crate) fn accepted(sent: &[u8]) -> Vec<String> {
+    let mut requests = Vec::new();
+    let serve = async {
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        client.write_all(sent).await.expect("there is room");
+        let mut connection = h2::server::handshake(server).await.expect("the preface is right");
+        while let Some(Ok((request, answer))) = connection.accept().await {
+            let (stream, head) = (answer.stream_id().as_u32(), request.into_parts().0);
+            requests.push(format!("{stream} {} {} {:?}", head.method, head.uri, head.headers));
+        }
+    };
+    // It waits only after it has read everything.
+    serve.now_or_never();
+    requests
+}

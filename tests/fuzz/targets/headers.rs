@@ -1,0 +1,8 @@
+//! The rewriting of HPACK headers in HTTP/2 requests: see `properties` for what must hold.
+
+#![no_main]
+
+#[path = "../../../store/tests/headers/properties.rs"]
+mod properties;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| properties::headers(data));
