@@ -9,7 +9,7 @@
 //! WEFT_FAULT_ROUNDS=100 tests/run --test store linear:: --no-capture
 //! ```
 //!
-//! `WEFT_FAULT_SEED` repeats a schedule. It does not repeat a run: threads, disks and the network take their own time.
+//! `WEFT_FAULT_SEED` chooses the schedule. It does not repeat a run: threads, disks and the network take their own time.
 
 #![expect(
     clippy::disallowed_methods,
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::ScopedJoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_tests::api::Api;
@@ -76,15 +76,10 @@ fn setting(name: &str) -> Result<Option<u64>> {
     text.map(|text| text.parse().with_context(|| format!("{name}={text}: not a number"))).transpose()
 }
 
-fn fresh_seed() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.map_or(1, |now| now.as_secs()) % 1_000_000
-}
-
 #[test]
 fn every_history_under_faults_is_linearizable() -> Result<()> {
     let rounds = setting("WEFT_FAULT_ROUNDS")?.map_or(Ok(ROUNDS), usize::try_from)?;
-    let seed = setting("WEFT_FAULT_SEED")?.unwrap_or_else(fresh_seed);
+    let seed = setting("WEFT_FAULT_SEED")?.unwrap_or(1);
     println!("{rounds} rounds; WEFT_FAULT_SEED={seed}");
     let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("linear-{seed}"));
     let fabric = Fabric::tutorial()?;

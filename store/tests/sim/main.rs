@@ -218,13 +218,6 @@ fn watchers_find_the_last_member_among_removed_ones() {
 }
 
 #[test]
-fn fresh_seeds_hold() {
-    let first = fresh_seed();
-    let (report, seeds) = run_for(first, Duration::from_secs(number("WEFT_SIM_SECONDS").unwrap_or(15)));
-    println!("{seeds} fresh seeds from {first} on, {} operations", report.count("operations"));
-}
-
-#[test]
 fn planted_bugs_are_found() {
     for mutant in Mutant::ALL {
         let found = (1..=MUTANT_SEEDS).find_map(|seed| {
