@@ -8,6 +8,7 @@
 //! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
 //! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
+//! | `waits` | requests beside a stalled disk or large reads with those without; also times `cli` and a restart of overlayd |
 //!
 //! Each prints a table; `--json FILE` also writes the result of every round. To run one:
 //! `cargo bench -p weft-bench -- store`. It is a bench and not a program, because `cargo install --git` wants all programs
@@ -26,6 +27,7 @@ mod overlay;
 mod report;
 mod store;
 mod traffic;
+mod waits;
 mod watcher;
 
 use std::path::PathBuf;
@@ -63,6 +65,8 @@ enum Benchmark {
     Names(names::NamesArgs),
     /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool and redis-server).
     Datapath(datapath::DatapathBenchArgs),
+    /// How long cli, a restart of overlayd, a stalled disk and large reads make others wait (needs root).
+    Waits(waits::WaitsArgs),
 }
 
 /// Runs what the command line asks for.
@@ -83,6 +87,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Names(args) => names::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
+        Benchmark::Waits(args) => waits::run(&args)?,
     };
     report.print()?;
     match args.json {

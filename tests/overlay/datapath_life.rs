@@ -264,24 +264,16 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
 }
 
 #[test]
-fn an_idle_daemon_costs_nothing() -> Result<()> {
+fn an_idle_daemon_comes_to_rest() -> Result<()> {
     const LENGTH: Duration = Duration::from_secs(3);
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut scene = Scene::new(&fabric, &[RUST, RUST])?;
     both_ways(scene.path(A, B), scene.path(B, A), A_LITTLE)?;
-    let mut used_within = |time: Duration| {
-        let before = scene.nodes[A].process()?.threads_time()?;
-        std::thread::sleep(time);
-        Ok::<_, anyhow::Error>(scene.nodes[A].process()?.threads_time()?.saturating_sub(before))
-    };
-    wait_for("the daemon to come to rest", SOON, || {
-        // Longer than the pauses between what it does at its start.
-        let used = used_within(Duration::from_secs(2))?;
-        ensure!(used < CPU_TICK, "it used {used:?}");
+    scene.nodes[A].process()?.wait_until("the daemon to come to rest", SOON, |daemon| {
+        let before = daemon.threads_time()?;
+        std::thread::sleep(LENGTH);
+        let used = daemon.threads_time()?.saturating_sub(before);
+        ensure!(used <= 2 * CPU_TICK, "{used:?} of processor time in {LENGTH:?} without a packet");
         Ok(())
-    })?;
-    let used = used_within(LENGTH)?;
-    eprintln!("idle for {LENGTH:?}: {used:?}");
-    ensure!(used <= 2 * CPU_TICK, "{used:?} of processor time in {LENGTH:?} without a packet");
-    Ok(())
+    })
 }

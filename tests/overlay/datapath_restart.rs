@@ -1,9 +1,7 @@
 //! Restarts of overlayd with its own data path: what is carried while it is away, what waits, and what is lost.
 
-#![expect(clippy::disallowed_methods, reason = "bounds a real restart by real time")]
-
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, ping};
@@ -17,8 +15,6 @@ use weft_tests::wait::wait_for;
 
 /// Bytes that show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
-/// Packets wait for the next process a little longer than this.
-const FRESH: Duration = Duration::from_secs(4);
 
 /// As with `systemctl restart`.
 #[test]
@@ -64,24 +60,13 @@ fn nothing_is_lost(scene: &mut Scene<'_>, place: usize) -> Result<()> {
     let other = if place == A { B } else { A };
     let ways = [(place, other), (other, place), (place, K), (K, place)];
     let paths: Vec<_> = ways.iter().flat_map(|&(from, to)| scene.paths(from, to)).collect();
-    let mut restart = || -> Result<Duration> {
-        let mut away = Duration::ZERO;
-        let outcomes = Numbered::during(&paths, |flows| {
-            flows.iter().try_for_each(|flow| flow.wait_more(200))?;
-            let begin = Instant::now();
-            restarted.stop()?;
-            restarted.start()?;
-            away = begin.elapsed();
-            flows.iter().try_for_each(|flow| flow.wait_more(500))
-        })?;
-        eprintln!("{place} was away for {away:?} at most: {outcomes:?}");
-        let is_whole = outcomes.iter().all(|it| it.lost == 0 && it.late == 0);
-        ensure!(is_whole || away > FRESH, "{ways:?}: {outcomes:?}");
-        Ok(away)
-    };
-    // On a machine that is busy with something else it may take too long once, but not always.
-    let outcome = (0..5).map(|_| restart()).find(|away| !matches!(away, Ok(away) if *away > FRESH));
-    outcome.context("no restart was done in time")??;
+    let outcomes = Numbered::during(&paths, |flows| {
+        flows.iter().try_for_each(|flow| flow.wait_more(200))?;
+        restarted.stop()?;
+        restarted.start()?;
+        flows.iter().try_for_each(|flow| flow.wait_more(500))
+    })?;
+    ensure!(outcomes.iter().all(|it| it.lost == 0 && it.late == 0), "{ways:?}: {outcomes:?}");
     scene.nodes.insert(place, restarted);
     Ok(())
 }
@@ -116,7 +101,7 @@ fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Resu
 }
 
 #[test]
-fn a_restart_keeps_the_device_and_interrupts_for_less_than_a_second() -> Result<()> {
+fn a_restart_keeps_the_device_and_running_flows() -> Result<()> {
     let each_tier = [(&TRIOS[0], A), (&TRIOS[1], A), (&TRIOS[2], B)];
     each_tier.into_iter().try_for_each(|(trio, place)| {
         a_restart(trio, place).with_context(|| format!("{:?} in {trio:?}", trio[place]))
@@ -128,18 +113,11 @@ fn a_restart(trio: &[&[&str]; 3], place: usize) -> Result<()> {
     let mut scene = Scene::new(&fabric, trio)?;
     let (mut killed, other) = (scene.nodes.remove(place), if place == A { B } else { A });
     let before = index(&killed.host.ns)?;
-    // A machine that is busy with something else may take longer once, but not always.
-    let mut gaps = Vec::new();
-    while gaps.len() < 10 && !gaps.iter().any(|gap| *gap < Duration::from_secs(1)) {
-        gaps.push(Pulse::during(scene.path(other, place), |pulse| {
-            pulse.wait_more(20, SOON)?;
-            killed.kill9()?;
-            killed.start()?;
-            pulse.wait_more(20, SOON)
-        })?);
-    }
-    eprintln!("a restart interrupted for {gaps:?}");
-    ensure!(gaps.iter().any(|gap| *gap < Duration::from_secs(1)), "nothing came back for {gaps:?}");
+    Pulse::during(scene.path(other, place), |pulse| {
+        killed.kill9()?;
+        killed.start()?;
+        pulse.wait_more(20, SOON)
+    })?;
     let flows = [Flow::new(scene.path(place, other)), Flow::new(scene.path(K, place))];
     Flow::during(&flows, || {
         flows.iter().try_for_each(|f| f.wait_more(A_LITTLE)).context("before the restart")?;

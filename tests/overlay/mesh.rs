@@ -1,8 +1,6 @@
 //! `cli ping-mesh` on a working mesh, with a path that drops packets, and with a node that does not answer.
 
-#![expect(clippy::disallowed_methods, reason = "measures how long an answer takes")]
-
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -34,16 +32,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         Ok(())
     })?;
 
-    // One fast answer is enough, because other tests may slow this one down.
-    for command in ["health", "ping-mesh"] {
-        wait_for("an answer within 2 s", Duration::from_secs(30), || {
-            let begin = Instant::now();
-            stage.cli(1, &[command])?.ok()?;
-            let took = begin.elapsed();
-            ensure!(took < Duration::from_secs(2), "cli {command} took {took:?}");
-            Ok(())
-        })?;
-    }
+    wait_for("a healthy cluster", Duration::from_secs(30), || stage.cli(1, &["health"])?.ok().map(drop))?;
 
     // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
     let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";

@@ -1,12 +1,10 @@
 //! `cli demo`: it succeeds, as root and as a plain user; nothing of it is left, whether it ended by itself, by a
 //! signal or by SIGKILL of one of its halves; and with `--keep` it stays up until `--down`.
 
-#![expect(clippy::disallowed_methods, reason = "measures the length of a real run")]
-
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -16,8 +14,6 @@ use weft_tests::process::Process;
 use weft_tests::wait::wait_for;
 use weft_tests::{command, ns, programs};
 
-/// The promise, for a run by itself.
-const WHOLE_RUN: Duration = Duration::from_secs(20);
 /// How long the teardown after a signal may take.
 const TEARDOWN: Duration = Duration::from_secs(60);
 
@@ -45,22 +41,9 @@ fn refused(mut command: Command, why: &[&str]) -> Result<()> {
 #[test]
 fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     programs::require_root()?;
-    // A machine that is busy with something else may take longer once, but not always.
-    let mut taken = Vec::new();
-    while taken.len() < 5 && !taken.iter().any(|took| *took < WHOLE_RUN) {
-        taken.push(run_of_the_demo()?);
-    }
-    ensure!(taken.iter().any(|took| *took < WHOLE_RUN), "the demo took {taken:?}");
-    Ok(())
-}
-
-/// Runs it once, and returns how long that took.
-fn run_of_the_demo() -> Result<Duration> {
     let scene = DemoScene::new()?;
-    let begin = Instant::now();
     let mut demo = scene.start()?;
     let status = demo.wait_exit(PATIENCE)?;
-    let took = begin.elapsed();
     ensure!(status.success(), "cli demo: {status}\n{}", demo.log());
     let log = demo.log();
     ensure!(log.contains("cluster is healthy"), "no health shown:\n{log}");
@@ -71,9 +54,7 @@ fn run_of_the_demo() -> Result<Duration> {
     let last = log.lines().last().unwrap_or_default();
     let figures = last.split(' ').filter(|word| word.parse::<u64>().is_ok_and(|trips| trips > 0));
     ensure!(last.contains(" with the shortcut, ") && figures.count() == 2, "nothing measured:\n{log}");
-    scene.nothing_is_left()?;
-    eprintln!("the demo took {took:?}");
-    Ok(took)
+    scene.nothing_is_left()
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::ports;
 use crate::process::Process;
 use crate::programs;
 use crate::v2::MemberEndpoint;
+use crate::volume::Volume;
 use crate::wait::wait_for;
 
 /// How long a cluster may take to elect a leader and serve.
@@ -170,6 +171,21 @@ impl<'f> Cluster<'f> {
             members.push(Member::new(&format!("m{n}"), server, dir.path(), &urls, *client, None)?);
         }
         Ok(Self { members, _dir: dir })
+    }
+
+    /// Starts a member of our store on loopback for each volume, with its data there.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn on_volumes(volumes: &[Volume]) -> Result<Self> {
+        let mut cluster = Self::on_loopback(Server::Weft, volumes.len())?;
+        for (member, volume) in cluster.members.iter_mut().zip(volumes) {
+            let data_dir = volume.path().join("data");
+            member.set_flag("data-dir", &data_dir.display().to_string())?;
+            member.data_dir = data_dir;
+        }
+        cluster.start()?;
+        Ok(cluster)
     }
 
     /// Starts all members and waits until each serves and agrees on a leader.

@@ -18,6 +18,7 @@
 //! | [`api`] | requests and answers of both APIs, for histories |
 //! | [`keepalive`] | an HTTP connection for many requests, which tells a lost one from one never sent |
 //! | [`load`], [`history`], [`follow`] | concurrent clients and watchers, what they were told, and its checks |
+//! | [`large_answers`] | clients that fetch much, beside one that asks for little |
 //! | [`transfers`] | transactions of two keys, of which nobody may see half |
 //! | [`faults`], [`dice`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
@@ -56,6 +57,7 @@ pub mod history;
 pub mod http;
 pub mod keepalive;
 pub mod kube;
+pub mod large_answers;
 pub mod load;
 pub mod machine;
 pub mod memory_group;

@@ -1,13 +1,11 @@
 //! Full and stalled disks under real members. The data of each is on a small file system, which the test fills, or
 //! freezes with fsfreeze(8).
 
-#![expect(clippy::disallowed_methods, reason = "measures how long clients wait")]
-
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::Cluster;
 use weft_tests::command;
 use weft_tests::http::Request;
 use weft_tests::programs;
@@ -16,20 +14,6 @@ use weft_tests::wait::wait_for;
 
 const ALL: [usize; 3] = [0, 1, 2];
 const SOON: Duration = Duration::from_secs(60);
-/// A little less than the time after which a leader whose disk has stalled hands over, if it has little to save.
-const HANDS_OVER: Duration = Duration::from_secs(25);
-
-/// Three members, each on a volume of its own.
-fn on_volumes(volumes: &[Volume]) -> Result<Cluster<'static>> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, volumes.len())?;
-    for (member, volume) in cluster.members.iter_mut().zip(volumes) {
-        let data_dir = volume.path().join("data");
-        member.set_flag("data-dir", &data_dir.display().to_string())?;
-        member.data_dir = data_dir;
-    }
-    cluster.start()?;
-    Ok(cluster)
-}
 
 fn volumes() -> Result<Vec<Volume>> {
     ALL.iter().map(|_| Volume::new()).collect()
@@ -97,7 +81,7 @@ fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 #[test]
 fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<()> {
     let volumes = volumes()?;
-    let mut cluster = on_volumes(&volumes)?;
+    let mut cluster = Cluster::on_volumes(&volumes)?;
     let full = cluster.wait_leader(&ALL)?;
     let other = (full + 1) % 3;
     write(&cluster, full, "before", 5, 10)?;
@@ -152,7 +136,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
 #[test]
 fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
     let volumes = volumes()?;
-    let mut cluster = on_volumes(&volumes)?;
+    let mut cluster = Cluster::on_volumes(&volumes)?;
     write(&cluster, 0, "kept", 5, 10)?;
     for volume in &volumes {
         volume.fill(10 << 20)?;
@@ -178,7 +162,7 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
 fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
     const MIB: usize = 768;
     let volumes = [Volume::with_mib(MIB as u64)?];
-    let mut cluster = on_volumes(&volumes)?;
+    let mut cluster = Cluster::on_volumes(&volumes)?;
     cluster.wait_healthy()?;
     let endpoint = cluster.members[0].endpoint();
     let value = "v".repeat(1 << 20);
@@ -203,7 +187,7 @@ fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
 #[test]
 fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     let volumes = [Volume::new()?];
-    let mut cluster = on_volumes(&volumes)?;
+    let mut cluster = Cluster::on_volumes(&volumes)?;
     cluster.wait_healthy()?;
     write(&cluster, 0, "kept", 3, 100_000)?;
     volumes[0].fill(20 << 20)?;
@@ -223,20 +207,12 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Writes to every member and reads there through a quorum for so long. Nobody may have to wait for a disk.
-fn nobody_waits(cluster: &Cluster<'_>, time: Duration) -> Result<()> {
-    let begun = Instant::now();
-    for n in 0.. {
-        if begun.elapsed() > time {
-            break;
-        }
-        for member in &cluster.members {
-            let (asked, value) = (Instant::now(), format!("{n}"));
-            member.endpoint().set("/quick", &value)?;
-            ensure!(member.endpoint().value("/quick", true)? == value, "{}", member.name);
-            let took = asked.elapsed();
-            ensure!(took < Duration::from_millis(500), "{} took {took:?}", member.name);
-        }
+/// Writes to every member, and reads there through a quorum. A request that waited for a frozen disk would never be answered.
+fn nobody_waits(cluster: &Cluster<'_>) -> Result<()> {
+    for (n, member) in cluster.members.iter().cycle().take(30).enumerate() {
+        let value = n.to_string();
+        member.endpoint().set("/quick", &value)?;
+        ensure!(member.endpoint().value("/quick", true)? == value, "{}", member.name);
     }
     Ok(())
 }
@@ -258,30 +234,25 @@ fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
 /// Stalls a member's disk for a moment. Nobody has to wait for it, and an operator is told.
 fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
     let _frozen = volume.freeze()?;
-    nobody_waits(cluster, Duration::from_secs(4))?;
-    let (said, name) = (slow_disks(cluster)?, &cluster.members[member].name);
-    ensure!(said.contains(&format!("the disk of member {name} takes")), "{said}");
-    Ok(())
+    nobody_waits(cluster)?;
+    wait_for("the slow disk in cli health", SOON, || {
+        let (said, name) = (slow_disks(cluster)?, &cluster.members[member].name);
+        ensure!(said.contains(&format!("the disk of member {name} takes")), "{said}");
+        Ok(())
+    })?;
+    nobody_waits(cluster)
 }
 
 #[test]
 fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<()> {
     let volumes = volumes()?;
-    let mut cluster = on_volumes(&volumes)?;
+    let mut cluster = Cluster::on_volumes(&volumes)?;
     let stalled = cluster.wait_leader(&ALL)?;
     let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != stalled).collect();
     write(&cluster, stalled, "before", 20, 10)?;
     for other in rest.iter().copied().chain([stalled]) {
-        let mut longest = Duration::ZERO;
-        // Other programs may keep the two good disks busy once, but not always.
-        wait_for("a stalled disk for which nobody waits", SOON, || {
-            let begun = Instant::now();
-            let outcome = stalls(&cluster, &volumes[other], other);
-            longest = longest.max(begun.elapsed());
-            outcome
-        })?;
-        let leader = cluster.wait_leader(&ALL)?;
-        ensure!(leader == stalled || longest > HANDS_OVER, "there was no need for another leader");
+        stalls(&cluster, &volumes[other], other)?;
+        ensure!(cluster.wait_leader(&ALL)? == stalled, "there was no need for another leader");
     }
     {
         let _frozen = volumes[stalled].freeze()?;

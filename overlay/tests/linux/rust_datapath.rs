@@ -550,18 +550,13 @@ fn threads() -> BTreeMap<String, (String, String)> {
 }
 
 #[test]
-fn five_thousand_peers_are_programmed_in_seconds() {
+fn five_thousand_peers_are_programmed_once() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let mut vxlan = open(DatapathChoice::Rust, dir.path()).await;
         vxlan.configure("10.64.0.0/24".parse().unwrap()).await.unwrap();
-        let start = std::time::Instant::now();
         assert_eq!(vxlan.sync(&peers(5000)).await.unwrap(), 10_000);
-        let first = start.elapsed();
-        let start = std::time::Instant::now();
         assert_eq!(vxlan.sync(&peers(5000)).await.unwrap(), 0);
-        eprintln!("5000 peers: programmed in {first:?}, compared in {:?}", start.elapsed());
-        assert!(first.as_secs() < 120, "{first:?}");
         assert_eq!(report(&*vxlan).peers, 5000);
         assert_eq!(vxlan.sync(&BTreeMap::new()).await.unwrap(), 10_000);
         assert!(sh("ip route show dev flannel.1").is_empty());

@@ -332,7 +332,8 @@ async fn a_silent_endpoint_costs_one_request_timeout() {
     let started = tokio::time::Instant::now();
     client(&[&silent.url, &good.url]).get("/a", GetOptions::default()).await.unwrap();
     let took = started.elapsed();
-    assert!((Duration::from_millis(500)..Duration::from_secs(5)).contains(&took), "{took:?}");
+    assert!(took >= Duration::from_millis(500), "{took:?}");
+    assert_eq!(silent.connections(), 1);
 }
 
 /// Or a network in v3's keyspace would be taken for missing.

@@ -1,4 +1,4 @@
-//! Waiting for a condition, with a deadline and the last reason why it did not hold.
+//! The deadlines of all tests, and waiting for a condition with the last reason why it did not hold.
 
 #![expect(clippy::disallowed_methods, reason = "a deadline in real time is what this is")]
 
@@ -7,8 +7,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// Time between two looks at a condition.
-const INTERVAL: Duration = Duration::from_millis(20);
+/// The deadline for anything that must happen. Only a test that fails waits so long.
+pub const PATIENCE: Duration = Duration::from_secs(180);
+/// The deadline for overlayd's reaction to an event. It ends before the checks that overlayd repeats every
+/// minute, which would hide a missed event.
+pub const SOON: Duration = Duration::from_secs(55);
+/// The deadline for a whole script, an installation or a download.
+pub const LONG: Duration = Duration::from_secs(1000);
+
+/// The shortest and the longest pause between two looks at a condition.
+const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -32,15 +40,16 @@ pub fn not_interrupted() -> Result<()> {
 /// # Errors
 /// When the time is up: what was waited for, how long, and the last reason. At once when interrupted.
 pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + limit;
+    let begun = Instant::now();
     loop {
         not_interrupted()?;
         match probe() {
             Ok(value) => return Ok(value),
-            Err(reason) if Instant::now() >= deadline => {
+            Err(reason) if begun.elapsed() >= limit => {
                 return Err(reason).with_context(|| format!("waited {limit:?} for {what}"));
             }
-            Err(_) => std::thread::sleep(INTERVAL),
+            // Most looks start a process, which takes the processor from what is waited for.
+            Err(_) => std::thread::sleep((begun.elapsed() / 8).clamp(PAUSES[0], PAUSES[1])),
         }
     }
 }

@@ -1,0 +1,102 @@
+//! Measures how long operators and clients wait where the tests only check the outcome.
+
+#![expect(clippy::disallowed_methods, reason = "measures real time")]
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::json;
+use weft_tests::cluster::Cluster;
+use weft_tests::demo::DemoScene;
+use weft_tests::fabric::{Fabric, ROUTER};
+use weft_tests::flows::pulse::Pulse;
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
+use weft_tests::volume::Volume;
+use weft_tests::wait::PATIENCE;
+use weft_tests::{command, large_answers, programs};
+
+use crate::report::{BenchMachine, BenchReport, median};
+
+/// What to measure.
+#[derive(Debug, Args)]
+pub(crate) struct WaitsArgs {
+    /// How often everything is measured; the table shows medians.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
+    rounds: u32,
+}
+
+/// What was waited for, and how long.
+type Wait = (&'static str, Duration);
+
+/// Runs all rounds.
+///
+/// # Errors
+/// When not root, or something fails that is to be measured.
+pub(crate) fn run(args: &WaitsArgs) -> Result<BenchReport> {
+    let round = |_| Ok([demo()?, overlay()?, store()?].concat());
+    let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
+    let rows = rounds[0].iter().enumerate().map(|(at, (name, _))| {
+        let seconds = median(rounds.iter().map(|round| round[at].1.as_secs_f64()));
+        vec![(*name).to_owned(), format!("{:.0}", 1000.0 * seconds)]
+    });
+    Ok(BenchReport {
+        method: vec![format!("three hosts or members on one machine, medians of {} rounds", args.rounds)],
+        machine: BenchMachine::here(),
+        columns: ["", "ms"].map(str::to_owned).to_vec(),
+        rows: rows.collect(),
+        rounds: json!(rounds),
+    })
+}
+
+fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Duration> {
+    let begun = Instant::now();
+    work()?;
+    Ok(begun.elapsed())
+}
+
+fn demo() -> Result<Vec<Wait>> {
+    let scene = DemoScene::new()?;
+    Ok(vec![("cli demo", timed(|| command::run(&mut scene.cli(&["demo"])?)?.ok().map(drop))?)])
+}
+
+fn overlay() -> Result<Vec<Wait>> {
+    let fabric = Fabric::tutorial()?;
+    let mut scene = Scene::new(&fabric, &[RUST, PORTABLE, KERNEL])?;
+    let cli = |word: &str| {
+        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+        cli.arg(word).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        timed(|| command::run(&mut cli)?.ok().map(drop))
+    };
+    let mut waits = vec![("cli health", cli("health")?), ("cli ping-mesh", cli("ping-mesh")?)];
+    for (name, place) in [("gap after kill -9, BPF programs", A), ("gap after kill -9, workers", B)] {
+        let mut node = scene.nodes.remove(place);
+        let gap = Pulse::during(scene.path(K, place), |pulse| {
+            node.kill9()?;
+            node.start()?;
+            pulse.wait_more(20, PATIENCE)
+        })?;
+        scene.nodes.insert(place, node);
+        waits.push((name, gap));
+    }
+    Ok(waits)
+}
+
+fn store() -> Result<Vec<Wait>> {
+    let volumes = [Volume::new()?, Volume::new()?, Volume::new()?];
+    let cluster = Cluster::on_volumes(&volumes)?;
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    let endpoint = cluster.members[leader].endpoint();
+    let slowest_put = || -> Result<Duration> {
+        (0..500).try_fold(Duration::ZERO, |slowest, _| Ok(slowest.max(timed(|| endpoint.set("/key", "v"))?)))
+    };
+    let sound = slowest_put()?;
+    let stalled = volumes[leader].freeze().and_then(|_frozen| slowest_put())?;
+    let (large, small) = large_answers::read_beside(endpoint)?;
+    Ok(vec![
+        ("slowest of 500 puts", sound),
+        ("the same, the leader's disk stalled", stalled),
+        ("fastest read of 20 MiB as JSON", large),
+        ("slowest small request beside those", small),
+    ])
+}

@@ -1,0 +1,59 @@
+//! Clients that fetch much through the v3 API, beside one that asks for little.
+
+#![expect(clippy::disallowed_methods, reason = "measures real answers")]
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::json;
+
+use crate::api::{encoded, post};
+use crate::http;
+use crate::v2::MemberEndpoint;
+use crate::wait::PATIENCE;
+
+pub const MIB: usize = 1 << 20;
+/// What a large read fetches: a second of work for a program that is not optimized.
+pub const DIRECTORY_MIB: usize = 20;
+
+/// Writes large keys, and reads them all as JSON, on more connections than the member has threads for clients, and small things meanwhile.
+/// Returns how long the fastest large read and the slowest small one took.
+///
+/// # Errors
+/// When an answer is neither whole nor a refusal, or all are refusals.
+pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)> {
+    let value = encoded(&"v".repeat(MIB));
+    for n in 0..DIRECTORY_MIB {
+        let put = json!({"key": encoded(&format!("d/{n}")), "value": value}).to_string();
+        ensure!(endpoint.send(&post("/v3/kv/put", &put))?.status == 200);
+    }
+    let readers = 2 * thread::available_parallelism()?.get();
+    let all = json!({"key": encoded("d/"), "range_end": encoded("d0")}).to_string();
+    let left = AtomicUsize::new(readers);
+    let read = || {
+        let begun = Instant::now();
+        let reply = http::send(endpoint.ns, endpoint.address, &post("/v3/kv/range", &all), PATIENCE);
+        let took = begun.elapsed();
+        left.fetch_sub(1, Ordering::Relaxed);
+        let reply = reply?;
+        let is_whole = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
+        let is_refused = reply.status == 429 && reply.text().contains("etcdserver: too many requests: ");
+        ensure!(is_whole || is_refused, "status {}, {} bytes", reply.status, reply.body.len());
+        Ok(is_whole.then_some(took))
+    };
+    thread::scope(|scope| {
+        let reading: Vec<_> = (0..readers).map(|_| scope.spawn(read)).collect();
+        let mut slowest = Duration::ZERO;
+        while left.load(Ordering::Relaxed) > 0 {
+            let begun = Instant::now();
+            ensure!(endpoint.get("/version")?.status == 200);
+            slowest = slowest.max(begun.elapsed());
+        }
+        let took =
+            reading.into_iter().map(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?);
+        let took = took.collect::<Result<Vec<_>>>()?;
+        Ok((took.into_iter().flatten().min().context("all were refused")?, slowest))
+    })
+}
