@@ -1,13 +1,14 @@
-//! Free ports of the loopback address. None is given twice: what a test starts there may not be there yet, or not for a while, when somebody
-//! asks for the next one.
+//! Free ports of the loopback address. Each is held until the process ends, so that no other test or program
+//! gets it before its server starts, or while that is down.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Mutex, PoisonError};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Result;
+use weft_test_support::held_port::HeldPort;
 
-/// Addresses with free ports that nobody else in this process is given.
+use crate::process::raise_files;
+
+/// Addresses with free ports that nobody else is given.
 ///
 /// # Errors
 /// When there are no more.
@@ -28,25 +29,17 @@ pub fn free_list(count: usize) -> Result<Vec<SocketAddr>> {
 }
 
 fn fill(free: &mut [SocketAddr]) -> Result<()> {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-    // Those that were given before are held meanwhile, so that the kernel does not choose them again.
-    let mut held = Vec::new();
+    raise_files()?;
     for place in free {
-        *place = loop {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-            let address = listener.local_addr()?;
-            held.push(listener);
-            if given.insert(address.port()) {
-                break address;
-            }
-        };
+        *place = Box::leak(Box::new(HeldPort::new()?)).address;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     /// The kernel draws them: of so many it would give some twice.

@@ -2,12 +2,14 @@
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     os::unix::fs::symlink,
     process::{Child, ChildStdout, Command, Stdio},
     sync::mpsc,
-    time::{Duration, Instant},
 };
+
+use weft_test_support::held_port::HeldPort;
+use weft_test_support::wait::eventually;
 
 /// The path of our `cli`.
 pub(crate) fn cli() -> String {
@@ -53,18 +55,9 @@ impl SingleEtcd {
     }
 
     fn start_program(program: &str) -> Self {
-        // Another process may take the ports between the test's use and etcd's.
-        (0..5).find_map(|_| Self::try_start(program)).expect("etcd ended five times")
-    }
-
-    fn try_start(program: &str) -> Option<Self> {
         let folder = tempfile::tempdir().unwrap();
-        // Both are bound at the same time, so that they differ, and closed before etcd binds them.
-        let (client, peer) =
-            (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let url_of = |socket: &TcpListener| format!("http://{}", socket.local_addr().unwrap());
-        let (url, peer_url) = (url_of(&client), url_of(&peer));
-        drop((client, peer));
+        let ports = [HeldPort::new().unwrap(), HeldPort::new().unwrap()];
+        let [url, peer_url] = ports.each_ref().map(|port| format!("http://{}", port.address));
         let process = Command::new(program)
             .args(["--enable-v2=true", "--data-dir"])
             .arg(folder.path().join("data"))
@@ -76,20 +69,17 @@ impl SingleEtcd {
             .spawn()
             .expect("etcd cannot be started: install Debian's package etcd-server");
         let mut etcd = Self { process: Some(process), url, api: "2", folder: Some(folder) };
-        let mut ended = false;
         wait_for("etcd to answer", || {
-            ended = etcd.process.as_mut().is_some_and(|process| process.try_wait().unwrap().is_some());
-            ended || run("etcdctl", &etcd, &["cluster-health"]).code == 0
+            let ended = etcd.process.as_mut().unwrap().try_wait().unwrap();
+            assert_eq!(ended, None, "{program} has ended");
+            TcpStream::connect(ports[0].address).is_ok() && etcd.get("/health").contains("true")
         });
-        if ended {
-            return None;
-        }
         // etcd sets the cluster's version after it has started to serve, which takes an index.
         wait_for("etcd to decide on the cluster's version", || {
             let version = etcd.get("/version");
             version.contains("etcdcluster") && !version.contains("not_decided")
         });
-        Some(etcd)
+        etcd
     }
 
     /// Where it keeps its data.
@@ -299,11 +289,6 @@ impl CommandResult {
 ///
 /// # Panics
 /// When it does not hold in time.
-#[expect(clippy::disallowed_methods, reason = "a real deadline for real programs")]
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "waited {LIMIT:?} for {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    eventually(what, LIMIT, || condition().then_some(()));
 }
