@@ -1,23 +1,24 @@
-//! `cli cluster` on a host whose Docker has settings of its own. A part of the test in `install_guide.rs`, which has the machines.
+//! `cli cluster` on a host whose Docker has settings of its own.
 
 use anyhow::{Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::machine::Machine;
+
+use crate::cluster::{Site, on_hosts};
 
 fn says(output: &Output, code: i32, words: &str) -> Result<()> {
     ensure!(output.exits(code)?.contains(words), "no `{words}` in {output}");
     Ok(())
 }
 
-/// The host, which is in no cluster, gets one and leaves it again. `asks` runs a line of the operator.
-pub(crate) fn are_kept(
-    host: &Machine,
-    name: &str,
-    ssh: &str,
-    asks: &impl Fn(&str) -> Result<Output>,
-) -> Result<()> {
-    let cluster = |words: &str| asks(&format!("mkdir -p docker; cd docker; cli cluster {words}"));
-    let up = || cluster(&format!("up {ssh} --network 10.77.0.0/16 --yes --restart-docker"));
+#[test]
+fn dockers_own_settings_are_kept() -> Result<()> {
+    on_hosts(1, |site, machines| joins_and_leaves(site, &machines[0]))
+}
+
+fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
+    let cluster = |words: &str| site.asks(&format!("mkdir -p docker; cd docker; cli cluster {words}"));
+    let up = || cluster("up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker");
     let shop = "docker exec shop busybox ip address show eth0";
 
     host.run(r#"mkdir -p /etc/docker; echo '{"bip": "172.26.0.1/16"}' >/etc/docker/daemon.json"#)?.ok()?;
@@ -58,7 +59,7 @@ pub(crate) fn are_kept(
         says(&again, 0, words)?;
     }
 
-    cluster(&format!("remove {name} --yes --restart-docker"))?.ok()?;
+    cluster("remove web1 --yes --restart-docker")?.ok()?;
     says(&host.run(&format!("docker network inspect own >/dev/null; {shop}"))?, 0, "inet 172.17.0.")?;
     says(
         &host.run("ls /etc/systemd/system/docker.service.d; systemctl is-active overlayd")?,

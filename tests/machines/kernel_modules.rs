@@ -4,6 +4,7 @@
 use anyhow::{Result, ensure};
 use weft_tests::emulated;
 
+/// What every script begins with.
 const HOSTS: &str = r#"
 store=http://10.99.0.2:2379
 export WEFT_ENDPOINTS=$store
@@ -42,7 +43,9 @@ network() { # BACKEND KEYS
     start_both "$2"; reach
     echo "$1: $(ip -n a -o link show type $1)"
 }
+"#;
 
+const WIREGUARD: &str = r#"
 # What a killed wireguard-go leaves. Nobody listens there.
 mkdir -p /run/wireguard; : >/run/wireguard/flannel-wg.sock
 # The hosts have no IPv6 addresses.
@@ -59,13 +62,15 @@ echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; 
 for _ in $(seq 20); do [ $(echoes InEchoReplies) = $(echoes OutEchos) ] && break; sleep 1; done
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
-containers; flows WireGuard ${ipv6}2; remove_containers
-kill $a $b; wait $a $b
+containers; flows WireGuard ${ipv6}2
+"#;
 
+const IPIP: &str = r#"
 network ipip '"Backend":{"Type":"ipip"}'
 # A firewall that lets in only replies. Keepalives hold it open, and their answers show that.
 ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP
     echo 25 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
+# The machine skips the time in which it is idle.
 until sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; do :; done
 ip netns exec b iptables -D INPUT 1
 for _ in 1 2 3 4 5; do
@@ -75,10 +80,10 @@ for _ in 1 2 3 4 5; do
 done
 cat /mesh
 ip netns exec b sh -ec "$cure"; reach
-containers; flows ipip ${ipv4}2; remove_containers
-ip netns exec b iptables -F INPUT
-kill $a $b; wait $a $b
+containers; flows ipip ${ipv4}2
+"#;
 
+const VXLAN: &str = r#"
 # Without the module the workers carry the packets, as they do in some networks before Linux 6.0.
 modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/etc/modprobe.d/no-vxlan.conf
 start_both '"Backend":{"Type":"vxlan"}'; leased
@@ -92,21 +97,30 @@ ip -n a -d link show flannel.1 | grep 'vxlan external'
 containers; flows VXLAN ${ipv4}2; ipsec
 "#;
 
-#[test]
-fn wireguard_ipip_and_the_shortcut_work_with_debians_kernel() -> Result<()> {
-    let shown = emulated::run(
-        HOSTS,
-        &[("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))],
-    )?;
-    ensure!(shown.contains("\nexit status 0\n"), "{shown}");
-    let (wireguard, ipip) = shown.split_once("\nwireguard: ").unwrap_or_default();
-    ensure!(wireguard.contains("packets were seen encrypted on 2 of 2 paths"), "{shown}");
-    ensure!(ipip.contains(": flannel-wg: <") && ipip.contains(" echoes lost: 0\n"), "{shown}");
-    ensure!(ipip.contains("mesh is complete: 2 hosts") && ipip.contains(": flannel.ipip@NONE: <"), "{shown}");
-    ensure!(ipip.contains("run on 10.99.0.3: iptables -I INPUT 1 -p 4 -j ACCEPT"), "{shown}");
-    for way in ["WireGuard", "ipip", "to the workers", "VXLAN"] {
-        ensure!(shown.contains(&format!("the shortcut carries {way}\n")), "{shown}");
+/// Runs the script, which must succeed and print all these words.
+fn shows(script: &str, expected: &[&str]) -> Result<()> {
+    let files = [("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))];
+    let shown = emulated::run(&[HOSTS, script].concat(), &files)?;
+    for words in ["\nexit status 0\n"].iter().chain(expected) {
+        ensure!(shown.contains(words), "no {words:?} in {shown}");
     }
-    ensure!(shown.contains("with IPsec, sent unencrypted: 0\n"), "{shown}");
     Ok(())
+}
+
+#[test]
+fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
+    let encrypted = "packets were seen encrypted on 2 of 2 paths";
+    shows(WIREGUARD, &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the shortcut carries WireGuard\n"])
+}
+
+#[test]
+fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
+    let cure = "run on 10.99.0.3: iptables -I INPUT 1 -p 4 -j ACCEPT";
+    shows(IPIP, &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", cure, "the shortcut carries ipip\n"])
+}
+
+#[test]
+fn vxlan_takes_the_shortcut_and_leaves_ipsec_alone() -> Result<()> {
+    let ipsec = "with IPsec, sent unencrypted: 0\n";
+    shows(VXLAN, &["the shortcut carries to the workers\n", "the shortcut carries VXLAN\n", ipsec])
 }

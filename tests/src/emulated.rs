@@ -1,5 +1,5 @@
-//! An emulated machine with a kernel of Debian's, which has modules that the kernel here may lack. Programs run some
-//! twenty times slower there.
+//! An emulated machine with a kernel of Debian's, which has modules that the kernel here may lack. Its time is
+//! virtual: a sleep costs nothing, and no timeout there depends on how busy this machine is.
 
 use std::process::Command;
 use std::time::Duration;
@@ -51,6 +51,8 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     let mut qemu = Command::new(programs::tool("qemu-system-x86_64")?);
     // Not by KVM: where it is offered inside a virtual machine, machines may hang.
     qemu.args("-accel tcg -cpu max -m 2600 -display none -monitor none -serial stdio -no-reboot".split(' '));
+    // An instruction takes 1 ns, and idle time is skipped.
+    qemu.args(["-icount", "shift=0,sleep=off", "-rtc", "clock=vm"]);
     for card in ["a", "b"] {
         qemu.arg("-netdev").arg(format!("hubport,id={card},hubid=0"));
         qemu.arg("-device").arg(format!("virtio-net-pci,netdev={card},romfile="));

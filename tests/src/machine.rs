@@ -17,10 +17,12 @@ use crate::wait::wait_for;
 
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
 
-/// The disk of a machine.
+/// The disk of a machine: an overlay over a prepared root, which takes no time to copy.
 #[derive(Debug)]
 pub struct Root {
     dir: TempDir,
+    /// What the machine has written.
+    _changes: TempDir,
 }
 
 /// A machine that runs.
@@ -78,9 +80,16 @@ impl Root {
         // The machine's name, too. `tests/sweep` removes what is left when this process has ended.
         let prefix = format!("weft-disk-{}-weft-t", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
-        let mut copy = Command::new("cp");
-        command::run(copy.args(["-a", "--reflink=auto"]).arg(from.join(".")).arg(dir.path()))?.ok()?;
-        Ok(Self { dir })
+        let changes = tempfile::Builder::new().prefix(&prefix).tempdir()?;
+        // Docker's own overlays cannot lie on another one.
+        let script = r#"mkdir -m 755 upper work docker
+            mount -t overlay overlay -o "lowerdir=$0,upperdir=$PWD/upper,workdir=$PWD/work" "$1"
+            [ ! -e "$1/usr/bin/docker" ] || mount --bind --mkdir docker "$1/var/lib/docker""#;
+        let mut mount = Command::new("sh");
+        mount.args(["-ec", script]).arg(from).arg(dir.path()).current_dir(changes.path());
+        let root = Self { dir, _changes: changes };
+        command::run(&mut mount)?.ok()?;
+        Ok(root)
     }
 
     /// The file that the machine knows as `path`.
@@ -151,6 +160,7 @@ impl Root {
 
 impl Drop for Root {
     fn drop(&mut self) {
+        command::run(Command::new("umount").arg("--lazy").arg(self.dir.path())).ok();
         // systemd-nspawn does not dare to remove this where /run is on a disk.
         let name = self.dir.path().file_name().unwrap_or_default();
         std::fs::remove_dir(Path::new("/run/systemd/nspawn/propagate").join(name)).ok();

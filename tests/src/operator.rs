@@ -111,7 +111,7 @@ impl<'f> Operator<'f> {
         let always = std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
         let dir = tempfile::tempdir_in(self.dir.path())?;
         let (ssh, made) = (dir.path().join("ssh"), dir.path().join("steps"));
-        std::fs::write(&ssh, format!("#!/usr/bin/env python3\n{CUTS}"))?;
+        std::fs::write(&ssh, format!("#!/usr/bin/python3\n{CUTS}"))?;
         std::fs::set_permissions(&ssh, Permissions::from_mode(0o755))?;
         std::fs::write(&made, "")?;
         let (mut steps, mut before, mut printed) = (always.unwrap_or(STEPS), 0, String::new());

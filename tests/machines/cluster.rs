@@ -1,0 +1,345 @@
+//! The life of a cluster of `cli cluster`, on Debian machines.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::command::Output;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::machine::{Machine, Root};
+use weft_tests::operator::{Operator, boot, cut_power, host_disks};
+use weft_tests::programs;
+use weft_tests::wait::wait_for;
+
+const LIMIT: Duration = Duration::from_secs(900);
+/// The recipes of the hosts' disks.
+const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker", "debian-docker"];
+/// The address of a fourth host.
+const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
+const FIREWALL: &str = "ufw allow 22/tcp; ufw --force enable";
+/// This store differs from the tested one only at its end.
+const NEW_PROGRAMS: &str = "mkdir new; cp $PROGRAMS/{store,overlayd,cli} new; echo >>new/store";
+
+/// An operator, and the network and disks of the hosts.
+pub(crate) struct Site<'f> {
+    fabric: &'f Fabric,
+    operator: Operator<'f>,
+    disks: Vec<Root>,
+}
+
+/// Boots so many hosts for a test. A failure shows what their services have said last.
+pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> Result<()>) -> Result<()> {
+    let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat()[..count])?;
+    let operator = Operator::new(&fabric)?;
+    let disks = host_disks(&operator, &DISKS[..count])?;
+    let site = Site { fabric: &fabric, operator, disks };
+    let mut machines = boot(&fabric, &site.disks)?;
+    let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 30").ok();
+    test(&site, &mut machines)
+        .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
+}
+
+/// The first command of the installation's page.
+fn up() -> Result<&'static str> {
+    let page = include_str!("../../docs/install/README.md");
+    page.split("```sh\n").nth(1).and_then(|rest| rest.lines().next()).context("the first command")
+}
+
+impl Site<'_> {
+    /// Runs a line of the operator.
+    pub(crate) fn asks(&self, command: &str) -> Result<Output> {
+        let path = programs::directory()?.display();
+        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LIMIT)
+    }
+
+    /// The same with `--yes`.
+    fn types(&self, command: &str) -> Result<Output> {
+        self.asks(&format!("{command} --yes"))
+    }
+
+    /// The command is killed again and again, and goes on where it stopped, until the cluster is complete.
+    fn goes_on_after(&self, command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>) -> Result<Output> {
+        let command = format!("{command} --yes");
+        let done = self.operator.types_in_spite_of_cuts(programs::directory()?, &command, LIMIT, then)?;
+        wait_for("a complete cluster", Duration::from_secs(30), || {
+            let checked = self.asks("cli cluster check")?;
+            let members = checked.stdout.matches("got healthy result").count();
+            ensure!(checked.code == Some(0) && members == 3, "{done}\n{checked}");
+            says(&checked, "mesh is complete: 3 hosts, 6 of 6 paths")
+        })?;
+        Ok(done)
+    }
+
+    fn goes_on(&self, command: &str) -> Result<Output> {
+        self.goes_on_after(command, &mut |_| Ok(()))
+    }
+
+    /// Makes a cluster of three hosts, of which web2 has a firewall.
+    fn make_cluster(&self, machines: &[Machine]) -> Result<()> {
+        machines[1].run(FIREWALL)?.ok()?;
+        self.types(&format!("{} --open-ports", up()?))?.ok().map(drop)
+    }
+}
+
+/// Starts the container `hello`, and returns its address.
+fn run_hello(host: &Machine) -> Result<String> {
+    let run = "docker run --detach --rm --name hello busybox sleep 9999 >/dev/null && docker exec hello hostname -i";
+    Ok(host.run(run)?.ok()?.trim().to_owned())
+}
+
+#[test]
+fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
+    on_hosts(3, |site, machines| {
+        let up = up()?;
+        names_what_is_in_the_way(site.fabric, machines, &|flags| site.types(&format!("{up} {flags}")))?;
+
+        // Containers are stopped only by those who say so.
+        machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
+        let asked = site.types(up)?;
+        ensure!(asked.code == Some(3), "{asked}");
+        says(&asked, "these stay down: old-api")?;
+        // The host that has just done something loses its power too.
+        site.goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
+            let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
+            let machine = cut_power(machines.remove(at), &site.disks[at], &site.fabric.hosts[at].ns)?;
+            machines.insert(at, machine);
+            Ok(())
+        })?;
+        says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
+        // Any host has the list.
+        says(&types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
+        let checked =
+            site.types("cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true")?;
+        says(&checked, "web3 192.168.31.66 store ssh=root@192.168.31.66")?;
+        says(&checked, "\"to_do\":[]")?;
+        says(&checked, "\"healthy\":true")?;
+        // systemd keeps a copy of overlayd's socket.
+        ensure!(!checked.stdout.contains("has port 53"), "{checked}");
+        names_services_that_fail(&machines[2], site)?;
+        let address = run_hello(&machines[0])?;
+        says(
+            &machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?,
+            "3 packets received",
+        )?;
+        tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
+        finds_hello_by_name(&machines[1], &address)
+    })
+}
+
+#[test]
+fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> {
+    on_hosts(3, |site, machines| {
+        site.make_cluster(machines)?;
+        run_hello(&machines[0])?;
+        restores_a_backup(&machines[0], site)?;
+
+        let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
+        let before = certificate()?;
+        says(&types("cli cluster renew")?, "cluster is healthy")?;
+        ensure!(certificate()?.ok()? != before.ok()?, "the certificate is the old one");
+        let lost = site.types("rm -r ~/.config/weft; cli cluster renew")?;
+        says(&lost, "the key of the cluster's CA is not on this machine")?;
+        site.goes_on("cli cluster renew --new-ca")?;
+
+        site.asks(NEW_PROGRAMS)?.ok()?;
+        let upgraded = site.goes_on("cli cluster upgrade --programs new")?;
+        says(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
+        says(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
+        machines[0].run("docker exec hello hostname")?.ok().map(drop)
+    })
+}
+
+#[test]
+fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
+    on_hosts(4, |site, machines| {
+        site.make_cluster(machines)?;
+        // A list that misses a host takes nobody out.
+        let old = site.types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
+        says(&old, "nothing to do")?;
+
+        // A host is lost, and another one takes its place. Then it comes back, and knows only the CA of before.
+        machines.swap_remove(2).power_off()?;
+        site.asks(NEW_PROGRAMS)?.ok()?;
+        let upgraded = site.types("cli cluster upgrade --programs new")?;
+        ensure!(upgraded.code == Some(1), "{upgraded}");
+        says(&upgraded, "not reached: web3")?;
+        // Not before the store takes changes.
+        machines[0].run("systemctl stop store")?.ok()?;
+        let early = site.types(&format!("cli cluster replace web3 root@{SPARE}"))?;
+        ensure!(early.code == Some(3), "{early}");
+        says(&early, "web3: without it, the store takes no changes")?;
+        machines[0].run("systemctl start store")?.ok()?;
+        let replace =
+            format!("PATH={}:$PATH cli cluster replace web3 ops@{SPARE}", programs::directory()?.display());
+        let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
+        let replaced = site.operator.answers(&replace, &answers, LIMIT)?;
+        ensure!(replaced.code == Some(0), "{replaced}");
+        says(&replaced, "3 of 3 members are healthy")?;
+        says(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+        site.types("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
+        machines.push(site.disks[2].boot(&site.fabric.hosts[2].ns)?);
+        let back = site.types("cli cluster up root@192.168.31.66 --restart-docker")?;
+        says(&back, "web3: put aside what it has from its earlier time in the cluster")?;
+        says(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        site.goes_on("cli cluster remove web2 --restart-docker")?;
+        has_nothing_left(&machines[1])?;
+
+        becomes_a_cluster_of_its_own((&machines[1], &site.disks[1]), site)
+    })
+}
+
+/// The operator, whose `cli` finds the store beside `weft.hosts`, undoes a change. Containers run on.
+fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
+    let saved =
+        site.asks("set -e; cli kv put shop saved; cli cluster backup shop.db; cli kv put shop later")?;
+    says(&saved, "shop.db is saved and checked")?;
+    let restored = site.asks("cli cluster restore shop.db --yes")?;
+    ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
+    says(&restored, "3 of 3 members are healthy")?;
+    says(&asks("cli kv get shop")?, "shop\nsaved")?;
+    says(&asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    web1.run("docker exec hello hostname")?.ok().map(drop)
+}
+
+/// From docker0 and from the network `weft`, through the host's firewall. A prune has removed that network first.
+fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
+    says(&client.run("docker network prune --force")?, "weft")?;
+    let finds_it_in = |network: &str| {
+        wait_for("an echo from hello", Duration::from_secs(120), || {
+            let ping = format!("docker run --rm --network {network} busybox ping -c 1 hello");
+            says(&client.run(&ping)?, &format!("bytes from {address}"))
+        })
+    };
+    finds_it_in("bridge")?;
+    finds_it_in("weft")?;
+
+    // Containers have no other name server, so a second unit answers while overlayd is stopped.
+    client.run("systemctl stop overlayd")?.ok()?;
+    finds_it_in("bridge")?;
+    client.run("systemctl is-active overlayd-names && systemctl start overlayd")?.ok()?;
+    ensure!(client.run("systemctl is-active overlayd-names")?.code == Some(3), "both units want the port");
+    finds_it_in("bridge")
+}
+
+/// A container sends a megabyte to `hello`, which is at this address on the server.
+fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> Result<()> {
+    let taken = |machine: &Machine, direction: &str| -> Result<u64> {
+        let status = machine.run("bash -lc 'cli overlay datapath -o json'")?;
+        let report: serde_json::Value = serde_json::from_str(status.ok()?)?;
+        report["shortcut"][direction]["shortcut"].as_u64().with_context(|| format!("no shortcut in {status}"))
+    };
+    server.run("docker exec --detach hello busybox nc -ll -p 7000 -e busybox wc -c")?.ok()?;
+    let send = format!(
+        "docker run --rm busybox sh -c 'sleep 1; busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'"
+    );
+    wait_for("TCP on the shortcut", Duration::from_secs(120), || {
+        let before = [taken(client, "sent")?, taken(server, "received")?];
+        says(&client.run(&send)?, "1000000")?;
+        let after = [taken(client, "sent")?, taken(server, "received")?];
+        // Most of its 770 packets, and far more than the probes of `cli ping-mesh`.
+        ensure!(after[0] > before[0] + 400 && after[1] > before[1] + 400, "{before:?}, then {after:?}");
+        Ok(())
+    })
+}
+
+/// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.
+fn names_what_is_in_the_way(
+    fabric: &Fabric,
+    machines: &[Machine],
+    up: &impl Fn(&str) -> Result<Output>,
+) -> Result<()> {
+    let (web2, web3) = (&machines[1], &machines[2]);
+    web2.run(FIREWALL)?.ok()?;
+    web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
+    let refused = up("")?;
+    ensure!(refused.code == Some(3), "{refused}");
+    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp of 192.168.31.65 cannot be reached from web1, web3.")?;
+    says(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
+    says(&refused, "web3: etcd runs there, and is left alone.")?;
+    web3.run("systemctl stop etcd")?.ok()?;
+
+    // ufw does not know of this rule.
+    let rule = "INPUT -p udp --dport 8472 -j DROP";
+    web2.run(&format!("iptables -I {rule}"))?.ok()?;
+    let opened = up("--open-ports")?;
+    ensure!(opened.code == Some(1), "{opened}");
+    says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
+    says(
+        &opened,
+        "web2: 8472/udp of 192.168.31.65 cannot be reached from web1, web3. Open it in the packet filter of web2",
+    )?;
+    web2.run(&format!("iptables -D {rule}"))?.ok()?;
+
+    // Longer packets get lost on the way to web2.
+    fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
+    let cure = "ip link set eth0 mtu 1400";
+    let short = up("")?;
+    ensure!(short.code == Some(3), "{short}");
+    says(&short, "web2: long packets between it and web1, web3 get lost")?;
+    says(&short, cure)?;
+    web2.run(&format!("{cure}; test ! -e /etc/weft"))?.ok()?;
+    Ok(())
+}
+
+/// Without ssh web2 gets an encrypted cluster of its own, whose filter ends with it.
+fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>) -> Result<()> {
+    let pack = "cli cluster pack web2=192.168.31.65 --encrypt";
+    std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+    let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
+    ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
+    std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
+    let unpacked = web2.run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
+    says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
+    says(&unpacked, "cluster is healthy")?;
+    let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
+    ensure!(has_filter()?, "there is no filter");
+    let ended = site.asks(
+        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker --yes",
+    )?;
+    ended.ok()?;
+    says(&ended, "there is no cluster any more")?;
+    ensure!(!has_filter()?, "the filter is still there");
+    // Nothing starts it at the next boot either.
+    let units =
+        web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
+    says(&units, "inactive\ndisabled")?;
+    has_nothing_left(web2)
+}
+
+/// On web3, a service that fails again and again does not run, and says why.
+fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
+    web3.run("echo ETCD_DEBUG=x >>/etc/weft/store.env; systemctl restart store || true")?.ok()?;
+    let failing = site.asks("cli cluster up -o json; cli cluster check")?;
+    ensure!(failing.code == Some(1), "{failing}");
+    says(&failing, "web3: start the store")?;
+    says(&failing, "web3: its member of the store does not work")?;
+    web3.run("sed -i /ETCD_DEBUG=x/d /etc/weft/store.env; systemctl restart store")?.ok()?;
+    web3.run("echo FLANNELD_IFACE=eth9 >>/etc/weft/overlayd.env; systemctl stop overlayd")?.ok()?;
+    says(&asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
+    web3.run("sed -i /eth9/d /etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
+    Ok(())
+}
+
+/// A host that has left has Docker's own network, and no trace of the overlay.
+fn has_nothing_left(host: &Machine) -> Result<()> {
+    let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
+    says(&left, "inet 172.17.0.1/16")?;
+    for trace in [
+        "flannel",
+        "172.17.0.0/16 -j ACCEPT",
+        "172.17.0.0/16 -j RETURN",
+        "weft-cli.sh\n",
+        "weft0",
+        "weft-cli\0network",
+        "watch-containers",
+        "--dns",
+    ] {
+        ensure!(!left.stdout.contains(trace), "{trace} in {left}");
+    }
+    Ok(())
+}
+
+fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+    Ok(())
+}
