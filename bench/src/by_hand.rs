@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use weft_tests::fabric::{Container, Host};
+use weft_tests::wait::PATIENCE;
 use weft_tests::{command, programs};
 
 /// Joins two hosts by `backend`, `vxlan` or `host-gw`, and returns a container on each. `mtu` is that of the underlay.
@@ -13,7 +14,7 @@ pub(crate) fn flannel(hosts: [&Host; 2], backend: &str, mtu: u32) -> Result<[Con
     let set_up = |number: &str, host: &Host, peer: &Host| {
         let mut script = host.ns.command(programs::tool("sh")?)?;
         script.args(["-s", backend, number, &host.address.to_string(), &peer.address.to_string()]);
-        command::run_with(&mut script, include_bytes!("../hosts/flannel"), command::DEFAULT_LIMIT)?.ok()?;
+        command::run_with(&mut script, include_bytes!("../hosts/flannel"), PATIENCE)?.ok()?;
         let bip = format!("172.17.{number}.1/24");
         host.add_docker0(&bip, mtu)?;
         host.add_container("by-hand", &bip, mtu)

@@ -8,6 +8,7 @@ use weft_tests::command;
 use weft_tests::flows::Path;
 use weft_tests::process::Process;
 use weft_tests::programs;
+use weft_tests::wait::PATIENCE;
 
 /// Runs `streams` TCP streams of iperf3 for `seconds`; returns the Gbit/s of payload that have arrived.
 ///
@@ -45,7 +46,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
         &requests.to_string(),
     ]);
     // A path that carries less than a thousand a second is broken.
-    let limit = command::DEFAULT_LIMIT + Duration::from_millis(u64::try_from(requests)?);
+    let limit = PATIENCE + Duration::from_millis(u64::try_from(requests)?);
     let out = command::run_with(&mut client, b"", limit)?;
     let rate =
         out.ok()?.lines().find_map(|line| line.strip_prefix(r#""GET",""#)?.split('"').next()?.parse().ok());

@@ -1,7 +1,6 @@
 //! The life of a cluster of `cli cluster`, on Debian machines.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
@@ -9,9 +8,8 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
 
-const LIMIT: Duration = Duration::from_secs(900);
 /// The recipes of the hosts' disks.
 const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker", "debian-docker"];
 /// The address of a fourth host.
@@ -49,7 +47,7 @@ impl Site<'_> {
     /// Runs a line of the operator.
     pub(crate) fn asks(&self, command: &str) -> Result<Output> {
         let path = programs::directory()?.display();
-        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LIMIT)
+        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
     /// The same with `--yes`.
@@ -60,8 +58,8 @@ impl Site<'_> {
     /// The command is killed again and again, and goes on where it stopped, until the cluster is complete.
     fn goes_on_after(&self, command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>) -> Result<Output> {
         let command = format!("{command} --yes");
-        let done = self.operator.types_in_spite_of_cuts(programs::directory()?, &command, LIMIT, then)?;
-        wait_for("a complete cluster", Duration::from_secs(30), || {
+        let done = self.operator.types_in_spite_of_cuts(programs::directory()?, &command, LONG, then)?;
+        wait_for("a complete cluster", SOON, || {
             let checked = self.asks("cli cluster check")?;
             let members = checked.stdout.matches("got healthy result").count();
             ensure!(checked.code == Some(0) && members == 3, "{done}\n{checked}");
@@ -172,7 +170,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let replace =
             format!("PATH={}:$PATH cli cluster replace web3 ops@{SPARE}", programs::directory()?.display());
         let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
-        let replaced = site.operator.answers(&replace, &answers, LIMIT)?;
+        let replaced = site.operator.answers(&replace, &answers, LONG)?;
         ensure!(replaced.code == Some(0), "{replaced}");
         says(&replaced, "3 of 3 members are healthy")?;
         says(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
@@ -205,7 +203,7 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
 fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
     says(&client.run("docker network prune --force")?, "weft")?;
     let finds_it_in = |network: &str| {
-        wait_for("an echo from hello", Duration::from_secs(120), || {
+        wait_for("an echo from hello", PATIENCE, || {
             let ping = format!("docker run --rm --network {network} busybox ping -c 1 hello");
             says(&client.run(&ping)?, &format!("bytes from {address}"))
         })
@@ -232,7 +230,7 @@ fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> 
     let send = format!(
         "docker run --rm busybox sh -c 'sleep 1; busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'"
     );
-    wait_for("TCP on the shortcut", Duration::from_secs(120), || {
+    wait_for("TCP on the shortcut", PATIENCE, || {
         let before = [taken(client, "sent")?, taken(server, "received")?];
         says(&client.run(&send)?, "1000000")?;
         let after = [taken(client, "sent")?, taken(server, "received")?];

@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::ns::Namespace;
+use weft_tests::wait::LONG;
 use weft_tests::{command, prepared, programs};
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
-const LIMIT: Duration = Duration::from_secs(600);
 
 /// Imports the archive `$2`, and runs the images of the version `$3` with the files in `$1`. All ends with this shell, which is alone in its process and
 /// mount namespaces.
@@ -53,7 +52,7 @@ fn make(out: &Path) -> Result<PathBuf> {
         .arg(programs::directory()?)
         .arg(out)
         .env("WEFT_IMAGE_PACKAGES", prepared::directory("image-packages")?);
-    Ok(command::run_with(&mut image, b"", LIMIT)?.ok()?.trim_end().into())
+    Ok(command::run_with(&mut image, b"", LONG)?.ok()?.trim_end().into())
 }
 
 #[test]
@@ -74,5 +73,5 @@ fn the_image_is_reproducible_and_runs_in_containerd() -> Result<()> {
     let host = Namespace::new("image")?;
     let mut shell = host.command(programs::tool("unshare")?)?;
     shell.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", RUN, "sh"]);
-    command::run_with(shell.arg(dir.path()).arg(&archive).arg(version), b"", LIMIT)?.ok().map(drop)
+    command::run_with(shell.arg(dir.path()).arg(&archive).arg(version), b"", LONG)?.ok().map(drop)
 }

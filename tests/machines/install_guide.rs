@@ -2,16 +2,14 @@
 
 use std::fmt::Write as _;
 use std::os::unix::fs::symlink;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::Fabric;
 use weft_tests::operator::{Operator, boot, host_disks};
+use weft_tests::wait::LONG;
 use weft_tests::{prepared, programs};
 
 const GUIDE: &str = include_str!("../../docs/install/manual.md");
-/// What a new cluster takes until it is healthy, with a machine that has other things to do.
-const LIMIT: Duration = Duration::from_secs(900);
 
 /// The commands below this heading.
 fn commands(heading: &str) -> Result<Vec<&'static str>> {
@@ -63,7 +61,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
     let disks = host_disks(&reader, &["debian-docker"; 3])?;
     let machines = boot(&fabric, &disks)?;
 
-    let done = reader.types(&typed(&["## 1.", "## 2.", "## 3.", "## 4."])?, LIMIT)?;
+    let done = reader.types(&typed(&["## 1.", "## 2.", "## 3.", "## 4."])?, LONG)?;
     done.ok()?;
     for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
         ensure!(done.stdout.contains(words), "no `{words}` in {done}");
@@ -72,7 +70,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
     let unprobed = "no container's packets probed";
     ensure!(!done.stdout.contains(unprobed), "{unprobed} in {done}");
     // With the same package nothing is new but the restarts, one host after the other.
-    let done = reader.types(&typed(&["**A new version**"])?, LIMIT)?;
+    let done = reader.types(&typed(&["**A new version**"])?, LONG)?;
     let healthy = machines[0].run("bash -lc 'cli health'")?;
     ensure!(healthy.ok()?.contains("cluster is healthy"), "{done}\n{healthy}");
     Ok(())

@@ -3,14 +3,13 @@
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weft_tests::command::{self, Output};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::ns::Namespace;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 /// Where Debian has the CNI plugins.
@@ -307,7 +306,7 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     let network = network()?;
     let machine = root.boot(&network)?;
     let list_has = |text: &str| {
-        wait_for("the list of containers", Duration::from_secs(120), || {
+        wait_for("the list of containers", PATIENCE, || {
             says(&machine.run("cat /run/weft-containers/list.json")?, text)
         })
     };
@@ -460,7 +459,7 @@ fn the_older_unit_sets_the_filter_at_boot(
     machine.run(&format!("{units}; {REMOVE_FILTER}"))?.ok()?;
     machine.power_off()?;
     let machine = root.boot(network)?;
-    wait_for("the filter", Duration::from_secs(60), || says(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
+    wait_for("the filter", PATIENCE, || says(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
     let back = "systemctl stop overlayd; rm /etc/systemd/system/overlayd*.service; systemctl daemon-reload
         chown -R weft-overlay: /var/lib/weft/overlay; systemctl --no-block start overlayd";
     machine.run(back)?.ok()?;
@@ -479,7 +478,7 @@ fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
     says(&shown, "overlayd's own data path")?;
     // On a busy machine that may take too long.
     for end in ["systemctl restart overlayd", "systemctl kill --signal=KILL overlayd; sleep 3"] {
-        wait_for("packets to have waited", Duration::from_secs(60), || {
+        wait_for("packets to have waited", PATIENCE, || {
             let begin = machine.run("date +%s.%N")?.ok()?.trim().to_owned();
             machine.run(&format!("{end}; sleep 1"))?.ok()?;
             let log = machine.run(&format!("journalctl -u overlayd --since=@{begin}"))?;
@@ -512,9 +511,7 @@ fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &s
         let words = format!(
             "{program} drops packets between containers of different hosts: `FORWARD -o flannel.1 -j DROP`"
         );
-        wait_for("the rule to be named", Duration::from_secs(90), || {
-            says(&machine.run("journalctl -u overlayd")?, &words)
-        })?;
+        wait_for("the rule to be named", PATIENCE, || says(&machine.run("journalctl -u overlayd")?, &words))?;
         machine.run(&format!("{program} -D FORWARD -o flannel.1 -j DROP"))?.ok()?;
     }
     cli("rm /coreos.com/network/subnets/172.17.254.0-24")?.ok()?;
@@ -527,7 +524,7 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     // As containerd makes it.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {USE_CNI}; rm {dir}/*"))?.ok()?;
     let is_back = || {
-        wait_for("the list to come back", Duration::from_secs(60), || {
+        wait_for("the list to come back", PATIENCE, || {
             says(
                 &machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/* | xargs"))?,
                 "710 root weft-overlay 644 root root",
@@ -540,11 +537,11 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
         .ok()?;
     is_back()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
-    wait_for("the missing list to be named", Duration::from_secs(60), || {
+    wait_for("the missing list to be named", PATIENCE, || {
         says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist is missing")
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
-    wait_for("the new directory to be noticed", Duration::from_secs(60), || {
+    wait_for("the new directory to be noticed", PATIENCE, || {
         says(
             &machine.run(". /etc/profile.d/weft-cli.sh; cli health")?,
             "10-weft.conflist can no longer be read",
@@ -593,7 +590,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(commands)?.ok()?;
-    wait_for("two tunnels at the port", Duration::from_secs(60), || {
+    wait_for("two tunnels at the port", PATIENCE, || {
         // Debian 11's `ip` does not print the port of such a device. A second one can be up only if they share it.
         let found = machine.run("ip -brief link show up type vxlan | wc -l")?;
         ensure!(found.ok()? == "2\n", "{found}: {}", machine.run("journalctl -u overlayd-blue -n 20")?);
@@ -601,7 +598,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     })?;
     let list = "/etc/cni/net.d/20-blue.conflist";
     machine.run(&format!("rm {list}"))?.ok()?;
-    wait_for("its list to come back", Duration::from_secs(60), || {
+    wait_for("its list to come back", PATIENCE, || {
         says(&machine.run(&format!("cat {list} /var/lib/weft/cni{list}"))?, "\"bridge\": \"cni-2\"")?;
         machine
             .run(&format!("systemctl is-active --quiet overlayd-filter-blue && test -e {list}"))?
@@ -616,7 +613,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
 }
 
 fn rules_are_there(machine: &Machine) -> Result<()> {
-    wait_for("the packet filter rules", Duration::from_secs(60), || {
+    wait_for("the packet filter rules", PATIENCE, || {
         let rules = machine.run("iptables -S FORWARD; iptables -t nat -S POSTROUTING")?;
         says(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
         says(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")

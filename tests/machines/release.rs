@@ -3,17 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
 use weft_tests::operator::{Operator, boot, host_disks};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
-const LIMIT: Duration = Duration::from_secs(900);
 /// A host without a member of the store.
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
@@ -63,7 +61,7 @@ fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
     }
     let machines = boot(&fabric, &disks)?;
     let new = programs::directory()?.display();
-    let types = |script: &str| operator.types(&format!("set -e; old={old} new={new}\n{script}"), LIMIT);
+    let types = |script: &str| operator.types(&format!("set -e; old={old} new={new}\n{script}"), LONG);
     let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 60").ok();
     upgrade(&machines, &types)
         .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
@@ -130,7 +128,7 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
             };
             let sent = arrived()?.last().map_or(0, |last| last + 1);
             let what = format!("{stage}: all numbers at `{container}` on web{host}");
-            wait_for(&what, Duration::from_secs(60), || {
+            wait_for(&what, PATIENCE, || {
                 let arrived = arrived()?;
                 let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
                 let lost: Vec<usize> = (0..last).filter(|number| !arrived.contains(number)).collect();
@@ -173,11 +171,11 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
     machines[1].run(&format!("cd /root\n{}", unpack.split("```").next().unwrap_or_default()))?.ok()?;
 
     let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
-    says(&operator.types(&up, LIMIT)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     machines[0].run("docker run --detach --name hello busybox sleep 600")?.ok()?;
     for machine in &machines[1..] {
         says(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
-        wait_for("an echo from hello", Duration::from_secs(120), || {
+        wait_for("an echo from hello", PATIENCE, || {
             says(&machine.run("docker run --rm busybox ping -c 1 hello")?, "1 packets received")
         })?;
     }

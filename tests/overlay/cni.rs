@@ -27,7 +27,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::shortcut::carries;
 use crate::shortcut_ports::passes_the_queue;
@@ -35,7 +35,6 @@ use crate::shortcut_ports::passes_the_queue;
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 /// Where Debian has the standard plugins.
 pub(crate) const PLUGINS: &str = "/usr/lib/cni";
-const LIMIT: Duration = Duration::from_secs(180);
 
 /// Runs the command `$4` in a container of podman's and in one of containerd's, with the CNI configuration in `$1` and the files in `$2`, and an image
 /// of busybox `$3`. `$5` is `cli`. All ends with this shell, which is alone in its process and mount namespaces.
@@ -71,7 +70,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     // As runtimes make it. Behind it, those of overlayd would come too late.
     let theirs = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
     nodes[0].host.ns.run("iptables", &theirs)?.ok()?;
-    wait_for("overlayd's rules to be the first", LIMIT, || {
+    wait_for("overlayd's rules to be the first", PATIENCE, || {
         let rules = nodes[0].host.ns.run("iptables", "-t nat -S POSTROUTING 1")?;
         ensure!(!rules.ok()?.contains("! -o cni0"), "{rules}");
         Ok(())
@@ -106,7 +105,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     host.ip("address flush dev cni0")?;
     host.ip("address add 172.17.200.1/24 dev cni0")?;
     nodes[0].start()?;
-    wait_for("the bridge to go", LIMIT, || {
+    wait_for("the bridge to go", PATIENCE, || {
         ensure!(!host.ip("link show type bridge")?.contains("cni0"), "cni0 is still there");
         Ok(())
     })
@@ -135,7 +134,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         let mut config = pod.flannel_config(&overlay);
         config["cniVersion"] = json!("1.0.0");
         config["prevResult"] = pod.add(&config)?.1;
-        wait_for("the bridge's anycast route, which has overlayd's own address", LIMIT, || {
+        wait_for("the bridge's anycast route, which has overlayd's own address", PATIENCE, || {
             let routes = node.host.ns.ip("-6 route show table local")?;
             ensure!(!is_dual_stack || routes.contains("anycast fd00:17:"), "{routes}");
             Ok(())
@@ -169,7 +168,7 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
     let mut node = overlay.node(0, &[&flags[0], &flags[1]])?;
     let health_says = |words: &str, is_said: bool| {
-        wait_for("cli health to know of the list", LIMIT, || {
+        wait_for("cli health to know of the list", PATIENCE, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
             ensure!(out.stdout.contains(words) == is_said, "{out}");
@@ -178,7 +177,7 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     };
     let written = std::fs::read_to_string(&own)?;
     let is_back = || {
-        wait_for("overlayd's list", LIMIT, || {
+        wait_for("overlayd's list", PATIENCE, || {
             ensure!(std::fs::read_to_string(&own)? == written, "it differs");
             Ok(())
         })
@@ -226,7 +225,7 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     };
 
     let (paths, ..) = connect()?;
-    wait_for("the first echo", LIMIT, || ping(paths[0].from, paths[0].address, 56))?;
+    wait_for("the first echo", PATIENCE, || ping(paths[0].from, paths[0].address, 56))?;
     for path in paths {
         carries(path, &through(&nodes), nodes[0].env.mtu)?;
     }
@@ -269,7 +268,7 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     watch.arg("--cni-state").arg(pod.dir.join("data"));
     let mut watcher = Process::spawn("watch-containers", watch, &overlay.file("watcher.log"))?;
     let cli_says = |args: &[&str], words: &str| {
-        wait_for(words, LIMIT, || {
+        wait_for(words, PATIENCE, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(cli.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
             ensure!(out.ok()?.contains(words), "{out}");
@@ -282,7 +281,7 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     let (address, added) = pod.add(&config)?;
     let server: IpAddr = added["dns"]["nameservers"][0].as_str().context("a DNS server")?.parse()?;
     let client = pod.ns.enter(|| DnsClient::new(server, Duration::from_secs(10)))??;
-    wait_for("the pod's name", LIMIT, || {
+    wait_for("the pod's name", PATIENCE, || {
         ensure!(client.lookup("db-0.shop.weft.internal")? == [address], "another address");
         Ok(())
     })?;
@@ -334,7 +333,7 @@ impl<'f> Pod<'f> {
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
         plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
         plugin.env("CNI_ARGS", "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0");
-        command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)
+        command::run_with(&mut plugin, config.to_string().as_bytes(), PATIENCE)
     }
 }
 
@@ -352,5 +351,5 @@ fn run_containers(host: &Host, lists: &Path, dir: &Path, script: &str) -> Result
         "sh",
     ]);
     shell.arg(lists).arg(dir).arg(programs::tool("busybox")?).arg(script).arg(programs::ours("cli")?);
-    command::run_with(&mut shell, b"", LIMIT)
+    command::run_with(&mut shell, b"", PATIENCE)
 }

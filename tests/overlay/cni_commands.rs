@@ -11,11 +11,10 @@ use overlay::types::Vni;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;
+use weft_tests::wait::PATIENCE;
 use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
-
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// What d4b854e has kept in `dataDir/CONTAINER`, as flannel's plugin does.
 const RELEASED: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
@@ -322,7 +321,7 @@ impl Host {
         let mut plugin = self.ns.command(self.path("flannel"))?;
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", namespace);
         plugin.env("CNI_IFNAME", interface).env("CNI_PATH", PLUGINS);
-        let out = command::run_with(&mut plugin, config.to_string().as_bytes(), LIMIT)?;
+        let out = command::run_with(&mut plugin, config.to_string().as_bytes(), PATIENCE)?;
         let answer = if out.stdout.is_empty() { Value::Null } else { serde_json::from_str(&out.stdout)? };
         Ok((out.code == Some(0), answer))
     }

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::testing::containers::{Follower, NoList};
@@ -10,9 +9,7 @@ use tempfile::TempDir;
 use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
-
-const LIMIT: Duration = Duration::from_secs(120);
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// The first process of the host's namespaces. The runtime and its containers end with it.
 const INIT: &str = r#"
@@ -39,7 +36,7 @@ impl Host {
         unshare.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", INIT, "sh"]);
         unshare.arg(programs::tool("busybox")?);
         let mut init = Process::spawn("init", unshare, &dir.path().join("init.log"))?;
-        init.wait_for_log("ready", LIMIT)?;
+        init.wait_for_log("ready", PATIENCE)?;
         Ok(Self { dir, init, client })
     }
 
@@ -56,7 +53,7 @@ impl Host {
     }
 
     fn run(&self, script: &str) -> Result<()> {
-        command::run_with(&mut self.command(script)?, b"", LIMIT)?.ok().map(drop)
+        command::run_with(&mut self.command(script)?, b"", PATIENCE)?.ok().map(drop)
     }
 
     fn start(&self, name: &str, script: &str) -> Result<Process> {
@@ -77,7 +74,7 @@ impl Host {
 
     /// Waits until the list has these names and addresses, and unreachable runtimes.
     fn has(&self, wanted: &str) -> Result<()> {
-        wait_for("the list", LIMIT, || {
+        wait_for("the list", PATIENCE, || {
             let list = Follower::new(&self.list()).poll()?.context("a first list")?;
             let mut words: Vec<String> =
                 list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
@@ -93,7 +90,7 @@ impl Host {
 
     /// Leaves the container `cache` running.
     fn start_and_change_containers(&self) -> Result<()> {
-        wait_for("the runtime", LIMIT, || self.run("$client version"))?;
+        wait_for("the runtime", PATIENCE, || self.run("$client version"))?;
         self.run(
             "tar -C /run/image -c bin | $client import - box
             $client network create --subnet 10.1.2.0/24 weft
@@ -136,7 +133,7 @@ fn the_list_follows_docker_also_while_it_is_away() -> Result<()> {
     host.has("")?;
 
     host.run("kill -KILL $(cat /run/watcher.started)")?;
-    wait_for("the list to count no more", LIMIT, || {
+    wait_for("the list to count no more", PATIENCE, || {
         ensure!(matches!(Follower::new(&host.list()).poll(), Err(NoList::NoWriter)), "it still counts");
         Ok(())
     })

@@ -13,10 +13,10 @@ use weft_tests::flows::udp::Mailbox;
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::process::CPU_TICK;
-use weft_tests::scene::{A, B, K, PORTABLE, RUST, SOON, Scene, TRIOS};
+use weft_tests::scene::{A, B, K, PORTABLE, RUST, Scene, TRIOS};
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, inject};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// Bytes that show that TCP works.
 const A_LITTLE: u64 = 4 << 20;

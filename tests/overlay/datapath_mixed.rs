@@ -10,9 +10,9 @@ use weft_tests::flows::tcp::both_ways;
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, SOON, Scene};
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
 use weft_tests::tcpdump::PacketWatch;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// Bytes that show that TCP works.
 const A_LITTLE: u64 = 4 << 20;

@@ -10,8 +10,8 @@ use weft_tests::flows::numbered::Numbered;
 use weft_tests::flows::pulse::Pulse;
 use weft_tests::flows::tcp::{Flow, both_ways};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, SOON, Scene, TRIOS};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene, TRIOS};
+use weft_tests::wait::{SOON, wait_for};
 
 /// Bytes that show that TCP works.
 const A_LITTLE: u64 = 4 << 20;

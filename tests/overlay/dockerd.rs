@@ -3,7 +3,6 @@
 
 use std::net::Ipv4Addr;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -14,9 +13,8 @@ use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, datapath_status};
 use weft_tests::prepared;
 use weft_tests::programs;
-use weft_tests::scene::SOON;
 use weft_tests::stage::Stage;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{LONG, SOON, wait_for};
 
 #[test]
 fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
@@ -49,7 +47,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     for (from, to) in [(first, b), (second, a)] {
         let to = to.to_string();
         // Also when the first one came too early.
-        wait_for("echoes across hosts", Duration::from_secs(45), || {
+        wait_for("echoes across hosts", SOON, || {
             let out = from.exec("box", &["ping", "-c", "3", "-W", "2", &to])?;
             ensure!(out.contains(" 0% packet loss"), "{out}");
             Ok(())
@@ -59,7 +57,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     }
     tcp_between(first, *a, second, "from-first")?;
     tcp_between(second, *b, first, "from-second")?;
-    overlays[0].process.wait_for_log("loaded changed files for TLS", Duration::from_secs(20))?;
+    overlays[0].process.wait_for_log("loaded changed files for TLS", SOON)?;
 
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
     for overlay in &mut overlays {
@@ -100,7 +98,7 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     command
         .arg(prepared::directory("newest-docker")?)
         .env(programs::BIN_DIR_VARIABLE, programs::directory()?);
-    let out = command::run_with(&mut command, b"", Duration::from_secs(900))?;
+    let out = command::run_with(&mut command, b"", LONG)?;
     for seen in [
         "docker makes networks elsewhere",
         "also when dockerd was there before overlayd",
@@ -119,7 +117,7 @@ fn an_application_is_reached_by_name() -> Result<()> {
         command.arg(prepared::directory(recipe)?);
     }
     command.env(programs::BIN_DIR_VARIABLE, programs::directory()?);
-    let out = command::run_with(&mut command, b"", Duration::from_secs(900))?;
+    let out = command::run_with(&mut command, b"", LONG)?;
     ensure!(out.ok()?.contains("the networks follow another subnet and MTU"), "{out}");
     Ok(())
 }
@@ -141,7 +139,7 @@ fn tcp_between(server: &Dockerd, address: Ipv4Addr, client: &Dockerd, text: &str
     let serve = format!("echo {text} | nc -l -p 7000");
     server.docker(&["exec", "-d", "box", "sh", "-c", &serve])?;
     let address = address.to_string();
-    let got = wait_for("TCP across hosts", Duration::from_secs(45), || {
+    let got = wait_for("TCP across hosts", SOON, || {
         client.exec("box", &["sh", "-c", &format!("nc -w 3 {address} 7000 </dev/null")])
     })?;
     ensure!(got == text, "`{got}` arrived instead of `{text}`");

@@ -17,9 +17,9 @@ use weft_tests::flows::{self, numbered::Numbered};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{RUST, SOON};
+use weft_tests::scene::RUST;
 use weft_tests::shortcut::{in_a_second, through, wait_taken};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const MENDED: &str = "nothing is in the way of the overlay's packets any more";
@@ -234,7 +234,7 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     node.process()?.wait_for_log(&line, SOON)?;
     ns.run("iptables-legacy", "-P FORWARD ACCEPT")?.ok()?;
     // The kernel does not announce this change. overlayd probes after 20 s, and 40 s later if a busy host has answered too late.
-    node.process()?.wait_for_log(MENDED, 2 * SOON)?;
+    node.process()?.wait_for_log(MENDED, PATIENCE)?;
     let times = node.process()?.log().matches(&line).count();
     ensure!(times == 1, "said {times} times: {}", node.process()?.log());
     Ok(())

@@ -14,11 +14,10 @@ use weft_tests::ns::Namespace;
 use weft_tests::pki;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::scene::{A, B, KERNEL, RUST, SOON, Scene};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// `cli health ARGS` on the last host, with the files of a directory.
 fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
@@ -98,7 +97,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     second.kill9()?;
     second.set_clock(-125);
     second.start()?;
-    second.wait_healthy(LIMIT)?;
+    second.wait_healthy(PATIENCE)?;
     let said = sections(&health(&fabric, certs, &[])?)?;
     ensure!(said.len() == 3 && said[1] == "clocks: 3 compared, 1 problem", "{said:#?}");
     let words = [
@@ -112,7 +111,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     third.kill9()?;
     third.set_flag("advertise-client-urls", "https://192.168.31.63:2379")?;
     third.start()?;
-    third.wait_healthy(LIMIT)?;
+    third.wait_healthy(PATIENCE)?;
     let out = health(&fabric, certs, &[])?;
     let text = out.ok()?;
     let words = " answers there: correct --advertise-client-urls of member etcd03, ";

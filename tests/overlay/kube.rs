@@ -1,8 +1,6 @@
 //! Subnets from a real Kubernetes API server, with overlayd as in the pod of flannel's stock manifest. One test, because the server takes long to
 //! start.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -10,10 +8,8 @@ use weft_tests::fabric::{Container, Fabric, HOSTS, ping};
 use weft_tests::kube::{ApiServer, Pod};
 use weft_tests::process::Process;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-/// The pauses between tries at the API server grow to half a minute.
-const SOON: Duration = Duration::from_secs(120);
 const PREFIX: &str = "flannel.alpha.coreos.com";
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "SubnetLen": 31, "EnableIPv6": true, "IPv6Network": "fd00:244::/48",
     "Backend": {"Type": "vxlan"}}"#;
@@ -58,7 +54,7 @@ fn flannelds_annotations(pod: &Pod<'_>) -> Result<Value> {
 }
 
 fn wait_ready(pod: &Pod<'_>, daemon: &mut Process, expected: bool) -> Result<()> {
-    daemon.wait_until("/readyz", SOON, |_| pod.is_ready(expected))
+    daemon.wait_until("/readyz", PATIENCE, |_| pod.is_ready(expected))
 }
 
 fn add_container(pod: &Pod<'_>, label: &str) -> Result<Container> {
@@ -77,7 +73,7 @@ impl<'f> Cluster<'f> {
         api.add_node("b", HOSTS[B], &["fd00:244:0:1::/64", "10.244.128.0/17"])?;
         let pods = [api.pod(A, "a", NET_CONF)?, api.pod(B, "b", NET_CONF)?];
         let mut daemons = [pods[A].start(&[])?, pods[B].start(&[])?];
-        daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", SOON)?;
+        daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", PATIENCE)?;
         pods[A].is_ready(false)?;
         ensure!(node(&api, "a")?["metadata"]["annotations"].is_null());
         let spec =
@@ -99,7 +95,7 @@ impl<'f> Cluster<'f> {
 
     /// Until the host's Node has flanneld's annotations, and its condition beside the kubelet's.
     fn wait_announced(&self, host: usize) -> Result<()> {
-        wait_for("the annotations and the condition", SOON, || {
+        wait_for("the annotations and the condition", PATIENCE, || {
             let node = node(&self.api, ["a", "b"][host])?;
             ensure!(node["metadata"]["annotations"] == flannelds_annotations(&self.pods[host])?, "{node}");
             let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
@@ -114,12 +110,13 @@ impl<'f> Cluster<'f> {
 
     fn wait_for_echoes(&self) -> Result<()> {
         let [from, to] = &self.containers;
-        wait_for("an echo", SOON, || ping(&from.ns, to.address, 56))?;
-        to.ipv6.map_or(Ok(()), |address| wait_for("an echo by IPv6", SOON, || ping(&from.ns, address, 56)))
+        wait_for("an echo", PATIENCE, || ping(&from.ns, to.address, 56))?;
+        to.ipv6
+            .map_or(Ok(()), |address| wait_for("an echo by IPv6", PATIENCE, || ping(&from.ns, address, 56)))
     }
 
     fn wait_for_route(&self, host: usize, subnet: &str, is_there: bool) -> Result<()> {
-        wait_for("the routes", SOON, || {
+        wait_for("the routes", PATIENCE, || {
             let routes = self.pods[host].host.ns.ip("route show dev flannel.1")?;
             ensure!(routes.contains(&format!("{subnet} via")) == is_there, "{subnet}: {routes}");
             Ok(())
@@ -141,7 +138,8 @@ impl<'f> Cluster<'f> {
                 "/api/v1/nodes/b",
                 &json!({"metadata": {"annotations": annotations}}),
             )?;
-            self.daemons[B].wait_for_log("node-public-ip: 192.168.31.99 is no address of this host", SOON)?;
+            self.daemons[B]
+                .wait_for_log("node-public-ip: 192.168.31.99 is no address of this host", PATIENCE)?;
             wait_ready(&self.pods[B], &mut self.daemons[B], address.is_null())?;
             self.wait_for_echoes()?;
         }
@@ -184,7 +182,7 @@ impl<'f> Cluster<'f> {
         self.api.start()?;
         self.api.request("DELETE", "/api/v1/nodes/c", &Value::Null)?;
         self.daemons[A].signal(Signal::SIGCONT)?;
-        self.daemons[A].wait_for_log("the Kubernetes API no longer has all changes", SOON)?;
+        self.daemons[A].wait_for_log("the Kubernetes API no longer has all changes", PATIENCE)?;
         for host in [A, B] {
             self.wait_for_route(host, "10.244.3.0/24", false)?;
             wait_ready(&self.pods[host], &mut self.daemons[host], true)?;
@@ -195,7 +193,7 @@ impl<'f> Cluster<'f> {
     fn a_node_comes_back_with_another_subnet(&mut self) -> Result<()> {
         self.api.request("DELETE", "/api/v1/nodes/b", &Value::Null)?;
         self.wait_for_route(A, "10.244.128.0/17", false)?;
-        self.daemons[B].wait_for_log("Kubernetes has no Node b", SOON)?;
+        self.daemons[B].wait_for_log("Kubernetes has no Node b", PATIENCE)?;
         wait_ready(&self.pods[B], &mut self.daemons[B], false)?;
 
         self.api.add_node("b", HOSTS[B], &["10.244.2.0/24", "fd00:244:0:2::/64"])?;

@@ -1,7 +1,6 @@
 //! `cli health` and `cli ping-mesh` with a kubeconfig alone, against a real API server. overlayd has the rights of flannel's stock manifest.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -9,15 +8,14 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::kube::ApiServer;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-const SOON: Duration = Duration::from_secs(120);
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
 
 /// Waits until a command ends with this code and says all of `texts`.
 fn says(fabric: &Fabric, api: &ApiServer<'_>, name: &str, code: i32, texts: &[&str]) -> Result<Output> {
-    wait_for(&format!("cli {name} to say {texts:?}"), SOON, || {
+    wait_for(&format!("cli {name} to say {texts:?}"), PATIENCE, || {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
         let out = command::run(cli.args([name, "--kubeconfig"]).arg(api.admin_kubeconfig()?))?;
         out.exits(code)?;

@@ -14,9 +14,9 @@ use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
-use weft_tests::scene::{A, B, KERNEL, SOON, Scene};
+use weft_tests::scene::{A, B, KERNEL, Scene};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;

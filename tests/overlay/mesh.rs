@@ -1,12 +1,10 @@
 //! `cli ping-mesh` on a working mesh, with a path that drops packets, and with a node that does not answer.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::stage::Stage;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 #[test]
 fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
@@ -23,7 +21,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         overlays.push(stage.start_overlay(host)?);
     }
     // From any host, one that runs no container included; its peers may still be programming their routes.
-    wait_for("a whole mesh", Duration::from_secs(60), || {
+    wait_for("a whole mesh", PATIENCE, || {
         let out = stage.cli(1, &["ping-mesh"])?;
         let text = out.ok()?;
         for host in &fabric.hosts {
@@ -32,7 +30,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         Ok(())
     })?;
 
-    wait_for("a healthy cluster", Duration::from_secs(30), || stage.cli(1, &["health"])?.ok().map(drop))?;
+    wait_for("a healthy cluster", SOON, || stage.cli(1, &["health"])?.ok().map(drop))?;
 
     // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
     let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";
@@ -45,11 +43,11 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
     fabric.hosts[0].ns.run("iptables", &format!("-D {rule}"))?.ok()?;
-    wait_for("the mended mesh", Duration::from_secs(60), || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("the mended mesh", PATIENCE, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
 
     // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
     overlays[2].process.kill9()?;
-    overlays[0].process.terminate(Duration::from_secs(30))?;
+    overlays[0].process.terminate(SOON)?;
     let out = stage.cli(1, &["ping-mesh"])?;
     // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
     ensure!(!out.exits(1)?.contains("unreachable"), "{out}");

@@ -7,8 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::nodes::CONFIG_KEY;
-use weft_tests::scene::SOON;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
@@ -132,7 +131,7 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
         })
     };
     let when_idle = |pair: &ContainerPair<'_>, seconds, words: &str| {
-        wait_for("the verdict on an idle path", 3 * SOON, || {
+        wait_for("the verdict on an idle path", PATIENCE, || {
             // Probes open the way, so only a silence can show anything.
             std::thread::sleep(Duration::from_secs(seconds));
             let out = pair.cli(&["ping-mesh"])?;

@@ -3,7 +3,6 @@
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -12,8 +11,8 @@ use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
-use weft_tests::scene::{DUAL_STACK, SOON};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::DUAL_STACK;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
@@ -183,7 +182,7 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     let mut port = 1023;
     // Other entries run out meanwhile, so each try fills their room first.
     let mut while_full = |what: &str, says: &dyn Fn() -> Result<()>| {
-        wait_for(what, Duration::from_secs(180), || {
+        wait_for(what, PATIENCE, || {
             fill_connections(&pair.overlay, host, most, &mut next)?;
             let said = says();
             // On a slow machine a request can time out, and take overlayd's connection to the store with it. It needs room for another.

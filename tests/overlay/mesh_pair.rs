@@ -7,8 +7,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Container, Fabric, Host, ROUTER, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::programs;
-use weft_tests::scene::SOON;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 pub(crate) const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 pub(crate) const A: &str = "192.168.31.63";

@@ -14,8 +14,8 @@ use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
-use weft_tests::scene::{A, B, K, SOON};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::{A, B, K};
+use weft_tests::wait::{SOON, wait_for};
 use weft_tests::{command, programs};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;

@@ -10,8 +10,8 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::scene::{RUST, SOON};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::RUST;
+use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 

@@ -12,8 +12,8 @@ use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::pki::{self, host_id};
 use weft_tests::programs;
-use weft_tests::scene::{A, B, SOON};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::{A, B};
+use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 const URL: &str = "https://192.168.31.1:2479";

@@ -4,8 +4,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ping, tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::process::Process;
-use weft_tests::scene::SOON;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 use weft_tests::{command, programs};
 
 #[test]

@@ -13,8 +13,7 @@ use anyhow::{Result, ensure};
 use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping, tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
-use weft_tests::scene::SOON;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// Without the subnets where the LANs will be.
 const CONFIG: &str =

@@ -1,21 +1,19 @@
 //! The overlay against Debian's `etcd-server` over TLS: the same units and checks as with our store, and what
 //! happens to leases behind the daemon's back.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
-use weft_tests::flannel::{self, SOON};
+use weft_tests::flannel::{self};
 use weft_tests::stage::Stage;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 #[test]
 fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let stage = Stage::new(&fabric, Server::Debian)?;
     let _stores = stage.start_stores()?;
-    wait_for("etcd to be healthy", Duration::from_secs(30), || {
+    wait_for("etcd to be healthy", SOON, || {
         let out = stage.etcdctl(0, &["cluster-health"])?;
         let lines = out.ok()?.lines().filter(|l| l.contains(" is healthy")).count();
         ensure!(lines == 4, "{out}");
@@ -31,11 +29,11 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
     flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
     flannel::containers_reach_each_other(&fabric, &envs)?;
-    wait_for("a whole mesh", Duration::from_secs(60), || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("a whole mesh", PATIENCE, || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
 
     // A restart keeps subnet, device and routes.
     let mac = flannel::mac(&fabric.hosts[2].ns)?;
-    let status = second.process.terminate(Duration::from_secs(30))?;
+    let status = second.process.terminate(SOON)?;
     ensure!(status.success(), "SIGTERM: {status}\n{}", second.process.log_tail());
     let mut second = stage.start_overlay(2).context("restart")?;
     ensure!(flannel::checked_subnet_env(&stage, 2)? == envs[1], "another subnet after a restart");

@@ -6,9 +6,9 @@ use weft_tests::flows::Path;
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::udp::{datagrams, segmented_flow};
 use weft_tests::nodes::Node;
-use weft_tests::scene::{A, B, HOST_GW, K, KERNEL, RUST, SOON, Scene, VXLAN, WIREGUARD};
+use weft_tests::scene::{A, B, HOST_GW, K, KERNEL, RUST, Scene, VXLAN, WIREGUARD};
 use weft_tests::shortcut::{Passage, received_by, sent_by, through, wait_taken};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// What the hosts' cables do with packets, one after the other. With the last, checksums are really made and checked.
 const CABLES: [(&str, &str); 3] = [("whole", "tso on"), ("cut", AS_CARDS), ("cut and summed", "tx off")];

@@ -14,11 +14,11 @@ use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::flows::{Path, Ports};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, RUST, SOON, Scene, VXLAN};
+use weft_tests::scene::{A, B, RUST, Scene, VXLAN};
 use weft_tests::shortcut::{
     self, in_a_second, is_not_taken, received_by, tcx_programs, through, wait_listed, wait_taken,
 };
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 const TBF: &str = "root tbf rate 80mbit burst 1mb latency 1s";
 

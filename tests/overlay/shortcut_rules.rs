@@ -9,9 +9,9 @@ use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{Arrival, ENOUGH, Shape, Stamped, arrive};
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, HOST_GW, RUST, SOON, Scene, VXLAN, WIREGUARD};
+use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN, WIREGUARD};
 use weft_tests::shortcut::{in_a_second, is_not_taken, through, wait_taken};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// Changes a rule of both families.
 fn rule(ns: &Namespace, args: &str) -> Result<()> {

@@ -11,9 +11,9 @@ use serde_json::Value;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::flows::stamped::{Shape, Stamped, arrive};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, HOST_GW, RUST, SOON, Scene, VXLAN, WIREGUARD};
+use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN, WIREGUARD};
 use weft_tests::vxlan::Recorded;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{SOON, wait_for};
 
 /// The place of the host without a lease.
 const STRANGER: usize = 2;

@@ -7,14 +7,12 @@
 //!                           docker0 + container      docker0 + container
 //! ```
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
 use weft_tests::stage::{Stage, SubnetEnv};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
@@ -83,7 +81,7 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
 fn operator_commands(stage: &Stage<'_>) -> Result<()> {
     let out = stage.cli(0, &["health"])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
-    let out = wait_for("a whole mesh", Duration::from_secs(60), || {
+    let out = wait_for("a whole mesh", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh"])?;
         out.ok()?;
         Ok(out)

@@ -2,7 +2,6 @@
 //! the daemons' backs. `etcdctl` writes what flannel writes since 0.18.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::api::config::EtcdApi;
@@ -18,8 +17,8 @@ use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::ports::free_addresses;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
-use weft_tests::scene::{A, B, SOON};
-use weft_tests::wait::wait_for;
+use weft_tests::scene::{A, B};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
@@ -256,7 +255,7 @@ fn the_keyspace_is_found_or_chosen() -> Result<()> {
         command.arg(limit).arg(programs::ours("overlayd")?).args(["-iface=eth0", flag]);
         command.arg(format!("-etcd-endpoints=http://{ROUTER}:2379"));
         command.arg(format!("-subnet-file={}", dir.join("subnet.env").display()));
-        command::run_with(&mut command, b"", Duration::from_secs(60))
+        command::run_with(&mut command, b"", PATIENCE)
     };
     let out = run("-etcd-api=2", "8")?;
     ensure!(out.stderr.contains("using etcd's v2 API"), "{out}");

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::wait::PATIENCE;
 use weft_tests::{command, prepared, programs};
 
 /// `cargo install` moves its programs out of target/debug, where the README and the scripts expect those of `cargo build`.
@@ -52,7 +53,7 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let empty = tempfile::tempdir()?;
     let mut demo = Command::new(bin.join("cli"));
     demo.arg("demo").current_dir(empty.path()).env_clear().env("PATH", "/nonexistent");
-    let out = command::run_with(&mut demo, b"", Duration::from_secs(60))?;
+    let out = command::run_with(&mut demo, b"", PATIENCE)?;
     ensure!(out.ok()?.contains("mesh is complete"), "{out}");
     ensure!(std::fs::read_dir(empty.path())?.next().is_none(), "the demo left something in its directory");
     Ok(())

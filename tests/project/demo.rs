@@ -4,18 +4,14 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use weft_tests::demo::{DemoScene, NOBODY, PATIENCE};
+use weft_tests::demo::{DemoScene, NOBODY};
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, ns, programs};
-
-/// How long the teardown after a signal may take.
-const TEARDOWN: Duration = Duration::from_secs(60);
 
 /// Starts a demo and waits until it is half way: the stores are up, which is when there is most to be torn down.
 fn begun(scene: &DemoScene) -> Result<Process> {
@@ -93,7 +89,7 @@ fn an_interrupted_demo_leaves_nothing() -> Result<()> {
         let scene = DemoScene::new()?;
         let mut demo = begun(&scene)?;
         demo.signal(signal)?;
-        let status = demo.wait_exit(TEARDOWN).with_context(|| format!("after {signal}"))?;
+        let status = demo.wait_exit(PATIENCE).with_context(|| format!("after {signal}"))?;
         ensure!(
             !status.success(),
             "an interrupted demo must not report success ({status}, {:?})",
@@ -119,7 +115,7 @@ fn a_demo_with_its_inner_half_killed_leaves_nothing() -> Result<()> {
     let scene = DemoScene::new()?;
     let mut demo = begun(&scene)?;
     scene.kill_stage()?;
-    let status = demo.wait_exit(TEARDOWN)?;
+    let status = demo.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(1), "{status}\n{}", demo.log());
     ensure!(demo.log().contains("inner process ended unexpectedly"), "{}", demo.log());
     scene.nothing_is_left().with_context(|| demo.log())
@@ -157,7 +153,7 @@ fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     fs::write("/run/netns/weft-demo-host1", "")?;
     let mut kept = scene.keep()?;
     scene.kill_stage()?;
-    wait_for("its programs to be gone", TEARDOWN, || {
+    wait_for("its programs to be gone", PATIENCE, || {
         let left = scene.processes();
         ensure!(left.is_empty(), "{left:?}");
         Ok(())

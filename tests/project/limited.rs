@@ -2,16 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::command;
 use weft_tests::process::Process;
-use weft_tests::wait::wait_for;
-
-/// It gives ten seconds to those that it ends.
-const SOON: Duration = Duration::from_secs(30);
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// Three processes that end by nothing of their own: one in the background, one that ignores SIGTERM, one in a process
 /// group of its own. Their numbers go to files.
@@ -73,9 +69,9 @@ fn what_is_done_in_time_says_how_it_went() -> Result<()> {
 fn who_ends_it_ends_what_it_runs() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut process = Process::spawn("limited", limited(600, HANGS, dir.path()), &dir.path().join("log"))?;
-    let numbers = wait_for("the start", SOON, || started(dir.path()))?;
+    let numbers = wait_for("the start", PATIENCE, || started(dir.path()))?;
     process.signal(Signal::SIGTERM)?;
-    let status = process.wait_exit(SOON)?;
+    let status = process.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(143), "{status}");
     all_ended(&numbers).context("after SIGTERM")
 }

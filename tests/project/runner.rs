@@ -2,10 +2,9 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 /// The compiler does not look at a file that no `main.rs` names, so its tests would never run.
@@ -48,7 +47,7 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
     out.exits(3)?;
     let ["lo", directory, child] = out.stdout.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{out}") };
     ensure!(!Path::new(directory).exists(), "{directory} is left");
-    wait_for("the end of the test's child", Duration::from_secs(30), || {
+    wait_for("the end of the test's child", PATIENCE, || {
         let status = std::fs::read_to_string(format!("/proc/{child}/status")).unwrap_or_default();
         ensure!(status.is_empty() || status.contains("State:\tZ"), "{status}");
         Ok(())

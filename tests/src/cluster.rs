@@ -15,10 +15,7 @@ use crate::process::Process;
 use crate::programs;
 use crate::v2::MemberEndpoint;
 use crate::volume::Volume;
-use crate::wait::wait_for;
-
-/// How long a cluster may take to elect a leader and serve.
-pub const START_LIMIT: Duration = Duration::from_secs(60);
+use crate::wait::{PATIENCE, wait_for};
 
 /// Which program the members run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,7 +202,7 @@ impl<'f> Cluster<'f> {
     /// As [`Self::start`].
     pub fn wait_healthy(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|m| m.process.is_some()) {
-            member.wait_healthy(START_LIMIT)?;
+            member.wait_healthy(PATIENCE)?;
         }
         Ok(())
     }
@@ -215,7 +212,7 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// When they do not agree in time.
     pub fn wait_leader(&self, among: &[usize]) -> Result<usize> {
-        wait_for("agreement on a leader", START_LIMIT, || {
+        wait_for("agreement on a leader", PATIENCE, || {
             let mut named = Vec::new();
             for &n in among {
                 let member = &self.members[n];
@@ -392,7 +389,7 @@ impl<'f> Member<'f> {
 /// # Errors
 /// When it has not for a minute.
 pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
-    wait_for("the lost link", START_LIMIT, || {
+    wait_for("the lost link", PATIENCE, || {
         let metrics = member.get("/metrics")?.text();
         let mut links = metrics.lines().filter(|line| line.starts_with("weft_store_peer_linked{"));
         ensure!(links.any(|line| line.ends_with(" 0")), "{metrics}");

@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -18,14 +17,8 @@ use crate::command::{self, Output};
 use crate::ns;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
-/// How long a run may take when its speed is not what is tested.
-pub const PATIENCE: Duration = Duration::from_secs(180);
-/// How long a command may take that asks a cluster which is up.
-const PROMPT: Duration = Duration::from_secs(40);
-/// How long it may take until what ends is gone.
-const SOON: Duration = Duration::from_secs(30);
 /// A user who is nobody in particular, and the group of the same number.
 pub const NOBODY: u32 = 65534;
 /// A part of the command line of the demo's inner process.
@@ -167,7 +160,7 @@ impl DemoScene {
         let stage = all.iter().find(|(_, line)| line.contains(STAGE));
         let (pid, _) = stage.with_context(|| format!("no inner process: {all:?}"))?;
         kill(Pid::from_raw(*pid), Signal::SIGKILL).context("kill -9 of the demo's inner process")?;
-        wait_for("the inner process to have ended", SOON, || {
+        wait_for("the inner process to have ended", PATIENCE, || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // A zombie, which waits for its parent only, has ended (proc(5), field 3, after the name).
             let state = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
@@ -186,7 +179,7 @@ impl DemoScene {
         let more = |now: BTreeSet<String>, then: &BTreeSet<String>| -> Vec<String> {
             now.difference(then).filter(|name| !foreign(name)).cloned().collect()
         };
-        wait_for("everything to be gone", SOON, || {
+        wait_for("everything to be gone", PATIENCE, || {
             for (what, left) in [
                 ("processes", self.processes().into_iter().map(|(_, line)| line).collect()),
                 ("temporary files", entries(self.tmp.path()).into_iter().collect()),
@@ -224,7 +217,7 @@ impl Kept<'_> {
     /// When one is missing, or there are too many.
     pub fn runs(&self) -> Result<()> {
         // A program that starts another is there twice for a moment.
-        wait_for("every program to run", SOON, || {
+        wait_for("every program to run", PATIENCE, || {
             let all = self.scene.processes();
             for (program, wanted) in PROGRAMS {
                 let running = all.iter().filter(|(_, line)| line.contains(program)).count();
@@ -286,7 +279,7 @@ impl Kept<'_> {
     fn typed(&self, line: &str) -> Result<Output> {
         let mut shell = self.scene.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");
-        command::run_with(&mut shell, b"", PROMPT)
+        command::run_with(&mut shell, b"", PATIENCE)
     }
 }
 

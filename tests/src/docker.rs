@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -13,7 +12,7 @@ use crate::command::{self, Output};
 use crate::process::Process;
 use crate::programs;
 use crate::tutorial::{DOCKER_UNIT, Installation};
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// The name of the image made by [`Dockerd::import_busybox`].
 pub const IMAGE: &str = "weft-busybox";
@@ -42,7 +41,7 @@ impl Dockerd {
         let process = Process::spawn(&format!("dockerd on {}", on.host.address), command, log)?;
         let mut dockerd = Self { process, socket: on.file("/run/docker.sock"), init: None };
         let client = dockerd.client()?;
-        dockerd.process.wait_until("an answer of dockerd", Duration::from_secs(60), |_| {
+        dockerd.process.wait_until("an answer of dockerd", PATIENCE, |_| {
             let mut version = Command::new(&client.0);
             command::run(version.args(["-H", &client.1, "version"]))?.ok().map(|_| ())
         })?;
@@ -65,11 +64,7 @@ impl Dockerd {
 
     fn docker_with(&self, args: &[&str], input: &[u8]) -> Result<Output> {
         let (program, socket) = self.client()?;
-        command::run_with(
-            Command::new(program).args(["-H", &socket]).args(args),
-            input,
-            Duration::from_secs(60),
-        )
+        command::run_with(Command::new(program).args(["-H", &socket]).args(args), input, PATIENCE)
     }
 
     /// Makes [`IMAGE`] of Debian's static busybox.
@@ -144,7 +139,7 @@ impl Drop for Dockerd {
         }
         self.process.kill9().ok();
         if let Some(init) = self.init {
-            let gone = wait_for("dockerd's processes to end", Duration::from_secs(10), || {
+            let gone = wait_for("dockerd's processes to end", PATIENCE, || {
                 ensure!(!Path::new("/proc").join(init.to_string()).exists(), "process {init} is still there");
                 Ok(())
             });

@@ -2,16 +2,13 @@
 //! virtual: a sleep costs nothing, and no timeout there depends on how busy this machine is.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::command;
 use crate::prepared;
 use crate::programs;
-
-/// A machine that has two minutes of work takes six where everything else is busy.
-const LIMIT: Duration = Duration::from_secs(1000);
+use crate::wait::LONG;
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh
@@ -59,6 +56,6 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     }
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
     qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet panic=-1"]);
-    let out = command::run_with(qemu.current_dir(dir.path()), b"", LIMIT)?;
+    let out = command::run_with(qemu.current_dir(dir.path()), b"", LONG)?;
     Ok(out.ok()?.replace('\r', ""))
 }

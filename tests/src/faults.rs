@@ -1,7 +1,5 @@
 //! Injects faults into a running cluster, one round after another, in an order that follows from a seed.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
@@ -9,7 +7,7 @@ use crate::api::Api;
 use crate::cluster::Cluster;
 use crate::dice::Dice;
 use crate::fabric::Fabric;
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// One kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,8 +65,6 @@ pub fn schedule(dice: &mut Dice, rounds: usize) -> Vec<InjectedFault> {
 }
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// An election on a busy machine, replay of the log, catching up.
-const SOON: Duration = Duration::from_secs(60);
 
 /// A cluster of three on a fabric, and what may be broken of it.
 #[derive(Debug)]
@@ -168,7 +164,7 @@ impl Victim<'_, '_> {
             }
         }
         for member in &mut self.cluster.members {
-            member.wait_healthy(SOON)?;
+            member.wait_healthy(PATIENCE)?;
         }
         self.cluster.wait_leader(&ALL)?;
         Ok(())
@@ -179,7 +175,7 @@ impl Victim<'_, '_> {
     /// # Errors
     /// When they stay apart.
     pub fn wait_level(&self, api: Api) -> Result<u64> {
-        wait_for("the same index everywhere", SOON, || {
+        wait_for("the same index everywhere", PATIENCE, || {
             let indices = self.cluster.members.iter().map(|member| api.level(&member.endpoint()));
             let indices = indices.collect::<Result<Vec<u64>>>()?;
             ensure!(indices.iter().all(|&index| index == indices[0]), "{indices:?}");

@@ -1,7 +1,6 @@
 //! Checks what flanneld v0.10 leaves on a host, item by item, on the two nodes of the tutorial (hosts 1 and 2).
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -9,10 +8,7 @@ use serde_json::Value;
 use crate::fabric::{Container, Fabric, ROUTER, ping, tcp_exchange};
 use crate::ns::Namespace;
 use crate::stage::{Stage, SubnetEnv};
-use crate::wait::wait_for;
-
-/// Watches bring the peers' changes within milliseconds; this is the patience of a busy machine.
-pub const SOON: Duration = Duration::from_secs(45);
+use crate::wait::{SOON, wait_for};
 
 /// `subnet.env` byte for byte in flannel's form.
 ///

@@ -19,13 +19,10 @@ use crate::cluster::{Cluster, Server};
 use crate::fabric::{Fabric, Host, ROUTER};
 use crate::process::Process;
 use crate::stage::SubnetEnv;
+use crate::wait::LONG;
 use crate::{command, pki, prepared, programs};
 
 pub const PORT: u16 = 6443;
-/// How long the API server may take to start on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(300);
-/// How long it may take to make thousands of Nodes.
-const REQUESTS_LIMIT: Duration = Duration::from_secs(600);
 /// The token of a user who may do everything.
 pub const ADMIN_TOKEN: &str = "admin";
 const ACCOUNTS: &str = "/api/v1/namespaces/kube-flannel/serviceaccounts";
@@ -83,7 +80,7 @@ impl<'f> ApiServer<'f> {
         let mut command = self.fabric.outside.command(program)?;
         command.args(flags.split_ascii_whitespace()).current_dir(self.dir.path());
         let mut process = Process::spawn("kube-apiserver", command, &self.file("kube-apiserver.log"))?;
-        process.wait_until("/readyz", START_LIMIT, |_| {
+        process.wait_until("/readyz", LONG, |_| {
             // Each try starts a curl, and the server needs the processor.
             std::thread::sleep(Duration::from_millis(200));
             self.send("GET", "/readyz", "")
@@ -171,7 +168,7 @@ impl<'f> ApiServer<'f> {
     fn curl(&self, options: &str) -> Result<String> {
         let mut curl = self.fabric.outside.command(programs::tool("curl")?)?;
         curl.args(["--no-progress-meter", "--config", "-"]);
-        Ok(command::run_with(&mut curl, options.as_bytes(), REQUESTS_LIMIT)?.ok()?.to_owned())
+        Ok(command::run_with(&mut curl, options.as_bytes(), LONG)?.ok()?.to_owned())
     }
 
     /// Registers a Node, as a kubelet at this address does, with these podCIDRs.

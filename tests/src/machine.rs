@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
@@ -13,9 +12,7 @@ use crate::ns::Namespace;
 use crate::prepared;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::wait_for;
-
-const BOOT_LIMIT: Duration = Duration::from_secs(120);
+use crate::wait::{PATIENCE, wait_for};
 
 /// The disk of a machine: an overlay over a prepared root, which takes no time to copy.
 #[derive(Debug)]
@@ -54,7 +51,7 @@ impl Drop for ControlGroup {
         let _ = std::fs::write(self.0.join("cgroup.kill"), "1");
         let mut remove = Command::new("find");
         remove.arg(&self.0).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
-        let _ = wait_for("the end of a machine", BOOT_LIMIT, || {
+        let _ = wait_for("the end of a machine", PATIENCE, || {
             command::run(&mut remove)?.ok()?;
             Ok(())
         });
@@ -138,7 +135,7 @@ impl Root {
         let console = self.dir.path().join("console.log");
         let mut nspawn = Process::spawn("systemd-nspawn", nspawn, &console)?;
         let children = format!("/proc/{0}/task/{0}/children", nspawn.pid());
-        let init = nspawn.wait_until("systemd in the machine", BOOT_LIMIT, |_| {
+        let init = nspawn.wait_until("systemd in the machine", PATIENCE, |_| {
             let children = std::fs::read_to_string(&children)?;
             // The first child only prepares the machine.
             let is_systemd = |pid: &&str| {
@@ -148,7 +145,7 @@ impl Root {
         })?;
         let machine = Machine { nspawn, init, _group: group };
         // Services may still be waiting, for the store for example.
-        wait_for("the machine to let users in", BOOT_LIMIT, || {
+        wait_for("the machine to let users in", PATIENCE, || {
             machine.run("systemctl is-active systemd-user-sessions")?.ok()?;
             Ok(())
         })?;
@@ -188,7 +185,7 @@ impl Machine {
     /// When it does not end in time.
     pub fn power_off(mut self) -> Result<()> {
         self.run("systemctl --no-block poweroff")?.ok()?;
-        self.nspawn.wait_exit(BOOT_LIMIT)?;
+        self.nspawn.wait_exit(PATIENCE)?;
         Ok(())
     }
 }

@@ -3,13 +3,10 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::wait::wait_for;
-
-const LIMIT: Duration = Duration::from_secs(10);
+use crate::wait::{PATIENCE, wait_for};
 
 /// The group. It is removed with this, once its processes have ended.
 #[derive(Debug)]
@@ -55,6 +52,6 @@ impl MemoryGroup {
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
         // It may take a moment until the last process is gone.
-        let _ = wait_for("the end of a group", LIMIT, || Ok(fs::remove_dir(&self.0)?));
+        let _ = wait_for("the end of a group", PATIENCE, || Ok(fs::remove_dir(&self.0)?));
     }
 }

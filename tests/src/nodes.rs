@@ -24,11 +24,7 @@ use crate::programs;
 use crate::scene::PORTABLE;
 use crate::stage::SubnetEnv;
 use crate::v2::MemberEndpoint;
-
-/// How long overlayd may take until READY=1 on a busy machine.
-pub const READY_LIMIT: Duration = Duration::from_secs(40);
-/// How long it may take to end.
-const STOP_LIMIT: Duration = Duration::from_secs(40);
+use crate::wait::PATIENCE;
 
 /// The key that holds the network config.
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
@@ -147,7 +143,7 @@ impl Node<'_> {
     /// # Errors
     /// When it does not run, or does not end with success.
     pub fn stop(&mut self) -> Result<()> {
-        self.process()?.terminate(STOP_LIMIT)?;
+        self.process()?.terminate(PATIENCE)?;
         self.running = None;
         Ok(())
     }
@@ -224,7 +220,7 @@ fn start_here(
     manager: &NotifySocket,
 ) -> Result<(Process, SubnetEnv)> {
     let mut process = spawn(host, dir, flags, manager)?;
-    process.wait_until("READY=1", READY_LIMIT, |_| manager.ready())?;
+    process.wait_until("READY=1", PATIENCE, |_| manager.ready())?;
     Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
 }
 

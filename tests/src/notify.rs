@@ -12,7 +12,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::cmsg_space;
@@ -22,7 +21,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
 use crate::programs;
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// The most files that come with one message.
 const FILES: usize = 64;
@@ -32,7 +31,6 @@ const ASIDE: RawFd = 200;
 
 /// A message of our own, behind those that have been sent before.
 const MARK: &str = "X_MARK=1";
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A socket whose path goes into a daemon's `NOTIFY_SOCKET`. A thread reads it all the time: senders wait for that.
 #[derive(Debug)]

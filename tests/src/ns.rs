@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 
 use crate::command::{self, Output};
 use crate::programs;
+use crate::wait::PATIENCE;
 
 /// All names start with this, then the id of the process that made them.
 const PREFIX: &str = "weft-t";
@@ -89,7 +90,7 @@ impl Namespace {
     /// When it fails.
     pub fn feed(&self, tool: &str, args: &[&str], input: &str) -> Result<()> {
         let mut command = self.command(programs::tool(tool)?)?;
-        command::run_with(command.args(args), input.as_bytes(), command::DEFAULT_LIMIT)?.ok().map(drop)
+        command::run_with(command.args(args), input.as_bytes(), PATIENCE)?.ok().map(drop)
     }
 
     /// Has `nft` read these commands.

@@ -16,7 +16,7 @@ use crate::fabric::Fabric;
 use crate::machine::{Machine, Root};
 use crate::ns::Namespace;
 use crate::programs;
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// Runs the first argument in a shell on a terminal of its own. Then come prompts and answers in turns.
 const TERMINAL: &str = r#"
@@ -209,6 +209,6 @@ pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<M
     }
     network.run("nft", "flush ruleset")?.ok()?;
     let machine = disk.boot(network)?;
-    wait_for("ssh", Duration::from_secs(60), || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
+    wait_for("ssh", PATIENCE, || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
     Ok(machine)
 }

@@ -3,14 +3,11 @@
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::wait::LONG;
 use crate::{command, programs};
-
-/// Downloading and unpacking a Debian on a slow day.
-const LIMIT: Duration = Duration::from_secs(900);
 
 /// The directory that the recipe `name` fills. It is made if it is missing. Tests must not change it.
 ///
@@ -69,5 +66,5 @@ fn prepare() -> Result<Command> {
 }
 
 fn run(prepare: &mut Command) -> Result<PathBuf> {
-    Ok(command::run_with(prepare, b"", LIMIT)?.ok()?.trim_end().into())
+    Ok(command::run_with(prepare, b"", LONG)?.ok()?.trim_end().into())
 }

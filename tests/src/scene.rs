@@ -7,7 +7,6 @@
 //! ```
 
 use std::iter;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -16,7 +15,7 @@ use crate::flows::Path;
 use crate::flows::stamped::{Shape, Stamped, arrive};
 use crate::nodes::{Node, Overlay};
 use crate::shortcut::{through, wait_taken};
-use crate::wait::wait_for;
+use crate::wait::{SOON, wait_for};
 
 /// Place of the first node with our own data plane.
 pub const A: usize = 0;
@@ -34,8 +33,6 @@ pub const PORTABLE: &[&str] = &["-datapath=rust", "-datapath-tier=portable"];
 /// Flags of all three: with BPF programs, without, and what goes between both.
 pub const TRIOS: [[&[&str]; 3]; 3] =
     [[RUST, RUST, KERNEL], [PORTABLE, PORTABLE, KERNEL], [RUST, PORTABLE, KERNEL]];
-/// The patience of a busy machine.
-pub const SOON: Duration = Duration::from_secs(45);
 
 /// The `Backend` of a network config.
 pub const VXLAN: &str = r#"{"Type": "vxlan"}"#;

@@ -12,8 +12,7 @@ use serde_json::Value;
 use crate::flows::stamped::ENOUGH;
 use crate::nodes::Node;
 use crate::ns::Namespace;
-use crate::scene::SOON;
-use crate::wait::wait_for;
+use crate::wait::{SOON, wait_for};
 
 /// The moment from which a change of the host that was just made must hold for running flows.
 pub fn in_a_second() -> Instant {

@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
@@ -16,9 +15,7 @@ use crate::systemd;
 use crate::tutorial::{
     self, ENDPOINTS, ETCD_UNIT, FLANNELD_UNIT, Installation, NETWORK_CONFIG, make_certificates,
 };
-
-/// How long a unit of `Type=notify` may take until READY=1.
-const READY_LIMIT: Duration = Duration::from_secs(40);
+use crate::wait::PATIENCE;
 
 /// The hosts with everything installed, nothing started.
 #[derive(Debug)]
@@ -225,7 +222,7 @@ impl Unit {
     /// When the process ends or the time is up, with its log's last lines.
     pub fn wait_ready(&mut self) -> Result<()> {
         let notify = &self.notify;
-        self.process.wait_until("READY=1", READY_LIMIT, |_| notify.ready())
+        self.process.wait_until("READY=1", PATIENCE, |_| notify.ready())
     }
 
     fn wait_ready_here(mut self) -> Result<Self> {

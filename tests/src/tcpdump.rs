@@ -1,16 +1,12 @@
 //! Captures packets with tcpdump, and reads what it saw.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use crate::ns::Namespace;
 use crate::process::Process;
 use crate::programs;
-
-/// How long it may take to start listening, and how long a packet that comes at all may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::wait::PATIENCE;
 
 /// A tcpdump that ends once it has seen as many packets as it waits for.
 #[derive(Debug)]

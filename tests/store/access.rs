@@ -29,7 +29,7 @@ use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// What every hidden name and value begins with: in the clear, and as JSON has it.
 const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
@@ -156,7 +156,7 @@ fn curl(configs: &[String]) -> Result<()> {
     std::thread::scope(|scope| {
         let run = |config: &String| {
             let mut curl = Command::new(programs::tool("curl")?);
-            run_with(curl.args(["-K", "-"]), config.as_bytes(), command::DEFAULT_LIMIT)
+            run_with(curl.args(["-K", "-"]), config.as_bytes(), PATIENCE)
         };
         let curls: Vec<_> = configs.iter().map(|config| scope.spawn(move || run(config))).collect();
         curls.into_iter().try_for_each(|curl| curl.join().expect("it does not panic").map(drop))
@@ -201,7 +201,7 @@ fn ask(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<Vec
         }
     }
     curl(&[together])?;
-    wait_for("all answers", command::DEFAULT_LIMIT, || {
+    wait_for("all answers", PATIENCE, || {
         alone.retain(|(number, _)| !answer(*number).exists());
         curl(&alone.iter().map(|(_, config)| config.clone()).collect::<Vec<_>>())?;
         ensure!(alone.iter().all(|(number, _)| answer(*number).exists()));
@@ -371,7 +371,7 @@ fn start_proxy(dir: &Path, peers: &str, port: u16) -> Result<Process> {
     proxy.args(["--trusted-ca-file", &file("ca.pem")]);
     proxy.args(["--cert-file", &file("root.pem"), "--key-file", &file("root-key.pem")]);
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
-    proxy.wait_for_log("passing clients on", command::DEFAULT_LIMIT)?;
+    proxy.wait_for_log("passing clients on", PATIENCE)?;
     Ok(proxy)
 }
 
@@ -566,7 +566,7 @@ fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
         let member = cluster.members[0].endpoint();
         let begin = |(method, path, json): &Step| -> Result<TcpStream> {
             let mut stream = TcpStream::connect(member.address)?;
-            stream.set_read_timeout(Some(command::DEFAULT_LIMIT))?;
+            stream.set_read_timeout(Some(PATIENCE))?;
             let headers = "Host: localhost\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Type: application/json";
             write!(
                 stream,
@@ -673,7 +673,7 @@ fn the_log_warns_of_a_mirror_between_an_open_api_and_one_with_users() -> Result<
             take_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
         }
         let warning = format!("everybody can read and change the mirrored keys {warning}");
-        cluster.members[0].process()?.wait_for_log(&warning, command::DEFAULT_LIMIT)?;
+        cluster.members[0].process()?.wait_for_log(&warning, PATIENCE)?;
     }
     Ok(())
 }

@@ -5,7 +5,6 @@ use std::os::unix::fs::{PermissionsExt as _, lchown};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -16,9 +15,8 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
 const KEYS: usize = 60;
 const NOBODY: u32 = 65534;
 
@@ -141,7 +139,7 @@ fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
             }
             Ok(())
         });
-        let saved = wait_for("some keys", SOON, || source.value("/n/50", false))
+        let saved = wait_for("some keys", PATIENCE, || source.value("/n/50", false))
             .and_then(|_| cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url]));
         is_saved.store(true, Ordering::Relaxed);
         writing.join().map_err(|_| anyhow!("the writer panicked"))??;
@@ -184,7 +182,7 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
     let before = v3(&theirs.members[0])?;
     std::fs::remove_file(&file)?;
     etcdctl(Some(&theirs.members[0]), &["snapshot", "save", &file_name])?;
-    theirs.members[0].process()?.terminate(SOON)?;
+    theirs.members[0].process()?.terminate(PATIENCE)?;
 
     // The snapshot, and the database that a stopped etcd leaves behind.
     let database = theirs.members[0].data_dir.join("member/snap/db").display().to_string();
@@ -246,7 +244,7 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&theirs.members[0])?);
     // Which etcd does not count as a change of its database.
     etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
-    theirs.members[0].process()?.terminate(SOON)?;
+    theirs.members[0].process()?.terminate(PATIENCE)?;
 
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     restore(&theirs.members[0].data_dir, &ours.members[0])?;
@@ -291,7 +289,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
         // Its 2 s for a connection include the check of the password.
         etcdctl.env("ETCDCTL_API", api).env("ETCDCTL_DIAL_TIMEOUT", "30s").arg(endpoint).args(args);
-        command::run_with(&mut etcdctl, input.as_bytes(), SOON)
+        command::run_with(&mut etcdctl, input.as_bytes(), PATIENCE)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");
     // etcd writes its database when users become required, and not after that.
@@ -373,7 +371,7 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     old.members[0].endpoint().set("/a", "1")?;
     fill_v3(&old.members[0])?;
     let before = v3(&old.members[0])?;
-    old.members[0].process()?.terminate(SOON)?;
+    old.members[0].process()?.terminate(PATIENCE)?;
     let data = &old.members[0].data_dir;
     // What an etcd leaves that was started there by mistake.
     std::fs::create_dir_all(data.join("member/wal"))?;

@@ -1,14 +1,10 @@
 //! Members whose wall clocks are wrong: a time to live counts from the leader's, whichever member is asked.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::http::{Reply, Request};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
-
-const LIMIT: Duration = Duration::from_secs(60);
+use weft_tests::wait::{PATIENCE, wait_for};
 
 fn put(endpoint: &MemberEndpoint<'_>, key: &str, ttl_s: u32) -> Result<Reply> {
     let target = format!("/v2/keys/{key}?value=1&ttl={ttl_s}");
@@ -37,7 +33,7 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         member.kill9()?;
         member.set_clock(ahead_s);
         member.start()?;
-        member.wait_healthy(LIMIT)?;
+        member.wait_healthy(PATIENCE)?;
     }
     ensure!(cluster.wait_leader(&[0, 1, 2])? == leader, "the leader's clock is the right one");
 
@@ -54,7 +50,7 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         put(&cluster.members[asked].endpoint(), key, 3)?;
     }
     for key in &brief {
-        wait_for("the end of a time to live of 3 s", LIMIT, || {
+        wait_for("the end of a time to live of 3 s", PATIENCE, || {
             let left = left_s(&cluster.members[leader].endpoint(), key)?;
             ensure!(left.is_none(), "{key} has {left:?} s left");
             Ok(())

@@ -8,7 +8,6 @@
 
 use std::fmt::Write as _;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
@@ -18,10 +17,9 @@ use weft_tests::command;
 use weft_tests::http::{Exchange, Reply, Request, parse};
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const FORM: &str = "application/x-www-form-urlencoded";
-const LIMIT: Duration = Duration::from_secs(30);
 /// The shortest time to live.
 const SHORTEST_S: u64 = 5;
 
@@ -47,7 +45,7 @@ impl V2Comparison {
         let mut pair = Self { ours, theirs, differences: String::new(), compared: 0 };
         // The internal writes of a start are done when the index stands still at 2n+1.
         for endpoint in pair.endpoints() {
-            wait_for("the start's own writes", LIMIT, || {
+            wait_for("the start's own writes", PATIENCE, || {
                 let index = endpoint.get("/v2/keys/")?.header("X-Etcd-Index").map(str::to_owned);
                 ensure!(index.as_deref() == Some("3"), "index {index:?}");
                 Ok(())
@@ -113,12 +111,12 @@ impl V2Comparison {
         let mut watches = Vec::new();
         for endpoint in self.endpoints() {
             let request = Request { target, ..Request::default() };
-            let mut watch = Exchange::start(endpoint.ns, endpoint.address, &request, LIMIT)?;
-            watch.wait_headers(LIMIT).context("a watch's headers come at once")?;
+            let mut watch = Exchange::start(endpoint.ns, endpoint.address, &request, PATIENCE)?;
+            watch.wait_headers(PATIENCE).context("a watch's headers come at once")?;
             watches.push(watch);
         }
         self.transcript(trigger)?;
-        let replies = watches.into_iter().map(|w| w.finish(3 * LIMIT)).collect::<Result<Vec<_>>>();
+        let replies = watches.into_iter().map(|w| w.finish(PATIENCE)).collect::<Result<Vec<_>>>();
         let replies = replies.with_context(|| format!("watch {target} after {trigger}"))?;
         self.compare(&format!("watch {target} after {trigger}"), &replies[0], &replies[1]);
         Ok(())
@@ -392,12 +390,12 @@ fn streams_deliver_every_event(pair: &mut V2Comparison) -> Result<()> {
     let request = Request { target: "/v2/keys/s?wait=true&stream=true&recursive=true", ..Request::default() };
     let mut streams = Vec::new();
     for endpoint in pair.endpoints() {
-        let mut stream = Exchange::start(endpoint.ns, endpoint.address, &request, LIMIT)?;
-        stream.wait_headers(LIMIT)?;
+        let mut stream = Exchange::start(endpoint.ns, endpoint.address, &request, PATIENCE)?;
+        stream.wait_headers(PATIENCE)?;
         streams.push(stream);
     }
     pair.transcript("PUT /v2/keys/s/1 value=1\nPUT /v2/keys/s/2 value=2\nDELETE /v2/keys/s/1")?;
-    let replies = streams.into_iter().map(|s| s.take_lines(3, LIMIT)).collect::<Result<Vec<_>>>()?;
+    let replies = streams.into_iter().map(|s| s.take_lines(3, PATIENCE)).collect::<Result<Vec<_>>>()?;
     pair.compare("a stream", &replies[0], &replies[1]);
     Ok(())
 }

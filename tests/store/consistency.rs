@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use store::machine::Machine;
@@ -11,12 +10,10 @@ use store::state::sled::SledState;
 use store::tree::Tree;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Two periods of the check are two seconds; the rest is for a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 
 /// Gives one key another value in the stored state, and writes the digest to match.
 fn alter(data_dir: &Path) -> Result<()> {
@@ -49,16 +46,16 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     ensure!(body.status == 200 && body.text() == "{\"health\":\"true\"}", "{}", body.text());
 
     // Its image is written when it stops.
-    cluster.members[bad].process()?.terminate(SOON)?;
+    cluster.members[bad].process()?.terminate(PATIENCE)?;
     alter(&cluster.members[bad].data_dir)?;
     cluster.members[bad].start()?;
     // Nothing of its own tells it.
-    wait_for("the altered member to serve", SOON, || {
+    wait_for("the altered member to serve", PATIENCE, || {
         ensure!(cluster.members[bad].endpoint().value("/altered", false)? != "7", "it is not altered");
         Ok(())
     })?;
 
-    let reason = wait_for("the alarm at a member that is right", SOON, || {
+    let reason = wait_for("the alarm at a member that is right", PATIENCE, || {
         cluster.members[leader].endpoint().set("/other", "again")?;
         let health = cluster.members[good].endpoint().get("/health")?;
         let json = health.json()?;
@@ -76,7 +73,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     endpoint.set("/other", "goes on")?;
     let own = cluster.members[bad].endpoint().get("/health")?;
     ensure!(own.status == 503 && own.json()?["health"] == "false", "{}", own.text());
-    let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", SOON)?;
+    let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", PATIENCE)?;
     ensure!(log.contains("own_digest") && log.contains("leader_digest"), "both digests: {log}");
 
     let endpoint = format!("http://{}", cluster.members[good].endpoint().address);
@@ -90,7 +87,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     }
 
     // Without the member that raises it the alarm can be ended, and clients write again.
-    cluster.members[bad].process()?.terminate(SOON)?;
+    cluster.members[bad].process()?.terminate(PATIENCE)?;
     let endpoint = cluster.members[good].endpoint();
     endpoint.send(&post("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"CORRUPT"}"#))?;
     let put = endpoint.send(&post("/v3/kv/put", r#"{"key":"YQ=="}"#))?;

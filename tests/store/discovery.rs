@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -17,10 +16,9 @@ use weft_tests::ns::Namespace;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
-const SOON: Duration = Duration::from_secs(60);
 const IPV6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn put(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<u16> {
@@ -57,7 +55,7 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[leader].kill9()?;
     late.members[0].start()?;
-    late.members[0].wait_healthy(SOON)?;
+    late.members[0].wait_healthy(PATIENCE)?;
     for _ in 0..4 {
         ensure!(proxy.value("/a", false)? == "1");
     }
@@ -122,7 +120,7 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
     ] {
         let mut late = members(1, token, login)?;
         late.members[0].start()?;
-        wait_for(says, SOON, || {
+        wait_for(says, PATIENCE, || {
             let log = late.members[0].process()?.log();
             ensure!(log.lines().any(|line| line.contains("ERROR") && line.contains(says)), "{log}");
             Ok(())
@@ -157,13 +155,13 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     gateway.arg(format!("--endpoints={}", endpoints.join(",")));
     let dir = tempfile::tempdir()?;
     let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
-    gateway.wait_for_log("passing clients on", SOON)?;
+    gateway.wait_for_log("passing clients on", PATIENCE)?;
     cluster.members[0].kill9()?;
     let endpoint = MemberEndpoint { ns: Some(&ns), address };
     for _ in 0..6 {
         ensure!(endpoint.value("/a", false)? == "1");
     }
-    gateway.terminate(SOON)?;
+    gateway.terminate(PATIENCE)?;
     Ok(())
 }
 
@@ -199,7 +197,7 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
         },
         &dir.path().join("log"),
     )?;
-    proxy.wait_for_log("Accepting connections", SOON)?;
+    proxy.wait_for_log("Accepting connections", PATIENCE)?;
 
     let certificate = elsewhere.members[0].data_dir.join("fixtures/client/cert.pem");
     let program = store_after(dir.path(), &format!("SSL_CERT_FILE='{}' exec", certificate.display()))?;
@@ -229,7 +227,7 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
     }
     ensure!(encrypted.members[2].endpoint().value("/a", true)? == "1");
     for request in ["CONNECT 127.0.0.2:2378", "GET http://127.0.0.2:2379/v2/keys/plain"] {
-        proxy.wait_for_log(request, SOON)?;
+        proxy.wait_for_log(request, PATIENCE)?;
     }
     Ok(())
 }
@@ -247,7 +245,7 @@ fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Proces
     dns.args(["--user=root", "--pid-file=", "--log-facility=-", "--listen-address=127.0.0.1,::1"])
         .args(records);
     let mut dns = Process::spawn("dnsmasq", dns, &dir.join("dns.log"))?;
-    dns.wait_for_log("started", SOON)?;
+    dns.wait_for_log("started", PATIENCE)?;
     let resolv = dir.join("resolv.conf");
     fs::write(&resolv, "nameserver ::1\nsearch example.test test\n")?;
     let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", resolv.display());
@@ -296,21 +294,21 @@ fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
     let cli = |args: &str| command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')));
     let cluster = "--initial-cluster=a=http://m.example.test:2380";
     let mut first = start("a", 2379, &format!("{cluster} --initial-advertise-peer-urls=http://m:2380"))?;
-    first.wait_for_log("cannot look up http://m.example.test:2380", SOON)?;
+    first.wait_for_log("cannot look up http://m.example.test:2380", PATIENCE)?;
     fs::write(&hosts, "127.0.0.1 m.example.test\n")?;
     dns.signal(Signal::SIGHUP)?;
-    first.wait_for_log("ready to serve client requests", SOON)?;
+    first.wait_for_log("ready to serve client requests", PATIENCE)?;
     let members = cli("member list")?;
     ensure!(members.ok()?.contains("http://m.example.test:2380"), "{members}");
 
     cli("member add b --peer-urls=http://127.0.0.1:2390")?.ok()?;
     let mut second =
         start("b", 2389, &format!("{cluster},b=http://m:2390 --initial-cluster-state=existing"))?;
-    second.wait_for_log("ready to serve client requests", SOON)?;
+    second.wait_for_log("ready to serve client requests", PATIENCE)?;
 
     let elsewhere = "--initial-cluster=c=http://m:2400 --initial-advertise-peer-urls=http://127.0.0.2:2400";
     let mut third = start("c", 2399, elsewhere)?;
-    ensure!(third.wait_exit(SOON)?.code() == Some(1));
+    ensure!(third.wait_exit(PATIENCE)?.code() == Some(1));
     ensure!(third.log().contains("--initial-cluster must include"), "{}", third.log());
     Ok(())
 }
@@ -343,10 +341,10 @@ fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
     dns.signal(Signal::SIGHUP)?;
     cluster.members[2].set_flag("listen-peer-urls", &format!("http://127.0.0.22:{}", port(2)))?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(SOON)?;
+    cluster.members[2].wait_healthy(PATIENCE)?;
     // It makes a majority with one that was not started anew.
     cluster.members[1].kill9()?;
-    wait_for("a write by the two that are left", SOON, || cluster.members[2].endpoint().set("/a", "1"))?;
+    wait_for("a write by the two that are left", PATIENCE, || cluster.members[2].endpoint().set("/a", "1"))?;
     ensure!(cluster.members[0].endpoint().value("/a", true)? == "1");
     Ok(())
 }

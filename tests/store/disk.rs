@@ -2,7 +2,6 @@
 //! freezes with fsfreeze(8).
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Cluster;
@@ -10,10 +9,9 @@ use weft_tests::command;
 use weft_tests::http::Request;
 use weft_tests::programs;
 use weft_tests::volume::Volume;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
-const SOON: Duration = Duration::from_secs(60);
 
 fn volumes() -> Result<Vec<Volume>> {
     ALL.iter().map(|_| Volume::new()).collect()
@@ -31,7 +29,7 @@ fn write(cluster: &Cluster<'_>, to: usize, name: &str, count: usize, size: usize
 /// Waits until a member has all that [`write`] wrote, in its own state.
 fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Result<()> {
     let endpoint = cluster.members[member].endpoint();
-    wait_for(&format!("all of /{name} on {}", cluster.members[member].name), SOON, || {
+    wait_for(&format!("all of /{name} on {}", cluster.members[member].name), PATIENCE, || {
         for n in (0..count).rev() {
             let value = endpoint.value(&format!("/{name}/{n}"), false)?;
             ensure!(value.starts_with(&format!("{n}-")), "/{name}/{n}: {value:.20}");
@@ -42,7 +40,7 @@ fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Re
 
 /// Waits until a member says that it has too little room, and why.
 fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
-    wait_for("an alarm", SOON, || {
+    wait_for("an alarm", PATIENCE, || {
         let reply = cluster.members[member].endpoint().get("/health")?;
         let text = reply.text();
         ensure!(reply.status == 503 && text.contains("no space: "), "{}: {text}", reply.status);
@@ -53,7 +51,7 @@ fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 /// Waits until another member tells of it too; `cli health`, which asks them all, shows one alarm and not two.
 fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
     let other = cluster.members[other].endpoint();
-    wait_for("an alarm that all know of", SOON, || {
+    wait_for("an alarm that all know of", PATIENCE, || {
         let said = other.get("/health")?.json()?;
         ensure!(said["alarms"][0]["alarm"] == "NOSPACE" && said["health"] == "true", "{said}");
         Ok(())
@@ -63,7 +61,7 @@ fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> 
     let mut cli = Command::new(programs::ours("cli")?);
     cli.args(["health", "-o", "json", "--endpoints", &format!("http://{}", other.address)]);
     // While another leader is being found nobody is healthy.
-    wait_for("one alarm and two healthy members", SOON, || {
+    wait_for("one alarm and two healthy members", PATIENCE, || {
         let report: serde_json::Value = serde_json::from_str(command::run(&mut cli)?.exits(1)?)?;
         ensure!(report["alarms"].as_array().is_some_and(|alarms| alarms.len() == 1), "{report}");
         ensure!(report["members_healthy"] == 2, "{report}");
@@ -93,7 +91,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     is_short_of_room(&cluster, full)?;
     refuses_writes(&cluster, full)?;
     is_told_once(&cluster, full, other)?;
-    wait_for("another leader", SOON, || {
+    wait_for("another leader", PATIENCE, || {
         let leader = cluster.wait_leader(&ALL)?;
         ensure!(leader != full, "the member without room still leads");
         Ok(())
@@ -104,7 +102,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     // None at all: first the reserve goes, and then the member follows the others in memory, as far as that goes.
     volumes[full].fill(0)?;
     write(&cluster, other, "none", 300, 100_000)?;
-    cluster.members[full].process()?.wait_for_log("deleted the reserve file", SOON)?;
+    cluster.members[full].process()?.wait_for_log("deleted the reserve file", PATIENCE)?;
     has_all(&cluster, full, "none", 300)?;
     write(&cluster, other, "more", 500, 100_000)?;
     let behind = cluster.members[full].endpoint().value("/more/499", false);
@@ -114,10 +112,10 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
 
     // Room again: nobody starts anything.
     volumes[full].clear()?;
-    cluster.members[full].wait_healthy(SOON)?;
+    cluster.members[full].wait_healthy(PATIENCE)?;
     has_all(&cluster, full, "more", 500)?;
     write(&cluster, full, "after", 5, 10)?;
-    wait_for("the reserve", SOON, || {
+    wait_for("the reserve", PATIENCE, || {
         ensure!(reserve.metadata()?.len() == 16 << 20);
         Ok(())
     })?;
@@ -128,7 +126,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     // And what it has it has on disk.
     cluster.members[full].kill9()?;
     cluster.members[full].start()?;
-    cluster.members[full].wait_healthy(SOON)?;
+    cluster.members[full].wait_healthy(PATIENCE)?;
     has_all(&cluster, full, "more", 500)?;
     has_all(&cluster, full, "after", 5)
 }
@@ -173,13 +171,13 @@ fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
             continue;
         };
         ensure!(format!("{error:#}").contains("no space"), "{error:#}");
-        cluster.members[0].wait_healthy(SOON).with_context(|| format!("after {written} writes"))?;
+        cluster.members[0].wait_healthy(PATIENCE).with_context(|| format!("after {written} writes"))?;
     }
 
     endpoint.set("/k0", "last")?;
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
-    cluster.members[0].wait_healthy(SOON)?;
+    cluster.members[0].wait_healthy(PATIENCE)?;
     ensure!(endpoint.value("/k0", false)? == "last" && endpoint.value("/k1", false)? == value);
     Ok(())
 }
@@ -201,7 +199,7 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     cluster.members[0].kill9()?;
     volumes[0].clear()?;
     cluster.members[0].start()?;
-    cluster.members[0].wait_healthy(SOON)?;
+    cluster.members[0].wait_healthy(PATIENCE)?;
     ensure!(endpoint.get("/v2/keys/kept/1")?.status == 404, "it was deleted");
     ensure!(endpoint.value("/kept/2", false)?.starts_with("2-"));
     Ok(())
@@ -235,7 +233,7 @@ fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
 fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
     let _frozen = volume.freeze()?;
     nobody_waits(cluster)?;
-    wait_for("the slow disk in cli health", SOON, || {
+    wait_for("the slow disk in cli health", PATIENCE, || {
         let (said, name) = (slow_disks(cluster)?, &cluster.members[member].name);
         ensure!(said.contains(&format!("the disk of member {name} takes")), "{said}");
         Ok(())
@@ -258,7 +256,7 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
         let _frozen = volumes[stalled].freeze()?;
         // It cannot keep more than twice as much in memory.
         write(&cluster, rest[0], "large", 40, 1 << 20)?;
-        let next = wait_for("another leader", SOON, || {
+        let next = wait_for("another leader", PATIENCE, || {
             cluster.members[rest[0]].endpoint().set("/probe", "x")?;
             cluster.wait_leader(&rest)
         })?;
@@ -268,7 +266,7 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
         has_all(&cluster, stalled, "before", 20).context("reads of a stalled member")?;
         ensure!(cluster.members[stalled].process()?.is_running()?);
     }
-    cluster.members[stalled].wait_healthy(SOON)?;
+    cluster.members[stalled].wait_healthy(PATIENCE)?;
     write(&cluster, stalled, "after", 20, 10)?;
     // What it applied meanwhile, its own disk has by now.
     cluster.members[stalled].kill9()?;

@@ -7,7 +7,6 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_tests::cluster::{Cluster, Member, Server, wait_unlinked};
@@ -15,11 +14,9 @@ use weft_tests::fabric::Fabric;
 use weft_tests::http::Request;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Election, catching up and replay on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 
 /// Writers that never stop at a failure, and what they were promised.
 struct PromisedWrites {
@@ -64,7 +61,7 @@ impl PromisedWrites {
         let goal = last + more;
         // However slow the disk is, as long as it goes on.
         while last < goal {
-            last = wait_for("another acknowledged write", SOON, || {
+            last = wait_for("another acknowledged write", PATIENCE, || {
                 let now = self.acknowledged.load(Ordering::Relaxed);
                 ensure!(now > last, "{now} on the way to {goal}");
                 Ok(now)
@@ -99,7 +96,7 @@ fn promises_are_kept(cluster: &Cluster<'_>, promises: &[(String, String)]) -> Re
     for n in ALL {
         let member = &cluster.members[n];
         // One quorum read on the member itself: what it answers after is at least as new.
-        wait_for("a quorum read", SOON, || member.endpoint().value(&promises[0].0, true))?;
+        wait_for("a quorum read", PATIENCE, || member.endpoint().value(&promises[0].0, true))?;
         let tree = member.endpoint().get("/v2/keys/load?recursive=true")?.json()?;
         let mut found = std::collections::BTreeMap::new();
         collect(&tree["node"], &mut found);
@@ -131,7 +128,7 @@ fn collect<'a>(node: &'a serde_json::Value, found: &mut std::collections::BTreeM
 
 /// The store's index is replicated state: once all have applied everything, it is the same.
 fn same_index_everywhere(cluster: &Cluster<'_>) -> Result<()> {
-    wait_for("the same index everywhere", SOON, || {
+    wait_for("the same index everywhere", PATIENCE, || {
         let mut indices = Vec::new();
         for n in ALL {
             let reply = cluster.members[n].endpoint().get("/v2/keys/")?;
@@ -167,7 +164,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
             let next = cluster.wait_leader(&rest)?;
             ensure!(next != leader, "the killed member leads");
             cluster.members[leader].start()?;
-            cluster.members[leader].wait_healthy(SOON).context("the killed member again")?;
+            cluster.members[leader].wait_healthy(PATIENCE).context("the killed member again")?;
             load.wait_more(100)
         })?);
         promises_are_kept(&cluster, &promises)?;
@@ -238,21 +235,21 @@ fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()
     ensure!(endpoints[leader].send(&delete)?.status == 200);
     let promises = PromisedWrites::during(0, &endpoints, |load| load.wait_more(600))?;
     cluster.members[away].start()?;
-    cluster.members[away].wait_healthy(SOON)?;
+    cluster.members[away].wait_healthy(PATIENCE)?;
     promises_are_kept(&cluster, &promises)?;
     let gone = endpoints[away].get("/v2/keys/load/old")?;
     ensure!(gone.status == 404, "a deleted key is back: {}", gone.text());
     // And a crash right after leaves it with the same.
     cluster.members[away].kill9()?;
     cluster.members[away].start()?;
-    cluster.members[away].wait_healthy(SOON)?;
+    cluster.members[away].wait_healthy(PATIENCE)?;
     promises_are_kept(&cluster, &promises)
 }
 
 /// Starts a member whose data directory has been wiped, and checks that it ends by itself and says why.
 fn is_turned_away(member: &mut Member<'_>, id: &str) -> Result<()> {
     member.start()?;
-    let status = member.process()?.wait_exit(SOON).context("a wiped member must not run")?;
+    let status = member.process()?.wait_exit(PATIENCE).context("a wiped member must not run")?;
     let log = member.process()?.log();
     ensure!(status.code() == Some(1), "exit code 1 is a failure that a service manager sees: {status}");
     let text = format!("member {id} has already been bootstrapped");
@@ -288,7 +285,8 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     let b = if down == leader { b } else { leader };
     cluster.members[b].endpoint().set("/load/kept", "2")?;
     ensure!(cluster.members[down].endpoint().value("/load/kept", true)? == "2");
-    let refused = cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", SOON)?;
+    let refused =
+        cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", PATIENCE)?;
     ensure!(refused.contains(&format!("peer={id}")), "the others' log names it: {refused}");
 
     // The dangerous case: with the third down, the wiped one and the other would be a majority.
@@ -297,7 +295,7 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     let write = cluster.members[b].endpoint().set("/load/kept", "3");
     ensure!(write.is_err(), "one of three has taken a write");
     cluster.members[down].start()?;
-    cluster.members[down].wait_healthy(SOON)?;
+    cluster.members[down].wait_healthy(PATIENCE)?;
     ensure!(cluster.members[b].endpoint().value("/load/kept", true)? == "2");
     Ok(())
 }
@@ -310,20 +308,20 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     make_certificates(certs.path())?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members[0].start()?;
-    cluster.members[0].process()?.wait_for_log("asking the other members", SOON)?;
+    cluster.members[0].process()?.wait_for_log("asking the other members", PATIENCE)?;
     ensure!(cluster.members[0].endpoint().get("/health").is_err(), "it serves clients before it is a member");
-    let status = cluster.members[0].process()?.terminate(SOON)?;
+    let status = cluster.members[0].process()?.terminate(PATIENCE)?;
     ensure!(status.code() == Some(143), "128 + SIGTERM, as etcd: {status}");
 
     // Started again it is still new; and two of three are enough.
     cluster.members[0].start()?;
     cluster.members[1].start()?;
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(SOON)?;
+        cluster.members[n].wait_healthy(PATIENCE)?;
     }
     cluster.members[0].endpoint().set("/load/x", "1")?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(SOON).context("the third joins later")?;
+    cluster.members[2].wait_healthy(PATIENCE).context("the third joins later")?;
     ensure!(cluster.members[2].endpoint().value("/load/x", true)? == "1");
     same_index_everywhere(&cluster)
 }
@@ -340,10 +338,10 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let before = cluster.members[rest[0]].endpoint().get("/v2/keys/load/short?quorum=true")?;
     ensure!(before.status == 200, "{}", before.text());
 
-    cluster.members[leader].process()?.terminate(SOON).context("SIGTERM to the leader")?;
+    cluster.members[leader].process()?.terminate(PATIENCE).context("SIGTERM to the leader")?;
     let next = cluster.wait_leader(&rest)?;
     for &n in &rest {
-        wait_for("the key to expire", SOON, || {
+        wait_for("the key to expire", PATIENCE, || {
             let reply = cluster.members[n].endpoint().get("/v2/keys/load/short")?;
             ensure!(reply.status == 404, "{}", reply.text());
             Ok(())
@@ -357,7 +355,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let log = cluster.members[next].process()?.log();
     ensure!(!log.contains("panicked"), "{log}");
     cluster.members[leader].start()?;
-    cluster.members[leader].wait_healthy(SOON)?;
+    cluster.members[leader].wait_healthy(PATIENCE)?;
     same_index_everywhere(&cluster)
 }
 
@@ -381,7 +379,7 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
         if !back_at_once {
             cluster.members[leader].start()?;
         }
-        cluster.members[leader].wait_healthy(SOON)?;
+        cluster.members[leader].wait_healthy(PATIENCE)?;
     }
     Ok(())
 }
@@ -403,16 +401,16 @@ fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
         majority_goes_on(&cluster, &rest, &before, who).with_context(|| format!("the {who} is cut off"))?;
         minority_refuses(&cluster.members[cut].endpoint(), &before)
             .with_context(|| format!("cut-off {who}"))?;
-        cluster.members[cut].process()?.wait_until("running on", SOON, |_| Ok(()))?;
+        cluster.members[cut].process()?.wait_until("running on", PATIENCE, |_| Ok(()))?;
 
         fabric.set_cable(cut, true)?;
         let latest = format!("during-{who}");
-        wait_for("catching up", SOON, || {
+        wait_for("catching up", PATIENCE, || {
             let value = cluster.members[cut].endpoint().value("/load/x", false)?;
             ensure!(value == latest, "it still says {value}");
             Ok(())
         })?;
-        cluster.members[cut].wait_healthy(SOON)?;
+        cluster.members[cut].wait_healthy(PATIENCE)?;
         cluster.wait_leader(&ALL)?;
         let written = cluster.members[cut].endpoint().value("/load/minority", true);
         ensure!(written.is_err(), "the refused write came to be after all: {written:?}");

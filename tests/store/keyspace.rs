@@ -9,12 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Elections, transfers and disks on a busy machine, with programs that are not optimized.
-const SOON: Duration = Duration::from_secs(90);
 /// Members that are ended and started again.
 const ROUNDS: usize = 8;
 const MIB: usize = 1 << 20;
@@ -25,7 +23,7 @@ const LARGE: usize = 200;
 fn etcdctl(members: &str, args: &[&str], input: &[u8]) -> Result<String> {
     let mut etcdctl = Command::new(programs::tool("etcdctl")?);
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", members, "--command-timeout=20s"]).args(args);
-    Ok(command::run_with(&mut etcdctl, input, SOON)?.ok()?.to_owned())
+    Ok(command::run_with(&mut etcdctl, input, PATIENCE)?.ok()?.to_owned())
 }
 
 /// Where a member serves, as `etcdctl` takes it.
@@ -41,14 +39,14 @@ fn write(at: &str, round: usize) -> Result<()> {
     }
     // An empty line ends each part: the comparisons, and what is done with either result.
     let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
-    wait_for("a transaction", SOON, || etcdctl(at, &["txn"], ops.as_bytes()))?;
-    wait_for("a put", SOON, || etcdctl(at, &["put", &format!("other-{}", round % 9), "1"], &[]))?;
+    wait_for("a transaction", PATIENCE, || etcdctl(at, &["txn"], ops.as_bytes()))?;
+    wait_for("a put", PATIENCE, || etcdctl(at, &["put", &format!("other-{}", round % 9), "1"], &[]))?;
     Ok(())
 }
 
 /// All members have the same revisions of the same keys.
 fn are_equal(cluster: &Cluster<'_>) -> Result<()> {
-    wait_for("equal members", SOON, || {
+    wait_for("equal members", PATIENCE, || {
         let mut hashes = Vec::new();
         for member in ALL {
             let answer = etcdctl(&address(cluster, member), &["endpoint", "hashkv", "-w", "json"], &[])?;
@@ -94,12 +92,12 @@ fn members_keep_their_v3_keys() -> Result<()> {
             // Any moment will do, and different ones are wanted.
             std::thread::sleep(Duration::from_millis(700 + 300 * (round as u64 % 4)));
             if round % 4 == 3 {
-                member.process()?.terminate(SOON)?;
+                member.process()?.terminate(PATIENCE)?;
             } else {
                 member.kill9()?;
             }
             member.start()?;
-            member.wait_healthy(SOON)
+            member.wait_healthy(PATIENCE)
         });
         stop.store(true, Ordering::Relaxed);
         writer.join().map_err(|_| anyhow!("the writer has panicked"))??;
@@ -118,14 +116,14 @@ fn members_keep_their_v3_keys() -> Result<()> {
     cluster.members[away].kill9()?;
     let large = vec![b'v'; MIB];
     for key in 0..LARGE {
-        wait_for("a large value", SOON, || etcdctl(&all, &["put", &format!("large-{key}")], &large))?;
+        wait_for("a large value", PATIENCE, || etcdctl(&all, &["put", &format!("large-{key}")], &large))?;
     }
     cluster.members[away].start()?;
     for round in 0..20 {
         write(&address(&cluster, leader), round)?;
     }
-    cluster.members[away].process()?.wait_for_log("installing a snapshot from the leader", SOON)?;
-    cluster.members[away].wait_healthy(SOON)?;
+    cluster.members[away].process()?.wait_for_log("installing a snapshot from the leader", PATIENCE)?;
+    cluster.members[away].wait_healthy(PATIENCE)?;
     are_equal(&cluster)?;
     cluster.members[away].kill9()?;
     cluster.members[away].start()?;
@@ -138,7 +136,7 @@ fn members_keep_their_v3_keys() -> Result<()> {
     let status = etcdctl(&address(&cluster, leader), &["get", "key-01", "-w", "json"], &[])?;
     let status: serde_json::Value = serde_json::from_str(&status)?;
     etcdctl(&all, &["compact", &status["header"]["revision"].to_string()], &[])?;
-    wait_for("free space", SOON, || {
+    wait_for("free space", PATIENCE, || {
         etcdctl(&address(&cluster, away), &["defrag"], &[])?;
         let used = disk_usage(&dir)?;
         ensure!(used < 4 * MIB as u64, "{used} bytes are used");

@@ -4,22 +4,19 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::http::{self, Request};
 use weft_tests::large_answers::{self, DIRECTORY_MIB, MIB};
 use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::PATIENCE;
 
 const ALL: [usize; 3] = [0, 1, 2];
 const READERS: usize = 12;
 /// Large reads that are answered while others write.
 const READS: usize = 30;
-/// For all of it, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// For one request: longer than the member's own limit.
-const LIMIT: Duration = Duration::from_secs(30);
 
 /// What the readers got.
 #[derive(Default)]
@@ -34,7 +31,7 @@ impl Reads {
     fn read(&self, endpoint: MemberEndpoint<'_>) -> Result<()> {
         let request = Request { target: "/v2/keys/d?recursive=true", ..Request::default() };
         while !self.stop.load(Ordering::Relaxed) {
-            let reply = http::send(endpoint.ns, endpoint.address, &request, LIMIT)?;
+            let reply = http::send(endpoint.ns, endpoint.address, &request, PATIENCE)?;
             match reply.status {
                 200 if reply.body.len() > DIRECTORY_MIB * MIB => {
                     self.answered.fetch_add(1, Ordering::Relaxed)

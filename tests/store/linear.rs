@@ -36,14 +36,13 @@ use weft_tests::key_model::{Ask, SeenValue, StoreAnswer};
 use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::transfers;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// Clients of each API: one beside each member, and two that ask all members.
 const CLIENTS: usize = 5;
 /// Rounds of the short form: every kind of fault once.
 const ROUNDS: usize = 11;
-const SOON: Duration = Duration::from_secs(60);
 /// Steps that the checker may take for one key; a linearizable history takes about one for each call.
 const CHECK_STEPS: u64 = 20_000_000;
 
@@ -131,7 +130,7 @@ fn run(
     rounds: usize,
 ) -> Result<Vec<ApiRun>> {
     let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
-    wait_for("the accounts", SOON, || transfers::open(&endpoints[0]))?;
+    wait_for("the accounts", PATIENCE, || transfers::open(&endpoints[0]))?;
     let from = sides.iter().map(|side| Ok(victim.wait_level(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
     let (ended, endpoints) = (AtomicBool::new(false), &endpoints);
     let stopped = || ended.load(Ordering::Relaxed);
@@ -189,7 +188,7 @@ fn faults(victim: &mut Victim<'_, '_>, sides: &[ApiClients; 2], seed: u64, round
     let mut dice = Dice::new(seed);
     let begin = Instant::now();
     let wait_answers =
-        |members: &[usize]| sides.iter().try_for_each(|side| side.load.wait_answers(members, 10, SOON));
+        |members: &[usize]| sides.iter().try_for_each(|side| side.load.wait_answers(members, 10, PATIENCE));
     for (round, fault) in schedule(&mut dice, rounds).into_iter().enumerate() {
         let context = || format!("round {round}, {fault:?}");
         wait_answers(&ALL).with_context(context)?;
@@ -216,10 +215,10 @@ fn lasts(milliseconds: u64) {
 fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<String, SeenValue>>)> {
     let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
     // What is still on its way is decided before this is; and followers have something to arrive at.
-    let last = wait_for("the last write", SOON, || {
+    let last = wait_for("the last write", PATIENCE, || {
         let mut connection = KeepAliveConnection::new(endpoints[0].ns, endpoints[0].address);
         let (key, ask) = (format!("{DIRECTORY}/last"), Ask::Set(0));
-        let sent = side.api.send(&mut connection, &key, ask, SOON);
+        let sent = side.api.send(&mut connection, &key, ask, PATIENCE);
         let reply = sent.map_err(|(NoAnswer::NotSent(why) | NoAnswer::Unknown(why))| why)?;
         match side.api.outcome(ask, &reply)? {
             RequestOutcome::Answered(StoreAnswer::Changed { index, .. }, _) => Ok(index),
@@ -228,7 +227,7 @@ fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<
     })?;
     victim.wait_level(side.api)?;
     for (n, follower) in side.followers.iter().enumerate() {
-        wait_for("the follower to arrive", SOON, || {
+        wait_for("the follower to arrive", PATIENCE, || {
             let reached = follower.reached();
             ensure!(reached >= last, "member {n}: {reached} of {last}");
             Ok(())

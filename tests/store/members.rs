@@ -18,9 +18,8 @@ use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::pki;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
 /// The default election timeout.
 const ELECTION: Duration = Duration::from_secs(1);
 const CLIENTS: usize = 4;
@@ -72,7 +71,7 @@ fn id(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<String> {
 
 fn remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<()> {
     let target = format!("/v2/members/{id}");
-    wait_for("the removal of a member", SOON, || {
+    wait_for("the removal of a member", PATIENCE, || {
         let reply = endpoint.send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
         // Asked again after an answer that got lost.
         ensure!([204, 410].contains(&reply.status), "{}: {}", reply.status, reply.text());
@@ -82,7 +81,7 @@ fn remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<()> {
 
 fn add(endpoint: &MemberEndpoint<'_>, peer_url: &str) -> Result<()> {
     let body = format!(r#"{{"peerURLs":["{peer_url}"]}}"#);
-    wait_for("the addition of a member", SOON, || {
+    wait_for("the addition of a member", PATIENCE, || {
         let reply = endpoint.send(&post("/v2/members", &body))?;
         let exists = reply.status == 409 && reply.text().contains("peerURL exists");
         ensure!(reply.status == 201 || exists, "{}: {}", reply.status, reply.text());
@@ -94,7 +93,7 @@ fn add(endpoint: &MemberEndpoint<'_>, peer_url: &str) -> Result<()> {
 fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, asked: &MemberEndpoint<'_>) -> Result<()> {
     let body = format!(r#"{{"peerURLs":["{url}"]}}"#);
     let target = format!("/v2/members/{}", id(asked, &cluster.members[mover].name)?);
-    wait_for("the change of a URL", SOON, || {
+    wait_for("the change of a URL", PATIENCE, || {
         let body = Some(("application/json", body.as_str()));
         let reply = asked.send(&Request { method: "PUT", target: &target, body, ..Request::default() })?;
         ensure!(reply.status == 204, "{}: {}", reply.status, reply.text());
@@ -106,12 +105,12 @@ fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, asked: &MemberEnd
         member.set_flag(flag, url)?;
     }
     member.start()?;
-    member.wait_healthy(SOON)
+    member.wait_healthy(PATIENCE)
 }
 
 /// Waits until a member has caught up and votes.
 fn wait_vote(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<()> {
-    wait_for("the vote of the new member", SOON, || {
+    wait_for("the vote of the new member", PATIENCE, || {
         let listed = members(endpoint)?.into_iter().find(|member| member["name"] == name);
         let listed = listed.with_context(|| format!("{name} has not published itself"))?;
         ensure!(listed["isLearner"] != true, "{listed}");
@@ -153,7 +152,7 @@ fn have_the_same(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) 
 
 /// Returns who the members are in the end.
 fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'_>]) -> Result<Vec<usize>> {
-    load.wait_answers(&[0, 1, 2], 10, SOON)?;
+    load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
     // The leader's host dies for good.
     let dead = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[dead].kill9()?;
@@ -166,12 +165,12 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     cluster.members[leader].kill9()?;
     cluster.members[3].start()?;
     cluster.members[leader].start()?;
-    cluster.members[3].wait_healthy(SOON)?;
+    cluster.members[3].wait_healthy(PATIENCE)?;
     wait_vote(&endpoints[other], "m3")?;
-    load.wait_answers(&[leader, other, 3], 10, SOON)?;
+    load.wait_answers(&[leader, other, 3], 10, PATIENCE)?;
     // The dead one comes back with all it had, and is told to go.
     cluster.members[dead].start()?;
-    let status = cluster.members[dead].process()?.wait_exit(SOON)?;
+    let status = cluster.members[dead].process()?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "a removed member ends in good order: {status}");
     let log = cluster.members[dead].process()?.log();
     ensure!(log.contains("this member has been removed from its cluster"), "{log}");
@@ -182,21 +181,21 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     // Killed before or while it gets its first snapshot, it goes on where it was.
     cluster.members[4].kill9()?;
     cluster.members[4].start()?;
-    cluster.members[4].wait_healthy(SOON)?;
+    cluster.members[4].wait_healthy(PATIENCE)?;
     wait_vote(&endpoints[3], "m4")?;
     let leader = cluster.wait_leader(&[leader, other, 3, 4])?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("m{leader}"))?)?;
-    let status = cluster.members[leader].process()?.wait_exit(SOON)?;
+    let status = cluster.members[leader].process()?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "a removed member ends in good order: {status}");
     let left: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
     cluster.wait_leader(&left)?;
-    load.wait_answers(&left, 10, SOON)?;
+    load.wait_answers(&left, 10, PATIENCE)?;
     ensure!(members(&endpoints[left[0]])?.len() == 3);
 
     // One moves to the address of the dead one.
     let url = peer_url(&cluster.members[dead])?;
     move_to(cluster, left[0], &url, &endpoints[left[1]])?;
-    load.wait_answers(&left, 10, SOON)?;
+    load.wait_answers(&left, 10, PATIENCE)?;
     Ok(left)
 }
 
@@ -241,7 +240,7 @@ fn replace_beside_cuts(
     let cut_off = |gone: usize, others: &[usize]| {
         fabric.cut(&others.iter().map(|other| (gone, *other)).collect::<Vec<_>>())
     };
-    load.wait_answers(&[0, 1, 2], 10, SOON)?;
+    load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
     // A leader whom nobody hears cannot change who the members are.
     let old = cluster.wait_leader(&[0, 1, 2])?;
     let others = without(old, 3);
@@ -254,13 +253,13 @@ fn replace_beside_cuts(
     cluster.wait_leader(&others)?;
     add(&endpoints[others[0]], &url)?;
     cluster.members[3].start()?;
-    cluster.members[3].wait_healthy(SOON)?;
+    cluster.members[3].wait_healthy(PATIENCE)?;
     wait_vote(&endpoints[others[0]], "etcd04")?;
-    load.wait_answers(&[others[0], others[1], 3], 10, SOON)?;
+    load.wait_answers(&[others[0], others[1], 3], 10, PATIENCE)?;
     fabric.lose_nothing()?;
-    load.wait_answers(&[0, 1, 2, 3], 10, SOON)?;
+    load.wait_answers(&[0, 1, 2, 3], 10, PATIENCE)?;
     for endpoint in endpoints {
-        wait_for("the same four members everywhere", SOON, || {
+        wait_for("the same four members everywhere", PATIENCE, || {
             let members = members(endpoint)?;
             ensure!(members.len() == 4, "{members:?}");
             Ok(())
@@ -273,11 +272,11 @@ fn replace_beside_cuts(
     let left = without(gone, 4);
     cut_off(gone, &left)?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("etcd{:02}", gone + 1))?)?;
-    load.wait_answers(&left, 10, SOON)?;
+    load.wait_answers(&left, 10, PATIENCE)?;
     fabric.lose_nothing()?;
-    let status = cluster.members[gone].process()?.wait_exit(SOON)?;
+    let status = cluster.members[gone].process()?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "a removed member ends in good order: {status}");
-    load.wait_answers(&left, 10, SOON)?;
+    load.wait_answers(&left, 10, PATIENCE)?;
     ensure!(members(&endpoints[leader])?.len() == 3);
     Ok(left)
 }
@@ -301,7 +300,7 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
     cluster.members[absent].process()?.signal(Signal::SIGCONT)?;
-    cluster.members[absent].wait_healthy(SOON)?;
+    cluster.members[absent].wait_healthy(PATIENCE)?;
     // The leader compares the list with raft's configuration several times a second.
     std::thread::sleep(2 * ELECTION);
     let left = members(&asked)?.len();
@@ -326,7 +325,7 @@ fn a_removal_that_leaves_no_majority_is_done_if_the_flag_says_so() -> Result<()>
     remove(&stays, &first)?;
     // The one that is left goes on as soon as the other is back.
     cluster.members[2].start()?;
-    wait_for("the two that are left", SOON, || {
+    wait_for("the two that are left", PATIENCE, || {
         stays.set("/after", "1")?;
         let left = members(&stays)?.len();
         ensure!(left == 2, "{left} members");
@@ -346,14 +345,14 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
     move_to(&mut cluster, 2, &url, &endpoint)?;
     // It makes a majority with one other.
     cluster.members[1].kill9()?;
-    wait_for("a write through the member that has moved", SOON, || {
+    wait_for("a write through the member that has moved", PATIENCE, || {
         cluster.members[2].endpoint().set("/moved", "1")
     })?;
     cluster.members[1].start()?;
-    cluster.members[1].wait_healthy(SOON)?;
+    cluster.members[1].wait_healthy(PATIENCE)?;
 
     cluster.members[3].start()?;
-    let status = cluster.members[3].process()?.wait_exit(SOON)?;
+    let status = cluster.members[3].process()?.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(1), "{status}");
     let log = cluster.members[3].process()?.log();
     let url = peer_url(&cluster.members[3])?;
@@ -385,15 +384,15 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     ensure!(said.ends_with(&format!(" from {next} to {next}\n")), "to the leader itself: {said}");
 
     let urls = format!("--peer-urls={}", peer_url(&cluster.members[3])?);
-    wait_for("a new member", SOON, || etcdctl(&["member", "add", "m3", "--learner", &urls]))?;
+    wait_for("a new member", PATIENCE, || etcdctl(&["member", "add", "m3", "--learner", &urls]))?;
     cluster.members[3].start()?;
     let added = || members(&endpoint)?.into_iter().find(|member| member["name"] == "m3").context("no m3");
-    ensure!(wait_for("its start", SOON, added)?["isLearner"] == true);
+    ensure!(wait_for("its start", PATIENCE, added)?["isLearner"] == true);
     let added = id(&endpoint, "m3")?;
     // Not before it has caught up.
-    wait_for("its promotion", SOON, || etcdctl(&["member", "promote", &added]))?;
+    wait_for("its promotion", PATIENCE, || etcdctl(&["member", "promote", &added]))?;
     wait_vote(&endpoint, "m3")?;
-    cluster.members[3].wait_healthy(SOON)?;
+    cluster.members[3].wait_healthy(PATIENCE)?;
 
     // The same by the v2 API.
     let address = &endpoints[0];
@@ -406,7 +405,7 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     ensure!(said.contains(&format!("Updated member with ID {added}")), "{said}");
     let said = etcdctl(&["member", "remove", &added])?;
     ensure!(said.contains(&format!("Removed member {added}")), "{said}");
-    cluster.members[3].process()?.wait_exit(SOON)?;
+    cluster.members[3].process()?.wait_exit(PATIENCE)?;
     Ok(())
 }
 
@@ -464,7 +463,7 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
 
     // What is left can be read, and nothing be written.
     cluster.members[last].start()?;
-    wait_for("plain reads without a majority", SOON, || {
+    wait_for("plain reads without a majority", PATIENCE, || {
         ensure!(plain(&endpoints[last], "/kept/7")?["value"] == "7");
         Ok(())
     })?;
@@ -474,7 +473,7 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
 
     cluster.members[last].push_flag("--force-new-cluster");
     cluster.members[last].start()?;
-    cluster.members[last].wait_healthy(SOON)?;
+    cluster.members[last].wait_healthy(PATIENCE)?;
     for n in 0..150 {
         ensure!(plain(&endpoints[last], &format!("/kept/{n}"))?["value"] == n.to_string());
     }
@@ -489,17 +488,17 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let new = format!("{only},m3={}", peer_url(&cluster.members[3])?);
     cluster.members[3].set_flag("initial-cluster", &new)?;
     cluster.members[3].start()?;
-    cluster.members[3].wait_healthy(SOON)?;
+    cluster.members[3].wait_healthy(PATIENCE)?;
     wait_vote(&endpoints[last], "m3")?;
     cluster.members[last].kill9()?;
     cluster.members[last].start()?;
-    cluster.members[last].wait_healthy(SOON)?;
+    cluster.members[last].wait_healthy(PATIENCE)?;
     ensure!(members(&endpoints[last])?.len() == 2);
     ensure!(plain(&endpoints[3], "/kept/149")?["value"] == "149");
 
     // A host that was lost comes back with its disk, and is told to go.
     cluster.members[other].start()?;
-    let status = cluster.members[other].process()?.wait_exit(SOON)?;
+    let status = cluster.members[other].process()?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "a removed member ends in good order: {status}");
     Ok(())
 }

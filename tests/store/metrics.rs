@@ -1,14 +1,13 @@
 //! What Prometheus reads from a member.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::ports::free_addresses;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// Every sample by its name and labels.
 pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
@@ -53,7 +52,7 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     let leader = cluster.members[cluster.wait_leader(&[0, 1, 2])?].endpoint();
     let trips = "etcd_network_peer_round_trip_time_seconds_count{To=";
     let trips = |(name, count): (&String, &f64)| name.starts_with(trips) && *count >= 1.0;
-    wait_for("heartbeats of both others", Duration::from_secs(60), || {
+    wait_for("heartbeats of both others", PATIENCE, || {
         let found = metrics(&leader)?;
         ensure!(found.iter().filter(|sample| trips(*sample)).count() == 2, "{found:#?}");
         Ok(())

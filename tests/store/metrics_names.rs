@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
@@ -12,6 +11,7 @@ use weft_tests::http::Request;
 use weft_tests::prepared;
 use weft_tests::process::Process;
 use weft_tests::programs;
+use weft_tests::wait::PATIENCE;
 
 /// What etcd counts and this store does not have: the list in docs/store.md. A name that ends in `*` stands for all that begin so.
 const LEFT_OUT: &[&str] = &[
@@ -59,7 +59,7 @@ fn used(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
     cluster.start()?;
     let run = |members: &[Member<'_>], args: &[&str], input: &str| -> Result<String> {
         let mut etcdctl = etcdctl(members, args)?;
-        let done = command::run_with(&mut etcdctl, input.as_bytes(), Duration::from_secs(20))?;
+        let done = command::run_with(&mut etcdctl, input.as_bytes(), PATIENCE)?;
         Ok(done.ok().with_context(|| args.join(" "))?.to_owned())
     };
     let all = &cluster.members;

@@ -13,10 +13,9 @@ use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
-const SOON: Duration = Duration::from_secs(60);
 /// More than a transaction takes.
 const MANY: usize = 3000;
 
@@ -63,7 +62,7 @@ fn revision(member: &Member<'_>) -> Result<i64> {
 
 /// Waits until a member has come so far.
 fn wait_revision(member: &Member<'_>, at_least: i64) -> Result<()> {
-    wait_for(&format!("revision {at_least}"), SOON, || {
+    wait_for(&format!("revision {at_least}"), PATIENCE, || {
         let now = revision(member)?;
         ensure!(now >= at_least, "it is at {now}");
         Ok(())
@@ -142,7 +141,7 @@ fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<Strin
 /// Ends it as a person does, and expects that everything is copied.
 fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
     migrating.signal(Signal::SIGINT)?;
-    let status = migrating.wait_exit(SOON)?;
+    let status = migrating.wait_exit(PATIENCE)?;
     let last = format!("v3 keys up to revision {} of the old store", revision(old)?);
     ensure!(status.success() && migrating.log().contains(&last), "{status}: {}", migrating.log_tail());
     Ok(())
@@ -255,10 +254,10 @@ fn move_to_store(
     let mut new = Cluster::on_loopback(Server::Weft, 3)?;
     restore(&file, &new, Server::Weft)?;
     let mut migrating = migrate(dir, old, &new, &[])?;
-    migrating.wait_for_log("waiting for it", SOON)?;
+    migrating.wait_for_log("waiting for it", PATIENCE)?;
     // The leases of the backup would have ended, if nobody renewed them.
     new.start()?;
-    migrating.wait_for_log("Following", SOON)?;
+    migrating.wait_for_log("Following", PATIENCE)?;
 
     // Many in one revision; and all of the others but one gone in another.
     call(&endpoint, "kv/txn", &json!({"success": puts}))?;
@@ -277,7 +276,7 @@ fn move_to_store(
 
     stop()?;
     // The leases that nobody renews any more.
-    wait_for("the ends of leases", SOON, || {
+    wait_for("the ends of leases", PATIENCE, || {
         let left = leases(member)?;
         ensure!(left.len() == 2, "{left:?}");
         Ok(())
@@ -292,7 +291,7 @@ fn move_to_store(
     for (name, member) in [("old", member), ("new", &new.members[1])] {
         let mut watching = watch(dir, name, member, since - 50)?;
         call(&member.endpoint(), "kv/put", &put("the end", ""))?;
-        watching.wait_for_log("the end", SOON)?;
+        watching.wait_for_log("the end", PATIENCE)?;
         told.push(watching.log());
     }
     ensure!(told[0] == told[1], "watchers are told something else");
@@ -319,13 +318,13 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     restore(&file, &theirs, Server::Debian)?;
     theirs.start()?;
     let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
-    migrating.wait_for_log("Following", SOON)?;
+    migrating.wait_for_log("Following", PATIENCE)?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_revision(&theirs.members[0], revision(member)?)?;
 
     // The old store is away for a while.
     ours.members[0].kill9()?;
-    migrating.wait_for_log("trying again", SOON)?;
+    migrating.wait_for_log("trying again", PATIENCE)?;
     ours.members[0].start()?;
     ours.wait_healthy()?;
     let member = &ours.members[0];
@@ -342,13 +341,15 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
             Ok(())
         });
         let told = migrating.signal(Signal::SIGINT).and_then(|()| {
-            migrating
-                .wait_for_log("a client still writes to the old store, for example the key forgotten:", SOON)
+            migrating.wait_for_log(
+                "a client still writes to the old store, for example the key forgotten:",
+                PATIENCE,
+            )
         });
         is_over.store(true, Ordering::Relaxed);
         writing.join().map_err(|_| anyhow!("the writer panicked"))??;
         told?;
-        anyhow::Ok((migrating.wait_exit(SOON)?, migrating.log()))
+        anyhow::Ok((migrating.wait_exit(PATIENCE)?, migrating.log()))
     })?;
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
@@ -357,13 +358,13 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     call(&member.endpoint(), "kv/put", &put("later", "2"))?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
     let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
-    migrating.wait_for_log("Following", SOON)?;
+    migrating.wait_for_log("Following", PATIENCE)?;
     theirs.members[0].kill9()?;
     migrating.signal(Signal::SIGINT)?;
-    migrating.wait_for_log("the new store: ", SOON)?;
+    migrating.wait_for_log("the new store: ", PATIENCE)?;
     std::thread::sleep(Duration::from_secs(1));
     theirs.members[0].start()?;
-    let (status, log) = (migrating.wait_exit(SOON)?, migrating.log());
+    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
@@ -371,11 +372,11 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let last = revision(member)?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
     let mut migrating = migrate(dir.path(), &ours, &theirs, &["--only=v3"])?;
-    migrating.wait_for_log("Following", SOON)?;
+    migrating.wait_for_log("Following", PATIENCE)?;
     ours.members[0].kill9()?;
-    migrating.wait_for_log("trying again", SOON)?;
+    migrating.wait_for_log("trying again", PATIENCE)?;
     migrating.signal(Signal::SIGINT)?;
-    let (status, log) = (migrating.wait_exit(SOON)?, migrating.log());
+    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
     let says = format!("has all v3 keys up to revision {last}");
     ensure!(status.code() == Some(1) && log.contains(&says), "{status}: {log}");
     Ok(())
@@ -425,9 +426,9 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     };
     let new = restored()?;
     let mut migrating = migrate(dir.path(), &old, &new, &[])?;
-    migrating.wait_for_log("Following", SOON)?;
+    migrating.wait_for_log("Following", PATIENCE)?;
     call(&new.members[0].endpoint(), "kv/put", &put("mine", "1"))?;
-    let status = migrating.wait_exit(SOON)?;
+    let status = migrating.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(1), "{status}");
     says(&migrating.log(), &["another client writes to the new store: it is at revision 4 instead of 3"])?;
     drop(new);
@@ -436,11 +437,11 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     let mut new = restored()?;
     put_old("large", &"x".repeat(2_000_000))?;
     says(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
-    new.members[0].process()?.terminate(SOON)?;
+    new.members[0].process()?.terminate(PATIENCE)?;
     new.members[0].push_flag("--max-request-bytes=4000000");
     new.start()?;
     // The v2 keys are there from the first time.
-    let status = migrate(dir.path(), &old, &new, &["--once"])?.wait_exit(SOON)?;
+    let status = migrate(dir.path(), &old, &new, &["--once"])?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "{status}");
     ensure_equal(member, &new.members[0], 2)?;
     drop(new);

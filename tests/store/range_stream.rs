@@ -1,7 +1,5 @@
 //! `RangeStream`: a large list arrives in chunks, all of one revision, and the member does not hold it.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use prost_reflect::prost::Message as _;
 use store_client::Config;
@@ -14,15 +12,14 @@ use store_client::v3::{Client, Code};
 use tonic::{Status, Streaming};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::h2::{DATA, H2};
+use weft_tests::wait::PATIENCE;
 
-/// For all of a test, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
 const VALUE_BYTES: usize = 100 << 10;
 /// Many times what the windows and buffers between member and client hold.
 const MANY_KEYS: usize = 400;
 
 fn run<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(LIMIT, test).await? })
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(PATIENCE, test).await? })
 }
 
 fn lone_member() -> Result<(Cluster<'static>, Client)> {
@@ -143,11 +140,11 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     let mut connection = H2::open(member.endpoint().address, 1)?;
     for _ in 0..4 {
         let stream = connection.call("/etcdserverpb.KV/RangeStream", &request)?;
-        connection.wait(LIMIT, |frame| frame.is(DATA, stream))?;
+        connection.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
     }
     let grown_kib = member.process()?.resident_kib()?.saturating_sub(before_kib);
     let list_kib = u64::try_from(MANY_KEYS * VALUE_BYTES / 1024)?;
     ensure!(grown_kib < list_kib / 2, "four streams of {list_kib} KiB each take {grown_kib} KiB");
-    connection.until_closed(LIMIT)?;
+    connection.until_closed(PATIENCE)?;
     Ok(())
 }

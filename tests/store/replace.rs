@@ -1,16 +1,13 @@
 //! Hosts of the store lose their disks, and an operator does what the messages say.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
-
-const SOON: Duration = Duration::from_secs(60);
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// Types commands into a shell, where `cli` and `store` are and the cluster is known.
 struct OperatorShell {
@@ -53,13 +50,13 @@ impl OperatorShell {
             Process::spawn(name, self.shell(&line), &self.dir.path().join(format!("{name}.log")))?;
         let url = settings.lines().find_map(|line| line.strip_prefix("ETCD_ADVERTISE_CLIENT_URLS="));
         let url = url.with_context(|| format!("no URL for clients in {settings}"))?.trim_matches('"');
-        member.wait_until("the new member to have everything", SOON, |_| {
+        member.wait_until("the new member to have everything", PATIENCE, |_| {
             let get = format!("cli --no-sync --endpoints {url} get /kept; cli kv get --endpoints {url} kept");
             let kept = self.types(&get)?;
             ensure!(kept == "v2\nkept\nv3\n", "{kept}");
             Ok(())
         })?;
-        member.wait_until("the new member's vote", SOON, |_| {
+        member.wait_until("the new member's vote", PATIENCE, |_| {
             let members = self.types("cli member list -w simple")?;
             ensure!(members.lines().all(|line| line.ends_with(", false")), "{members}");
             Ok(())
@@ -74,7 +71,7 @@ fn flag<'a>(member: &'a Member<'_>, name: &str) -> Result<&'a str> {
 
 /// The command that the log of a member names, which must not start.
 fn advice(member: &mut Member<'_>) -> Result<String> {
-    let status = member.process()?.wait_exit(SOON)?;
+    let status = member.process()?.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(1), "{status}");
     ensure!(!member.data_dir.join("member").exists(), "a member that must not start has written to its disk");
     let log = member.process()?.log();
@@ -108,9 +105,9 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let mut second = operator.start("m1", &settings)?;
     // It counts: with it two are a majority.
     cluster.members[2].kill9()?;
-    wait_for("a write with the new member's vote", SOON, || operator.types("cli set /more 1"))?;
+    wait_for("a write with the new member's vote", PATIENCE, || operator.types("cli set /more 1"))?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(SOON)?;
+    cluster.members[2].wait_healthy(PATIENCE)?;
 
     // A command that was cut off after the removal.
     let first = &mut cluster.members[0];
@@ -119,7 +116,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let listed = operator.types("cli member list")?;
     let line = listed.lines().find(|line| line.contains(": name=m0 ")).with_context(|| listed.clone())?;
     let id = line.split(':').next().unwrap_or_default();
-    wait_for("the removal", SOON, || operator.types(&format!("cli member remove {id}")))?;
+    wait_for("the removal", PATIENCE, || operator.types(&format!("cli member remove {id}")))?;
     let settings = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     let again = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     ensure!(again == settings, "{again}\n{settings}");
@@ -136,7 +133,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     ensure!(command.starts_with("cli member add m3 --peer-urls="), "{command}");
     operator.types(&command)?;
     fourth.start()?;
-    fourth.wait_healthy(SOON)?;
+    fourth.wait_healthy(PATIENCE)?;
     let listed = operator.types("cli member list")?;
     ensure!(listed.lines().filter(|line| line.contains(": name=m")).count() == 4, "{listed}");
     ensure!(second.is_running()?, "{}", second.log_tail());

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use store_client::{Client, ClientError, Config, TlsFiles};
@@ -17,9 +16,8 @@ use weft_tests::pki::{self, host_id};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
 /// A watch of each API: over HTTP/1, and over HTTP/2.
 const WATCHES: [(&str, &[&str]); 2] = [
     ("/v2/keys/coreos.com/network/a?wait=true", &["--http1.1"]),
@@ -81,7 +79,10 @@ impl Stage {
             curl.args(["--verbose", "--no-buffer"]).args(args);
             let (_, log) = tempfile::NamedTempFile::new_in(self.dir.path())?.keep()?;
             let mut curl = Process::spawn("curl", curl, &log)?;
-            curl.wait_for_log(if args[0] == "--http2" { "< HTTP/2 200" } else { "< HTTP/1.1 200" }, SOON)?;
+            curl.wait_for_log(
+                if args[0] == "--http2" { "< HTTP/2 200" } else { "< HTTP/1.1 200" },
+                PATIENCE,
+            )?;
             Ok(curl)
         };
         WATCHES.into_iter().map(watch).collect()
@@ -103,7 +104,7 @@ impl Stage {
             key: file(&format!("{name}-key.pem")),
         };
         let endpoints = vec![self.url.clone()];
-        Ok(Client::new(Config { endpoints, tls, request_timeout: Some(SOON), ..Config::default() })?)
+        Ok(Client::new(Config { endpoints, tls, request_timeout: Some(PATIENCE), ..Config::default() })?)
     }
 
     /// The revocation of a certificate's key, by the command of `docs/security.md`.
@@ -117,7 +118,7 @@ impl Stage {
 }
 
 fn wait_ended(watches: Vec<Process>) -> Result<()> {
-    watches.into_iter().try_for_each(|mut watch| watch.wait_exit(SOON).map(drop))
+    watches.into_iter().try_for_each(|mut watch| watch.wait_exit(PATIENCE).map(drop))
 }
 
 fn check_running(watches: &mut [Process]) -> Result<()> {
@@ -140,7 +141,7 @@ fn revoke(member: &Member<'_>, revocation: &str) -> Result<()> {
 }
 
 fn wait_enforced(member: &Member<'_>, revocation: &str) -> Result<()> {
-    wait_for("the revocation", SOON, || {
+    wait_for("the revocation", PATIENCE, || {
         let list = member.endpoint().get("/weft/revoked")?.json()?;
         ensure!(list["revoked"].as_array().is_some_and(|all| all.contains(&revocation.into())), "{list}");
         Ok(())
@@ -168,7 +169,7 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
         .args(["--data-dir", &stage.file("proxy"), "--listen-client-urls", &proxied])
         .args(stage.tls_flags());
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
-    proxy.wait_for_log("the members have changed", SOON)?;
+    proxy.wait_for_log("the members have changed", PATIENCE)?;
     // It would get the rights of the proxy.
     let out = command::run(stage.curl("node", &format!("{proxied}/version"))?.arg("--http1.1"))?;
     ensure!(out.stdout.contains("does not take a node's certificate"), "{out}");
@@ -213,7 +214,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let alone = format!("m0={}", flag(first, "initial-advertise-peer-urls")?);
     first.set_flag("initial-cluster", &alone)?;
     first.start()?;
-    first.wait_healthy(SOON)?;
+    first.wait_healthy(PATIENCE)?;
     let (early, late) = (stage.key_of("kube-proxy")?, stage.key_of("overlay")?);
     revoke(first, &early)?;
     let (dir, plain) = (stage.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
@@ -224,7 +225,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     cli(dir, &["member", "add", "m1", &format!("--peer-urls={peer}"), &plain])?;
     second.set_flag("initial-cluster-state", "existing")?;
     second.start()?;
-    second.wait_healthy(SOON)?;
+    second.wait_healthy(PATIENCE)?;
     wait_enforced(second, &early)?;
 
     // It is in the log only, and nobody says that it is committed.
@@ -232,7 +233,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     first.kill9()?;
     second.kill9()?;
     first.start()?;
-    wait_for("the port for metrics", SOON, || {
+    wait_for("the port for metrics", PATIENCE, || {
         let out = command::run(&mut stage.curl("admin", &format!("{}/metrics", stage.metrics))?)?;
         out.ok().map(drop)
     })?;
@@ -246,7 +247,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let identity = identity.map(|name| format!("--{name}={}", first.flag(name).unwrap_or_default()));
     cli(dir, &[&["backup", "restore", "backup.db"][..], &identity.each_ref().map(String::as_str)].concat())?;
     first.start()?;
-    first.wait_healthy(SOON)?;
+    first.wait_healthy(PATIENCE)?;
     stage.check_refused("kube-proxy", &stage.url, "revoked")
 }
 
@@ -282,21 +283,21 @@ fn members_end_their_links_to_a_revoked_one() -> Result<()> {
     ensure!(list == serde_json::json!({"revoked": [], "demandsCertificates": false}), "{list}");
 
     let revocation = format!("host-{}", host_id(1));
-    wait_for("the revocation", SOON, || revoke(&cluster.members[0], &revocation))?;
+    wait_for("the revocation", PATIENCE, || revoke(&cluster.members[0], &revocation))?;
     for member in &mut cluster.members[..2] {
         wait_enforced(member, &revocation)?;
         let process = member.process()?;
         for told in ["lost the link to peer", "cannot link to peer", "connection from a peer refused or lost"]
         {
-            process.wait_until(told, SOON, |process| {
+            process.wait_until(told, PATIENCE, |process| {
                 let log = process.log();
                 ensure!(log.lines().any(|line| line.contains(told) && line.contains("revoked")), "not yet");
                 Ok(())
             })?;
         }
     }
-    wait_for("a write", SOON, || cluster.members[0].endpoint().set("/secret", "1"))?;
-    wait_for("its loneliness", SOON, || {
+    wait_for("a write", PATIENCE, || cluster.members[0].endpoint().set("/secret", "1"))?;
+    wait_for("its loneliness", PATIENCE, || {
         ensure!(cluster.members[2].endpoint().healthy().is_err());
         Ok(())
     })?;

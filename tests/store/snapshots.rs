@@ -4,20 +4,17 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::ports::free_addresses;
 use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::metrics::metrics;
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Election, transfer and replay of tens of megabytes on a busy machine, with programs that are not optimized.
-const SOON: Duration = Duration::from_secs(90);
 const MIB: usize = 1 << 20;
 /// So much of the snapshot arrives before the way to the follower is cut: well over the part that must be kept, well below
 /// the whole.
@@ -61,8 +58,9 @@ impl SnapshotScene {
         let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != away).collect();
         scene.leader = scene.cluster.wait_leader(&rest)?;
         // With the entries kept for followers a little behind, no member's log reaches back to the one that is away.
-        let log =
-            scene.cluster.members[scene.leader].process()?.wait_for_log("compacted the raft log", SOON)?;
+        let log = scene.cluster.members[scene.leader]
+            .process()?
+            .wait_for_log("compacted the raft log", PATIENCE)?;
         ensure!(log.contains("compacted"), "{log}");
         Ok(scene)
     }
@@ -71,7 +69,7 @@ impl SnapshotScene {
         let endpoint = self.cluster.members[self.leader].endpoint();
         for key in 0..2 * KEYS {
             // The disk may be so busy with it that another leads for a moment.
-            wait_for("a write", SOON, || endpoint.set(&format!("/bulk/{}", key % KEYS), &value(key)))?;
+            wait_for("a write", PATIENCE, || endpoint.set(&format!("/bulk/{}", key % KEYS), &value(key)))?;
         }
         Ok(())
     }
@@ -130,7 +128,7 @@ fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
         metrics(endpoint)?.get(name).copied().context(name)
     };
     let before = rounds()?;
-    wait_for("three rounds of the image thread", SOON, || {
+    wait_for("three rounds of the image thread", PATIENCE, || {
         ensure!(rounds()? >= before + 3.0, "not yet");
         Ok(())
     })
@@ -140,7 +138,7 @@ fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
 fn write_until(stop: &AtomicBool, endpoint: &MemberEndpoint<'_>, written: &AtomicUsize) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
         let n = written.load(Ordering::Relaxed);
-        wait_for("a write", SOON, || endpoint.set(&format!("/load/{}", n % 100), &n.to_string()))?;
+        wait_for("a write", PATIENCE, || endpoint.set(&format!("/load/{}", n % 100), &n.to_string()))?;
         written.store(n + 1, Ordering::Relaxed);
     }
     Ok(())
@@ -163,20 +161,20 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
         let scene = &mut scene;
         let caught_up = (|| {
             let relay = scene.start_behind_relay()?;
-            wait_for("a part of the snapshot", SOON, || scene.part_of_snapshot(8 * MIB as u64))?;
+            wait_for("a part of the snapshot", PATIENCE, || scene.part_of_snapshot(8 * MIB as u64))?;
             let begun = written.load(Ordering::Relaxed);
-            wait_for("writes while the snapshot is half-way", SOON, || {
+            wait_for("writes while the snapshot is half-way", PATIENCE, || {
                 let meanwhile = written.load(Ordering::Relaxed) - begun;
                 ensure!(meanwhile >= MEANWHILE, "only {meanwhile} writes");
                 Ok(())
             })?;
             scene.part_of_snapshot(0).context("it has arrived meanwhile: the test has tested nothing")?;
             relay.open();
-            scene.cluster.members[away].wait_healthy(SOON)?;
+            scene.cluster.members[away].wait_healthy(PATIENCE)?;
             scene.cluster.members[away]
                 .process()?
-                .wait_for_log("installing a snapshot from the leader", SOON)?;
-            wait_for("everything", SOON, || scene.has_everything(away))?;
+                .wait_for_log("installing a snapshot from the leader", PATIENCE)?;
+            wait_for("everything", PATIENCE, || scene.has_everything(away))?;
             anyhow::Ok(relay)
         })();
         stop.store(true, Ordering::Relaxed);
@@ -191,7 +189,7 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
     ensure!(left == 0, "{left} files of the snapshot are left");
     // And what came after the snapshot comes by the log.
     endpoint.set("/load/last", "1")?;
-    wait_for("the last write", SOON, || {
+    wait_for("the last write", PATIENCE, || {
         ensure!(scene.cluster.members[away].endpoint().value("/load/last", false)? == "1");
         Ok(())
     })
@@ -202,7 +200,7 @@ fn a_receiver_that_is_killed_goes_on_where_it_was() -> Result<()> {
     let mut scene = SnapshotScene::with_one_away()?;
     let away = scene.away;
     let relay = scene.start_behind_relay()?;
-    wait_for("a part of the snapshot", SOON, || scene.part_of_snapshot(8 * MIB as u64))?;
+    wait_for("a part of the snapshot", PATIENCE, || scene.part_of_snapshot(8 * MIB as u64))?;
     scene.cluster.members[away].kill9()?;
     let part = scene.part_of_snapshot(0).context("killed before all was there")?;
     let kept = std::fs::metadata(&part)?.len();
@@ -210,8 +208,8 @@ fn a_receiver_that_is_killed_goes_on_where_it_was() -> Result<()> {
 
     relay.open();
     scene.cluster.members[away].start()?;
-    scene.cluster.members[away].wait_healthy(SOON)?;
-    wait_for("everything", SOON, || scene.has_everything(away))?;
+    scene.cluster.members[away].wait_healthy(PATIENCE)?;
+    wait_for("everything", PATIENCE, || scene.has_everything(away))?;
     let log = scene.cluster.members[away].process()?.log();
     let resumed = log.lines().filter(|line| line.contains("receiving a snapshot")).any(|line| {
         let from =

@@ -1,7 +1,6 @@
 //! The client side of TLS, by curl: who is let in, and what a client that speaks no TLS is told.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
@@ -12,6 +11,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::PATIENCE;
 
 /// Weft's own clients without a CA file: the system's certificates count, which a variable replaces here.
 #[test]
@@ -43,7 +43,6 @@ fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
     Ok(())
 }
 
-const SOON: Duration = Duration::from_secs(60);
 const URL: &str = "https://192.168.31.63:2379/version";
 
 fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
@@ -136,7 +135,8 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     let out = curl(ns, &["--cacert", &file(&foreign, "ca.pem"), URL])?;
     ensure!(out.stderr.contains("certificate"), "curl does not trust a foreign CA: {out}");
     // The fault is the client's.
-    let line = cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", SOON)?;
+    let line =
+        cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", PATIENCE)?;
     ensure!(line.contains("it needs the file of the CA") && !line.contains("reissue"), "{line}");
 
     let plain = MemberEndpoint { ns: Some(ns), address: "192.168.31.63:2379".parse()? };
@@ -205,7 +205,7 @@ fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
         ensure!(out.stderr.contains("/coreos.com/network/config"), "{out}");
         ensure!(out.stderr.contains("marked as a CA (CA:TRUE)") && !out.stderr.contains("TLS"), "{out}");
         if matches!(server, Server::Weft) {
-            cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", SOON)?;
+            cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", PATIENCE)?;
         }
     }
     Ok(())

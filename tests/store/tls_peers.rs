@@ -17,9 +17,8 @@ use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::http::{self, Request};
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
 const BOTH_USAGES: &str = "serverAuth,clientAuth";
 
@@ -113,7 +112,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(SOON).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(PATIENCE).context("the two good members are a majority")?;
     }
     cluster.members[0].endpoint().set("/x", "1")?;
 
@@ -156,7 +155,7 @@ fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
 fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str) -> Result<()> {
     let peer = format!("peer={peer} ");
     let what = format!("{openings:?} with {peer:?} and {words:?} in the log of {}", member.name);
-    member.process()?.wait_until(&what, SOON, |process| {
+    member.process()?.wait_until(&what, PATIENCE, |process| {
         let log = process.log();
         let fits = |line: &&str| {
             openings.iter().any(|opening| line.contains(opening))
@@ -273,7 +272,7 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(SOON).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(PATIENCE).context("the two good members are a majority")?;
     }
     let third = id_of(&cluster, "192.168.31.66")?;
     let why = "and --peer-cert-allowed-cn allows only etcd, etcd-new";
@@ -297,7 +296,7 @@ fn a_certificate_for_servers_only_is_refused() -> Result<()> {
 /// Writes through every member, and so over every link, until each link has moved to the new certificates.
 fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
     // The outer result is tried again; a failed write is not.
-    wait_for("the renewal of all links", SOON, || {
+    wait_for("the renewal of all links", PATIENCE, || {
         for member in &mut cluster.members {
             if let Err(error) = member.endpoint().set("/x", "renewing") {
                 return Ok(Err(error));
@@ -329,7 +328,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     cluster.start()?;
     // A link that came up later would have the new certificates from the start.
     for member in &cluster.members {
-        wait_for("links to both peers", SOON, || {
+        wait_for("links to both peers", PATIENCE, || {
             let metrics = member.endpoint().get("/metrics")?.text();
             let is_up = |line: &&str| line.starts_with("weft_store_peer_linked{") && line.ends_with(" 1");
             ensure!(metrics.lines().filter(is_up).count() == 2, "{metrics}");
@@ -367,7 +366,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     for member in [0, 1, 2] {
         cluster.members[member].kill9()?;
         cluster.members[member].start()?;
-        cluster.members[member].wait_healthy(SOON)?;
+        cluster.members[member].wait_healthy(PATIENCE)?;
     }
     cluster.members[0].endpoint().set("/x", "1")?;
     Ok(())

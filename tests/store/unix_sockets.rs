@@ -2,15 +2,14 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
+use weft_tests::wait::PATIENCE;
 
-const SOON: Duration = Duration::from_secs(60);
 const READY: &str = "ready to serve client requests";
 
 /// Starts a member in `dir` as Kubernetes' tests do: it advertises a URL where nothing listens.
@@ -30,7 +29,7 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let mut member = store(dir, "data", "unix://s.sock:1,unixs://s.sock:1", &["--auto-tls"])?;
-    member.wait_for_log(READY, SOON)?;
+    member.wait_for_log(READY, PATIENCE)?;
     let (cli, ca) = (programs::ours("cli")?, "data/fixtures/client/cert.pem");
     run(dir, &programs::tool("etcdctl")?, "--endpoints unix://s.sock:1 put a 1")?.ok()?;
     let curl = format!("-sS --cacert {ca} --unix-socket s.sock:1 https://s.sock/v2/keys/b -XPUT -d value=2");
@@ -52,18 +51,18 @@ fn a_socket_is_taken_over_from_a_killed_store_and_not_from_a_running_one() -> Re
     let (dir, url) = (dir.path(), "unix://s.sock");
     let cli = |args: &str| run(dir, &programs::ours("cli")?, &format!("--endpoints {url} {args}"));
     let mut first = store(dir, "first", url, &[])?;
-    first.wait_for_log(READY, SOON)?;
+    first.wait_for_log(READY, PATIENCE)?;
     let mut second = store(dir, "second", url, &[])?;
-    ensure!(second.wait_exit(SOON)?.code() == Some(1));
+    ensure!(second.wait_exit(PATIENCE)?.code() == Some(1));
     ensure!(second.log().contains("another process listens there"), "{}", second.log());
     cli("set /a 1")?.ok()?;
 
     first.kill9()?;
     ensure!(dir.join("s.sock").exists());
     let mut third = store(dir, "third", url, &[])?;
-    third.wait_for_log(READY, SOON)?;
+    third.wait_for_log(READY, PATIENCE)?;
     cli("set /a 1")?.ok()?;
-    third.terminate(SOON)?;
+    third.terminate(PATIENCE)?;
     let out = cli("get /a")?;
     ensure!(out.stderr.contains("dial unix s.sock: connect: no such file or directory"), "{out}");
     Ok(())
@@ -88,7 +87,7 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
     };
     let mut members = [member("a", peers[0])?, member("b", peers[1])?];
     for member in &mut members {
-        member.wait_for_log(READY, SOON)?;
+        member.wait_for_log(READY, PATIENCE)?;
     }
     let cli =
         |args| run(&dir.path().join("a"), &programs::ours("cli")?, &format!("--endpoints unix:s {args}"));
@@ -98,6 +97,6 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
     }
     let out = cli("health")?;
     ensure!(out.ok()?.contains("1 of 2 members are healthy, and 1 could not be asked from here"), "{out}");
-    start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", SOON)?;
+    start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", PATIENCE)?;
     Ok(())
 }

@@ -8,6 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
+use weft_tests::wait::PATIENCE;
 
 const DENIED: &str = "etcdserver: permission denied";
 const ROOT: &str = "--user=root:secret";
@@ -217,7 +218,7 @@ fn users_get_json_web_tokens() -> Result<()> {
     let endpoint = cluster.members[0].endpoint().address.to_string();
     change.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, ROOT]);
     change.args(["user", "passwd", "root", "--interactive=false"]);
-    command::run_with(&mut change, b"another-one\n", command::DEFAULT_LIMIT)?.ok()?;
+    command::run_with(&mut change, b"another-one\n", PATIENCE)?.ok()?;
     let refused = ask(&[ROOT, "put", "a", "3"])?;
     ensure!(refused.stderr.contains("authentication failed"), "{refused}");
     ask(&["--user=root:another-one", "put", "a", "3"])?.ok()?;

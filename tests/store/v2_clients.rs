@@ -1,15 +1,12 @@
 //! A client of the v2 API that others have written, as it comes from its registry.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::pki;
 use weft_tests::prepared::python;
-
-const LIMIT: Duration = Duration::from_secs(120);
+use weft_tests::wait::PATIENCE;
 
 #[test]
 fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
@@ -22,7 +19,7 @@ fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
         let mut cluster = Cluster::on_fabric(&fabric, server, certs.path())?;
         cluster.start()?;
         let mut client = fabric.outside.command(&python)?;
-        let output = command::run_with(client.arg(script).arg(certs.path()).args(&addresses), b"", LIMIT)?;
+        let output = command::run_with(client.arg(script).arg(certs.path()).args(&addresses), b"", PATIENCE)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }
     Ok(())

@@ -15,9 +15,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::{Exchange, Request};
 use weft_tests::process::{Process, raise_files};
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
-
-const LIMIT: Duration = Duration::from_secs(60);
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// `etcdctl` for some members, with arguments that have no spaces in them.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
@@ -29,7 +27,7 @@ fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &st
 }
 
 fn run(member: &Member<'static>, args: &str, input: &str) -> Result<Output> {
-    command::run_with(&mut etcdctl([member], args)?, input.as_bytes(), LIMIT)
+    command::run_with(&mut etcdctl([member], args)?, input.as_bytes(), PATIENCE)
 }
 
 #[test]
@@ -290,7 +288,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     for n in 0..5 {
         run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
     }
-    wait_for("the first events", LIMIT, || {
+    wait_for("the first events", PATIENCE, || {
         ensure!(watched(&watch.log()).len() == 5, "{}", watch.log());
         Ok(())
     })?;
@@ -300,7 +298,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
         run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
     }
     let wanted: Vec<String> = (0..10).map(|n| n.to_string()).collect();
-    wait_for("the events after it", LIMIT, || {
+    wait_for("the events after it", PATIENCE, || {
         ensure!(watched(&watch.log()) == wanted, "{}", watch.log());
         Ok(())
     })?;
@@ -321,18 +319,18 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
     let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
     let mut keeping = spawn("keep-alive", &format!("lease keep-alive {lease}"))?;
     let mut leading = spawn("elect", "elect post one")?;
-    leading.wait_for_log("one", LIMIT)?;
+    leading.wait_for_log("one", PATIENCE)?;
     let mut observing = spawn("observe", "elect --listen post")?;
-    observing.wait_for_log("one", LIMIT)?;
+    observing.wait_for_log("one", PATIENCE)?;
     run(member, "put early 1", "")?.ok()?;
     let mut copying = spawn("make-mirror", &format!("make-mirror {}", other.endpoint().address))?;
-    wait_for("the keys that were there", LIMIT, || {
+    wait_for("the keys that were there", PATIENCE, || {
         let got = run(other, "get early --print-value-only", "")?;
         ensure!(got.ok()? == "1\n", "{got}");
         Ok(())
     })?;
     run(member, "put late 2", "")?.ok()?;
-    wait_for("a later key", LIMIT, || {
+    wait_for("a later key", PATIENCE, || {
         let got = run(other, "get late --print-value-only", "")?;
         ensure!(got.ok()? == "2\n", "{got}");
         Ok(())
@@ -383,14 +381,14 @@ fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let mut watch =
             Process::spawn("watch", etcdctl([&cluster.members[0]], "watch k")?, &dir.path().join("watch"))?;
-        wait_for("the watch", LIMIT, || {
+        wait_for("the watch", PATIENCE, || {
             run(&cluster.members[0], "put k 1", "")?.ok()?;
             ensure!(watch.log().contains("PUT"), "{}", watch.log());
             Ok(())
         })?;
         cluster.members[1].kill9()?;
         cluster.members[2].kill9()?;
-        watch.wait_exit(LIMIT).with_context(|| format!("{server:?}"))?;
+        watch.wait_exit(PATIENCE).with_context(|| format!("{server:?}"))?;
         ensure!(watch.log().contains("no leader"), "{server:?}: {}", watch.log());
     }
     Ok(())
@@ -405,13 +403,13 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
         Process::spawn(name, etcdctl([&cluster.members[0]], args)?, &log.join(name))
     };
     let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
-    first.wait_for_log("door/", LIMIT)?;
+    first.wait_for_log("door/", PATIENCE)?;
     let mut second = spawn("second", "lock --ttl=60 door", dir.path())?;
     // Server-side locks stand in the same queue.
     let endpoint = cluster.members[0].endpoint();
     first.kill9()?;
-    second.wait_for_log("door/", LIMIT)?;
-    second.terminate(LIMIT)?;
+    second.wait_for_log("door/", PATIENCE)?;
+    second.terminate(PATIENCE)?;
     let lock = Request {
         method: "POST",
         target: "/v3/lock/lock",
@@ -446,7 +444,7 @@ fn requests_have_the_limits_that_flags_give() -> Result<()> {
     for value in ["1", "2", "3"] {
         run(member, "put a", value)?.ok()?;
     }
-    wait_for("the end of the history", LIMIT, || {
+    wait_for("the end of the history", PATIENCE, || {
         let old = run(member, "get a --rev=2", "")?;
         ensure!(old.stderr.contains("required revision has been compacted"), "{old}");
         Ok(())
@@ -467,14 +465,14 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     ensure!((0..100).any(|_| send("/v3/kv/put", &fill).is_ok_and(|put| put.status != 200)));
     let listed = send("/v3/maintenance/alarm", "{}")?.text();
     ensure!(listed.contains("NOSPACE"), "{listed}");
-    let refused = wait_for("a refusal", LIMIT, || {
+    let refused = wait_for("a refusal", PATIENCE, || {
         let put = put()?;
         ensure!(put.code != Some(0), "there is room");
         Ok(put)
     })?;
     ensure!(refused.stderr.contains("etcdserver: mvcc: database space exceeded"), "{refused}");
     let alarms = |expected: &str| {
-        wait_for("the alarm or its end", LIMIT, || {
+        wait_for("the alarm or its end", PATIENCE, || {
             let alarms = run(member, "alarm list", "")?;
             ensure!(alarms.ok()?.trim_end().ends_with(expected), "{alarms}");
             ensure!(!expected.is_empty() || alarms.stdout.trim().is_empty(), "{alarms}");
@@ -492,7 +490,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     run(member, &format!("compaction {revision}"), "")?.ok()?;
     // Once, and at once, as scripts do it.
     run(member, "defrag", "")?.ok()?;
-    wait_for("room", LIMIT, || put()?.ok().map(drop))?;
+    wait_for("room", PATIENCE, || put()?.ok().map(drop))?;
     // Unlike etcd's it need not be disarmed.
     alarms("")?;
 
@@ -530,11 +528,11 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
         let open = |stream: usize| {
             let create = |n| json!({"create_request": {"key": key(n)}}).to_string();
             let body: String = (stream * each..(stream + 1) * each).map(create).collect();
-            Exchange::start(None, endpoint.address, &post("/v3/watch", &body), LIMIT)
+            Exchange::start(None, endpoint.address, &post("/v3/watch", &body), PATIENCE)
         };
         let mut watching = (0..streams).map(open).collect::<Result<Vec<_>>>()?;
         for stream in &mut watching {
-            let created = stream.wait_lines(each - 1, LIMIT)?;
+            let created = stream.wait_lines(each - 1, PATIENCE)?;
             ensure!(created.iter().all(|line| line.contains("\"created\":true")), "{}", created[0]);
         }
         // Some keys, and then one of each stream: what comes before that is all that the stream was told.
@@ -547,7 +545,7 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
         for (at, stream) in watching.iter_mut().enumerate() {
             let of_stream = changed.iter().filter(|n| *n / each == at);
             let mut expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
-            let lines = stream.wait_lines((each + expected.len()) - 1, LIMIT)?;
+            let lines = stream.wait_lines((each + expected.len()) - 1, PATIENCE)?;
             let told = lines[each..].iter().map(|line| {
                 let event: Value = serde_json::from_str(line)?;
                 Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
@@ -591,10 +589,10 @@ fn the_store_does_what_kubernetes_concludes_from_its_version() -> Result<()> {
     for (start, expected) in [(2, 2), (3, 1), (4, 0)] {
         let create = json!({ "create_request": { "key": "YQ==", "start_revision": start } });
         let requests = format!("{create}{}", json!({ "progress_request": {} }));
-        let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), LIMIT)?;
+        let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), PATIENCE)?;
         let (mut events, mut seen) = (0, 0);
         let progress = loop {
-            let answer: Value = serde_json::from_str(&watch.wait_lines(seen, LIMIT)?[seen])?;
+            let answer: Value = serde_json::from_str(&watch.wait_lines(seen, PATIENCE)?[seen])?;
             if answer["result"]["watch_id"] == "-1" {
                 break answer;
             }

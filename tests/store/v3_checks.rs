@@ -1,15 +1,12 @@
 //! `etcdctl check`: its load and its requests are carried out. Whether it is content depends on the machine, and is not looked at.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
 use weft_tests::programs;
-
-/// Each takes a minute on a machine with nothing else to do.
-const LIMIT: Duration = Duration::from_secs(900);
+use weft_tests::wait::LONG;
 
 fn check(what: &str, finds: &str) -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -17,7 +14,7 @@ fn check(what: &str, finds: &str) -> Result<()> {
     let url = format!("http://{}", cluster.members[0].endpoint().address);
     let mut etcdctl = Command::new(programs::tool("etcdctl")?);
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &url, "check", what]);
-    let out = command::run_with(&mut etcdctl, b"", LIMIT)?;
+    let out = command::run_with(&mut etcdctl, b"", LONG)?;
     let said = out.to_string();
     ensure!(said.contains(finds) && !said.contains("too many errors"), "{said}");
     Ok(())

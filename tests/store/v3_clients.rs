@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::{Gid, Uid, chown};
@@ -18,13 +17,10 @@ use weft_tests::pki;
 use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 
 /// Debian's, which every user may run.
 const PYTHON: &str = "/usr/bin/python3";
-const LIMIT: Duration = Duration::from_secs(300);
-/// How long anything but an installation may take.
-const SOON: Duration = Duration::from_secs(180);
 /// A user who is nobody in particular, and the group of the same number: PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;
 
@@ -36,7 +32,7 @@ fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
         let mut cluster = Cluster::on_loopback(server, 1)?;
         cluster.start()?;
         let port = cluster.members[0].endpoint().address.port().to_string();
-        let output = command::run_with(Command::new(&python).arg(script).arg(port), b"", LIMIT)?;
+        let output = command::run_with(Command::new(&python).arg(script).arg(port), b"", LONG)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }
     Ok(())
@@ -133,9 +129,9 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
         member.set_flag(flag, value.with_context(|| format!("{name}: {settings}"))?.trim_matches('"'))?;
     }
     member.start()?;
-    member.wait_healthy(SOON)?;
+    member.wait_healthy(PATIENCE)?;
     // Until then it learns.
-    wait_for("the new member's vote", SOON, || {
+    wait_for("the new member's vote", PATIENCE, || {
         let mut list = from.command(programs::ours("cli")?)?;
         list.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store[0])]);
         let listed = command::run(list.args(["member", "list", "-w", "simple"]))?;
@@ -161,7 +157,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
         let role = |n| if n == primary { "leader, running" } else { "replica, streaming" };
         vec![("pg0".to_owned(), role(0).to_owned()), ("pg1".to_owned(), role(1).to_owned())]
     };
-    let primary = patronis[0].wait_until("a primary and its replica", SOON, |_| {
+    let primary = patronis[0].wait_until("a primary and its replica", PATIENCE, |_| {
         let found = roles(from, &fabric.hosts[0])?;
         (0..2).find(|n| found == roles_of(*n)).with_context(|| format!("{found:?}"))
     })?;
@@ -179,12 +175,12 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
     cluster.members[left[0]].kill9()?;
     cluster.wait_leader(&[leader, left[1]])?;
-    wait_for("the word at the replica", SOON, || {
+    wait_for("the word at the replica", PATIENCE, || {
         let words = postgres.sql(from, second, "SELECT word FROM words")?;
         ensure!(words == "kept", "{words:?}");
         Ok(())
     })?;
-    wait_for("the same primary", SOON, || {
+    wait_for("the same primary", PATIENCE, || {
         let found = roles(from, second)?;
         ensure!(found == roles_of(primary), "{found:?}");
         Ok(())
@@ -192,7 +188,9 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
 
     // Its key at the store goes with the lease, and the replica takes over with all that was written.
     patronis[primary].kill9()?;
-    wait_for("another primary", SOON, || postgres.sql(from, second, "INSERT INTO words VALUES ('more')"))?;
+    wait_for("another primary", PATIENCE, || {
+        postgres.sql(from, second, "INSERT INTO words VALUES ('more')")
+    })?;
     ensure!(postgres.sql(from, second, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
     Ok(())
 }

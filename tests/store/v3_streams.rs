@@ -1,7 +1,6 @@
 //! Streams of the v3 API, on which clients keep their leases and follow elections, with gRPC as Go's client uses it.
 
 use std::future::ready;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -18,9 +17,8 @@ use store_client::v3::proto::v3electionpb::election_client::ElectionClient;
 use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
 use tonic::Request;
 use weft_tests::cluster::{Cluster, Server};
+use weft_tests::wait::PATIENCE;
 
-/// For all of a test, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
 const TTL_S: i64 = 60;
 
 /// A client of the first member.
@@ -30,7 +28,7 @@ fn client(cluster: &Cluster<'_>) -> Result<Client> {
 }
 
 fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
-    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(LIMIT, test).await? })
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(PATIENCE, test).await? })
 }
 
 /// They come much faster than one after the other could be renewed.

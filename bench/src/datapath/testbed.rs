@@ -17,12 +17,12 @@ use tempfile::TempDir;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::{Container, Host, ping};
 use weft_tests::flows::Path;
-use weft_tests::nodes::{CONFIG_KEY, READY_LIMIT};
+use weft_tests::nodes::CONFIG_KEY;
 use weft_tests::ns::Namespace;
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
 use weft_tests::stage::SubnetEnv;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, http, programs};
 
 use super::DatapathBenchArgs;
@@ -59,8 +59,7 @@ pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
         }
         ns.sysctl("net/bridge/bridge-nf-call-iptables", "1").context("run `modprobe br_netfilter`")?;
         let mut restore = ns.command(programs::tool("iptables-restore")?)?;
-        command::run_with(&mut restore, include_bytes!("../../hosts/docker.rules"), command::DEFAULT_LIMIT)?
-            .ok()?;
+        command::run_with(&mut restore, include_bytes!("../../hosts/docker.rules"), PATIENCE)?.ok()?;
     }
     Ok(hosts)
 }
@@ -169,7 +168,7 @@ impl Node {
         command.args(["-iface=eth0", "-ip-masq"]).args(args.flags());
         let spawn = || Process::spawn("overlayd", command, &log);
         let mut process = if args.workers { without_tunnel_programs(spawn) } else { spawn() }?;
-        process.wait_for_log("ready subnet", READY_LIMIT)?;
+        process.wait_for_log("ready subnet", PATIENCE)?;
         let SubnetEnv { bip, mtu, .. } = SubnetEnv::read(&env)?;
         host.add_docker0(&bip, mtu)?;
         let container = host.add_container("box", &bip, mtu)?;

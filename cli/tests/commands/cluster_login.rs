@@ -1,8 +1,9 @@
 //! How `cli cluster` logs in. A script stands in for `ssh`, and gives the command to a real shell, with a name and a network of its own.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duration};
+use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
 
 use tempfile::TempDir;
+use weft_test_support::wait::LONG;
 use weft_test_support::{
     command::{self, Output},
     programs,
@@ -38,7 +39,7 @@ impl Stage {
         let path = format!("{}:{}:{}", dir.display(), ours.display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("sh");
         shell.args(["-c", line]).current_dir(dir).env("PATH", path).env("LOGIN_SHELL", login_shell);
-        let out = command::run_with(&mut shell, input.as_bytes(), Duration::from_secs(300)).unwrap();
+        let out = command::run_with(&mut shell, input.as_bytes(), LONG).unwrap();
         assert_eq!(fs::read_dir(dir.join("home/.cache")).unwrap().count(), 0, "{out}");
         out
     }

@@ -17,9 +17,7 @@ use overlay::datapath::status::{Engine, Kind, Report, Source};
 use overlay::testing::status_socket::{Serving, StatusServer};
 use tokio::runtime::Runtime;
 use weft_test_support::programs::ours;
-
-/// The longest time that a test waits for something.
-const LIMIT: Duration = Duration::from_secs(20);
+use weft_test_support::wait::PATIENCE;
 
 /// The status socket of an overlayd, without the rest of it.
 struct Daemon {
@@ -140,7 +138,7 @@ fn ended(mut child: Child) -> (i32, String, String) {
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + PATIENCE;
     while !condition() {
         assert!(Instant::now() < deadline, "waited in vain for {what}");
         thread::sleep(Duration::from_millis(5));

@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use weft_test_support::programs::ours;
+use weft_test_support::wait::PATIENCE;
 
 /// A directory for everything that a demo writes, and one with the scripts.
 struct Fixture {
@@ -80,7 +81,7 @@ impl Fixture {
     }
 
     fn wait_nothing_left(&self) {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + PATIENCE;
         // A process has no command line for a moment while it starts a program, so one empty list proves nothing.
         let mut empty = 0;
         while Instant::now() < deadline && empty < 10 {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use weft_test_support::held_port::HeldPort;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{PATIENCE, eventually};
 
 /// The path of our `cli`.
 pub(crate) fn cli() -> String {
@@ -30,9 +30,6 @@ impl Link {
         self.0.path().join("etcdctl").to_str().unwrap().to_owned()
     }
 }
-
-/// The longest time that a test waits for something.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// An etcd with one member and the v2 API, in a directory of its own; it is killed when this is dropped.
 pub(crate) struct SingleEtcd {
@@ -211,7 +208,7 @@ fn finish(mut command: Command, stdin: &str) -> CommandResult {
     // A command that does not end is killed, so that the test can show its output.
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
     let guard = std::thread::spawn(move || {
-        if finished.recv_timeout(LIMIT).is_err_and(|e| e == mpsc::RecvTimeoutError::Timeout) {
+        if finished.recv_timeout(PATIENCE).is_err_and(|e| e == mpsc::RecvTimeoutError::Timeout) {
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         }
     });
@@ -242,7 +239,7 @@ impl RunningCommand {
 
     /// The next lines it prints.
     pub(crate) fn lines(&mut self, count: usize) -> Vec<String> {
-        (0..count).map(|_| self.lines.recv_timeout(LIMIT).expect("no further line in time")).collect()
+        (0..count).map(|_| self.lines.recv_timeout(PATIENCE).expect("no further line in time")).collect()
     }
 
     /// Whether it has printed nothing since the last line that was taken.
@@ -290,5 +287,5 @@ impl CommandResult {
 /// # Panics
 /// When it does not hold in time.
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(what, LIMIT, || condition().then_some(()));
+    eventually(what, PATIENCE, || condition().then_some(()));
 }

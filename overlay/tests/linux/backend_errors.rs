@@ -5,15 +5,12 @@
 use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::symlink;
-use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use weft_test_support::programs;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, exit_code};
-
-const SOON: Duration = Duration::from_secs(30);
 
 fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{{"Type":"{backend}"}}}}"#)

@@ -7,11 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use weft_test_support::process::Process;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, Ping, exit_code, run};
-
-const SOON: Duration = Duration::from_secs(30);
 
 fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{backend}}}"#)

@@ -7,14 +7,13 @@ use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
 /// What the tests write themselves for hosts that do not exist lies below `SubnetMin`, where no host leases at random.
 const CONFIG: &str =
     r#"{ "Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
-const SOON: Duration = Duration::from_secs(30);
 
 fn peer(host: u8) -> String {
     format!(

@@ -28,6 +28,7 @@ use overlay::datapath::kernel::socket_holder::SocketHolder;
 use overlay::datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap, TapError, TapOffloads};
 use overlay::datapath::kernel::wait::{EventFd, Ready, wait};
 use overlay::types::Vni;
+use weft_test_support::wait::SOON;
 
 const PORT: u16 = 8472;
 
@@ -89,7 +90,7 @@ fn sh(command: &str) -> String {
 
 /// Tries until it yields something.
 fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + SOON;
     loop {
         if let Some(value) = condition() {
             return value;
@@ -235,7 +236,7 @@ fn device_with_neighbour() -> (Vec<Tap>, TapOffloads, UdpSocket) {
     sh("ip addr add 10.32.5.1/24 dev flannel.1 && ip link set flannel.1 up && \
         ip neigh add 10.32.5.9 lladdr 02:00:00:00:00:09 dev flannel.1 nud permanent");
     let inner = UdpSocket::bind("10.32.5.1:7000").unwrap();
-    inner.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    inner.set_read_timeout(Some(SOON)).unwrap();
     (taps, offloads, inner)
 }
 

@@ -3,15 +3,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
-use std::time::Duration;
-
 use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{PATIENCE, SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code};
-
-const SOON: Duration = Duration::from_secs(30);
 
 /// The value of a lease of a host that does not exist.
 fn peer(host: u8) -> String {
@@ -455,7 +451,7 @@ fn a_store_that_moves_behind_a_route_of_ours_is_found() {
     on_the_store("-t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -p tcp --dport 2379 -j DROP");
     let words =
         "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again";
-    eventually(words, Duration::from_secs(150), || daemon.log().contains(words).then_some(()));
+    eventually(words, PATIENCE, || daemon.log().contains(words).then_some(()));
     says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
     assert_eq!(hosts.routes(1), [""; 0]);
     stop(daemon);

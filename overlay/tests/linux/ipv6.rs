@@ -2,14 +2,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
-use std::time::Duration;
-
 use weft_test_support::process::Process;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, Ping, exit_code};
 
-const SOON: Duration = Duration::from_secs(30);
 const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
 
 /// Two hosts whose own addresses are of both families.

@@ -1,12 +1,8 @@
 //! overlayd beside kube-proxy, for which a table with its rules for one Service stands in.
 
-use std::time::Duration;
-
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::Hosts;
-
-const SOON: Duration = Duration::from_secs(30);
 
 /// Of two chains with the same priority the earlier one is asked last.
 const TABLE: &str = "table ip kube-proxy {

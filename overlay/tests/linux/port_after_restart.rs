@@ -3,17 +3,15 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::time::Duration;
 
 use overlay::datapath::kernel::socket::{self, DATAGRAM_BUFFER_BYTES, Receive, Transmit};
 use overlay::types::Vni;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::namespace::in_own_namespace;
 
 const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const PORT: u16 = 8472;
-const SOON: Duration = Duration::from_secs(30);
 /// How many datagrams are sent to each network.
 const EACH: u8 = 40;
 

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
-use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
@@ -23,7 +22,7 @@ use overlay::testing::host::External;
 use overlay::testing::vxlan::{self as carrier, HostOptions, UserspaceVxlan, Vxlan, Waiting};
 use overlay::testing::wire::handover::Handover;
 use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::namespace;
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};
@@ -242,7 +241,7 @@ async fn share_a_port(has_vxlan: bool) {
         for ((half, own, other, peer, _), [here, there, nobody]) in halves.iter().zip(UNDERLAY) {
             // The kernel adds the local route of an IPv6 address a moment after the address, and drops its packets until then.
             for address in [&own.to_string(), here] {
-                eventually("a local route", Duration::from_secs(30), || {
+                eventually("a local route", SOON, || {
                     sh(&format!("ip route get {address} || true"))
                         .iter()
                         .find(|line| line.starts_with("local"))
@@ -250,7 +249,7 @@ async fn share_a_port(has_vxlan: bool) {
                 });
             }
             let inner = UdpSocket::bind((*own, 7000)).unwrap();
-            inner.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+            inner.set_read_timeout(Some(SOON)).unwrap();
             let address = mac(&**half);
             let stranger = VtepMac::try_from([2, 0, 0, 0, 9, 9]).unwrap();
             for (host, sender) in [(nobody, *peer), (there, stranger), (there, *peer)] {
@@ -521,7 +520,7 @@ fn workers_stay_on_the_cpus_given() {
         let mut vxlan = open_with(&VXLAN, pinned).await.unwrap();
         let before = threads();
         vxlan.configure(own()).await.unwrap();
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        let deadline = std::time::Instant::now() + SOON;
         loop {
             let new = threads().into_iter().filter(|(id, _)| !before.contains_key(id));
             // Tests beside this one have workers too, but leave them to the scheduler.

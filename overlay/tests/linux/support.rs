@@ -11,13 +11,12 @@
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{PATIENCE, SOON, eventually};
 
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
@@ -39,7 +38,7 @@ pub(crate) fn try_run(args: &[&str]) -> Output {
 pub(crate) fn freeze(process: &Process) {
     process.signal(Signal::SIGSTOP).unwrap();
     let tasks = format!("/proc/{}/task", process.pid());
-    eventually("all threads stopped", Duration::from_secs(30), || {
+    eventually("all threads stopped", SOON, || {
         let stopped = |task: std::fs::DirEntry| {
             let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
             stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
@@ -50,7 +49,7 @@ pub(crate) fn freeze(process: &Process) {
 
 /// Waits for the end of a process and returns its exit code.
 pub(crate) fn exit_code(process: &mut Process) -> i32 {
-    let status = process.wait_exit(Duration::from_secs(30)).unwrap();
+    let status = process.wait_exit(SOON).unwrap();
     status.code().unwrap_or_else(|| panic!("{status}\n{}", process.log()))
 }
 
@@ -127,7 +126,7 @@ impl Hosts {
             STORE,
         ];
         self.etcd = Some(self.start(0, &args, &[], "etcd.log"));
-        eventually("etcd serves", Duration::from_secs(30), || {
+        eventually("etcd serves", SOON, || {
             self.try_exec(0, &["curl", "-sf", &format!("{STORE}/health")]).ok().is_ok().then_some(())
         });
     }
@@ -210,7 +209,7 @@ impl Hosts {
     /// Starts overlayd and waits until it is ready; returns it and its subnet's base.
     pub(crate) fn ready(&self, host: usize, args: &[&str]) -> (Process, String) {
         let daemon = self.overlayd(host, args, &[]);
-        eventually(&format!("readiness of host {host}"), Duration::from_secs(30), || {
+        eventually(&format!("readiness of host {host}"), SOON, || {
             daemon.log().contains(": ready subnet=").then_some(())
         });
         (daemon, self.subnet(host))
@@ -266,7 +265,7 @@ pub(crate) struct Ping(Process);
 impl Ping {
     /// Waits for its end and returns how many answers came.
     pub(crate) fn received(mut self) -> u32 {
-        self.0.wait_exit(Duration::from_secs(60)).unwrap();
+        self.0.wait_exit(PATIENCE).unwrap();
         let log = self.0.log();
         let words: Vec<&str> = log.split_whitespace().collect();
         let at = words.iter().position(|word| *word == "received,").unwrap_or_else(|| panic!("{log}"));

@@ -1,15 +1,11 @@
 //! The filter of an encrypted network: nothing of the overlay passes outside the tunnel, from the boot on and whatever the routes say.
 
-use std::time::Duration;
-
 use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
 use weft_test_support::programs;
-use weft_test_support::wait::eventually;
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, run};
-
-const SOON: Duration = Duration::from_secs(30);
 
 fn config(backend: &str) -> String {
     let ipv6 = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;

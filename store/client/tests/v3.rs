@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use etcd::{Etcd, LIMIT, TURN, soon};
+use etcd::{Etcd, TURN, soon};
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use store_client::{
@@ -32,6 +32,7 @@ use store_client::{
         },
     },
 };
+use weft_test_support::wait::PATIENCE;
 
 fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
@@ -67,7 +68,7 @@ async fn next_values(watch: &mut store_client::v3::Watch, count: usize) -> Vec<S
             }
         }
     };
-    tokio::time::timeout(LIMIT, reading).await.unwrap();
+    tokio::time::timeout(PATIENCE, reading).await.unwrap();
     found
 }
 

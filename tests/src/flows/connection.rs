@@ -11,8 +11,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{PATIENCE, PERIOD, Path, Ports, check, pattern};
-use crate::wait::wait_for;
+use super::{PERIOD, Path, Ports, check, pattern};
+use crate::wait::{PATIENCE, wait_for};
 
 /// An established connection.
 #[derive(Debug)]

@@ -14,14 +14,11 @@ pub mod udp;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::{Result, bail};
 
 use crate::ns::Namespace;
 
-/// No single step of a healthy transfer takes longer, interruptions by a restart included.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// A prime, so that no segment size divides it: a segment in another's place never has the right bytes.
 const PERIOD: usize = 65_521;
 

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use nix::sys::socket::{setsockopt, sockopt};
 
+use super::Path;
 use super::udp::SocketPair;
-use super::{PATIENCE, Path};
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(1);
 /// With so many under way they are sent more slowly, so that no queue on the way overflows however long a machine takes.

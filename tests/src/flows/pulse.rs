@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
+use super::Path;
 use super::udp::SocketPair;
-use super::{PATIENCE, Path};
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// Echoes at a steady pace, to see for how long none came back.
 #[derive(Debug)]

@@ -16,8 +16,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
 
 use super::udp::SocketPair;
-use super::{PATIENCE, Path, Ports, pattern};
-use crate::wait::wait_for;
+use super::{Path, Ports, pattern};
+use crate::wait::{PATIENCE, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(8);
 /// Room for minutes of small datagrams.

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{PATIENCE, PERIOD, Path, check, pattern};
+use super::{PERIOD, Path, check, pattern};
 use crate::ns::Namespace;
-use crate::wait::wait_for;
+use crate::wait::{PATIENCE, wait_for};
 
 /// How often the TCP of a namespace has seen segments arrive in another order than they were sent.
 ///

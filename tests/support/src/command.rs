@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-/// How long a command may take unless the caller says otherwise.
-pub const DEFAULT_LIMIT: Duration = Duration::from_secs(90);
+use crate::wait::PATIENCE;
 
 /// What a finished command left.
 #[derive(Debug, Clone)]
@@ -65,13 +64,13 @@ pub fn line(command: &Command) -> String {
     words.join(" ")
 }
 
-/// Runs `command` to its end, at most [`DEFAULT_LIMIT`].
+/// Runs `command` to its end, at most [`PATIENCE`].
 ///
 /// # Errors
 /// When it cannot be started or does not end in time (it is killed then). A failing status is not an error
 /// here: ask [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
-    run_with(command, b"", DEFAULT_LIMIT)
+    run_with(command, b"", PATIENCE)
 }
 
 /// Runs `command` with `input` as its standard input, at most `limit`.
@@ -127,8 +126,7 @@ mod tests {
 
     #[test]
     fn output_and_status_are_kept() {
-        let out =
-            run_with(Command::new("sh").args(["-c", "cat; echo oops >&2; exit 3"]), b"in", DEFAULT_LIMIT);
+        let out = run_with(Command::new("sh").args(["-c", "cat; echo oops >&2; exit 3"]), b"in", PATIENCE);
         let out = out.unwrap();
         assert_eq!((out.code, out.stdout.as_str(), out.stderr.as_str()), (Some(3), "in", "oops\n"));
         assert!(out.ok().unwrap_err().to_string().contains("oops"));

@@ -6,10 +6,8 @@ use std::{process::Command, time::Duration};
 use store_client::{Config, v3::Client};
 use tempfile::TempDir;
 use tokio::sync::Mutex;
+use weft_test_support::wait::PATIENCE;
 use weft_test_support::{held_port::HeldPort, process::Process, programs};
-
-/// How long anything may take.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 /// Held by a test while its cluster runs, so that they do not compete for the processor.
 pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
@@ -97,7 +95,7 @@ impl Etcd {
     }
 }
 
-/// Tries until there is something, at most for [`LIMIT`].
+/// Tries until there is something, at most for [`PATIENCE`].
 pub(crate) async fn soon<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let trying = async {
         loop {
@@ -107,5 +105,5 @@ pub(crate) async fn soon<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(LIMIT, trying).await.unwrap_or_else(|_| panic!("waited {LIMIT:?} for {what}"))
+    tokio::time::timeout(PATIENCE, trying).await.unwrap_or_else(|_| panic!("waited {PATIENCE:?} for {what}"))
 }
