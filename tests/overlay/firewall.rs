@@ -233,7 +233,7 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     ns.run("iptables", "-A INPUT -j ACCEPT")?.ok()?;
     node.process()?.wait_for_log(&line, SOON)?;
     ns.run("iptables-legacy", "-P FORWARD ACCEPT")?.ok()?;
-    // The kernel does not announce this change. overlayd probes after 20 s, and 40 s later if a busy host has answered too late.
+    // The kernel does not announce this change. overlayd probes again by itself.
     node.process()?.wait_for_log(MENDED, PATIENCE)?;
     let times = node.process()?.log().matches(&line).count();
     ensure!(times == 1, "said {times} times: {}", node.process()?.log());

@@ -54,6 +54,8 @@ pub(super) struct Findings {
     pub(super) faults: Vec<Fault>,
     /// Whether only the echoes addressed to overlayd itself are dropped.
     pub(super) drops_echoes: bool,
+    /// Whether all probes were sent and answered. Without that, an empty list of faults shows nothing.
+    pub(super) has_passed: bool,
 }
 
 /// Which probes got no answer.
@@ -109,12 +111,12 @@ impl Prober {
             && let Some(faults) =
                 self.found_in_the_hosts_state(&lost, if is_lost { peers } else { &[] }).await
         {
-            return Findings { faults, drops_echoes: false };
+            return Findings { faults, ..Findings::default() };
         }
         let (found, drops_echoes) =
             self.found_in_the_trace(&drops, stand_in.is_none().then_some(&*lost.tried)).await;
         if !found.is_empty() || !is_lost && !is_unprobed {
-            return Findings { faults: found, drops_echoes };
+            return Findings { has_passed: found.is_empty(), faults: found, drops_echoes };
         }
         if !is_lost {
             // Nothing was lost, but the probes to the host's containers may have hit rules of iptables-legacy.
@@ -122,12 +124,12 @@ impl Prober {
             let faults = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
             return Findings {
                 faults: faults.into_iter().map(|(_, fault)| fault).collect(),
-                drops_echoes: false,
+                ..Findings::default()
             };
         }
         let route = if lost.echoes { self.found_in_the_underlay(peers).await } else { None };
         if let Some(certain) = route.as_ref().filter(|route| !route.is_guess) {
-            return Findings { faults: vec![certain.clone()], drops_echoes: false };
+            return Findings { faults: vec![certain.clone()], ..Findings::default() };
         }
         let stage = match (lost.echoes, lost.containers) {
             (true, _) => Stage::Arriving,
@@ -135,11 +137,13 @@ impl Prober {
             (false, false) => Stage::Echoes,
         };
         let faults = match self.found_in_counters(stage, &counted, saved).await {
-            Some((fault, drops_echoes)) => return Findings { faults: vec![fault], drops_echoes },
+            Some((fault, drops_echoes)) => {
+                return Findings { faults: vec![fault], drops_echoes, has_passed: false };
+            }
             // For example a device that overlayd cannot create. Such complaints include their cure.
             None => route.map_or_else(|| complaints(true), |route| vec![route]),
         };
-        Findings { faults, drops_echoes: false }
+        Findings { faults, ..Findings::default() }
     }
 
     /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the

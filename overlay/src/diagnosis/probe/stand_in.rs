@@ -106,7 +106,7 @@ impl StandIns {
         {
             let mut readers = lock(&self.readers);
             while readers.try_join_next().is_some() {}
-            readers.spawn(async move { reader.serve().await });
+            readers.spawn(reader.serve());
         }
         stand_in.check_for_duplicate().await?;
         *current = Arc::downgrade(&stand_in);
@@ -208,13 +208,13 @@ impl StandIn {
         act(&mut lock(&self.state))
     }
 
-    /// Answers until its time is over.
-    async fn serve(&self) {
+    /// Answers until its time is over and no probe uses it. On a busy host a probe takes longer than planned.
+    async fn serve(self: Arc<Self>) {
         let mut frame = vec![0; FRAME_BYTES];
         let mut limit = RateLimit::new(REPLIES_PER_S, now());
         loop {
             let is_over = self.with(|state| {
-                state.until = state.until.filter(|until| *until > now());
+                state.until = state.until.filter(|until| *until > now() || Arc::strong_count(&self) > 1);
                 state.until.is_none()
             });
             if is_over {

@@ -64,7 +64,7 @@ impl Prober {
         ports: &Ports,
         findings: Findings,
     ) -> HostState {
-        let Findings { faults, drops_echoes } = findings;
+        let Findings { faults, drops_echoes, .. } = findings;
         HostState {
             port: self.me.wrapping.port(),
             is_ip_in_ip: self.me.wrapping == Wrapping::IpInIp,

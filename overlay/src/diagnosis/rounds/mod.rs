@@ -8,11 +8,13 @@
 //! | [`train`] | the shortcut |
 //! | [`port_check`] | whether each host can start a flow through a stateful firewall |
 //! | [`keepalive`] | the same without ports, or behind a closed one |
+//! | [`obstacles`] | this host's packet filter, after the start and after changes |
 
 pub(super) mod crossing;
 pub(crate) mod frames;
 pub(super) mod heard;
 pub(super) mod keepalive;
+pub(super) mod obstacles;
 pub(super) mod port_check;
 pub(crate) mod round;
 pub(super) mod train;
