@@ -24,8 +24,8 @@ until ip netns exec a cli health; do sleep 1; done
 mkdir -p /run/flannel /run/a /run/b
 # The packaged service's capabilities. With these the kernel is stricter with BPF programs than with root's.
 service='setpriv --bounding-set -all,+net_admin,+net_raw,+bpf'
-start() { # HOST
-    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust" &
+start() { # HOST FLAG
+    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust $2" &
     eval $1=$!
 }
 leased() { until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done; }
@@ -34,8 +34,11 @@ reach() {
     # The hosts' reports take seconds here.
     until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s; do sleep 1; done
 }
-start_both() { # KEYS
+configure() { # KEYS
     until ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'; do sleep 1; done
+}
+start_both() { # KEYS
+    configure "$1"
     rm -f /run/?/subnet.env
     start a; start b
 }
@@ -63,6 +66,35 @@ for _ in $(seq 20); do [ $(echoes InEchoReplies) = $(echoes OutEchos) ] && break
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
 containers; flows WireGuard ${ipv6}2
+"#;
+
+const NAT: &str = r#"
+ip netns add nat; ip -n b link set eth0 netns nat
+ip netns exec nat sh -ec 'ip link set eth0 up; ip addr add 10.99.0.3/24 dev eth0
+    ip link add inner up type veth peer name eth0 netns b; ip addr add 10.78.0.1/24 dev inner
+    busybox sysctl -qw net.ipv4.ip_forward=1
+    iptables -t nat -A POSTROUTING -o eth0 -j SNAT --to 10.99.0.3; iptables -P INPUT DROP'
+ip -n b link set eth0 up; ip -n b addr add 10.78.0.13/24 dev eth0; ip -n b route add default via 10.78.0.1
+forget_after() { ip netns exec nat sh -c "echo $1 | tee /proc/sys/net/netfilter/nf_conntrack_udp_timeout*"; }
+# One tunnel carries both families, and their keepalives must not disturb each other.
+with_interval() {
+    configure '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4","PersistentKeepaliveInterval":'$1'}'
+    start a; start b -public-ip=10.99.0.3; leased
+}
+says() { ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s | tee /mesh; grep -q "$1" /mesh; }
+
+# A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
+# Probes open the way, so only a silence can show anything.
+forget_after 12; with_interval 25; container a; container b
+sleep 90; says 'complete: 2 hosts, 2 of 2 paths$'
+forget_after 5
+sleep 90; says 'in spite of keepalives'
+# While containers hold the way open, keepalives are answered, which shows nothing.
+. /run/a/subnet.env; ip netns exec cb busybox ping -q -c 30 ${FLANNEL_SUBNET%1/24}2
+says 'in spite of keepalives'
+kill $a $b; wait $a $b
+with_interval 3
+sleep 45; says 'complete: 2 hosts, 2 of 2 paths$'
 "#;
 
 const IPIP: &str = r#"
@@ -111,6 +143,11 @@ fn shows(script: &str, expected: &[&str]) -> Result<()> {
 fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
     let encrypted = "packets were seen encrypted on 2 of 2 paths";
     shows(WIREGUARD, &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the shortcut carries WireGuard\n"])
+}
+
+#[test]
+fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
+    shows(NAT, &[r#""PersistentKeepaliveInterval":3"#])
 }
 
 #[test]

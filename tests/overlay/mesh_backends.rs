@@ -1,13 +1,11 @@
 //! Backends by faults: `cli ping-mesh` names the cause in the backend's own terms, the cure that it prints is carried out, and the mesh is
 //! complete afterwards.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::nodes::CONFIG_KEY;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
@@ -123,35 +121,8 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
     // What the first probes have opened does not mislead the next.
     let text = broken(&pair, &words)?;
     follow(&mut pair, &text)?;
-    complete(&pair)?;
-
-    let forget_after = |seconds| {
-        ["udp_timeout", "udp_timeout_stream"].into_iter().try_for_each(|name| {
-            fabric.outside.sysctl(&format!("net/netfilter/nf_conntrack_{name}"), seconds)
-        })
-    };
-    let when_idle = |pair: &ContainerPair<'_>, seconds, words: &str| {
-        wait_for("the verdict on an idle path", PATIENCE, || {
-            // Probes open the way, so only a silence can show anything.
-            std::thread::sleep(Duration::from_secs(seconds));
-            let out = pair.cli(&["ping-mesh"])?;
-            ensure!(out.stdout.contains(words), "{out}");
-            Ok(out.stdout)
-        })
-    };
-    // A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
-    forget_after("12")?;
-    when_idle(&pair, 30, "complete: 2 hosts, 2 of 2 paths\n")?;
-    forget_after("5")?;
-    when_idle(&pair, 30, "in spite of keepalives")?;
-    // While containers hold the way open, keepalives are answered, which shows nothing.
-    for _ in 0..30 {
-        ping(&pair.boxes[1].ns, pair.boxes[0].address, 56)?;
-        std::thread::sleep(Duration::from_secs(1));
-    }
-    let text = broken(&pair, &["in spite of keepalives", r#""PersistentKeepaliveInterval":3"#])?;
-    follow(&mut pair, &text)?;
-    when_idle(&pair, 12, "complete: 2 hosts, 2 of 2 paths\n").map(drop)
+    // What minutes of silence show is tested on virtual time, in tests/machines/kernel_modules.rs.
+    complete(&pair).map(drop)
 }
 
 #[test]
