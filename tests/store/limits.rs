@@ -19,8 +19,9 @@ use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
 
+/// For what must happen before the member's own timeouts end a connection.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Longer than any deadline here.
+/// Longer than the member's timeouts for slow clients.
 const PATIENCE: Duration = Duration::from_secs(45);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
@@ -88,6 +89,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
 
 /// A thousand of the requests that would take most, at once: parts that are much larger once they are parsed, and large values.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     const EACH: usize = 250;
     raise_files()?;
@@ -488,6 +490,7 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
     let fabric = Fabric::new(&[Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65)])?;
     let mut cluster = Cluster::single(&fabric.hosts[0].ns, Server::Weft, fabric.hosts[0].address)?;

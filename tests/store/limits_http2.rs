@@ -11,8 +11,9 @@ use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::wait_for;
 
+/// For what must happen before the member's own timeouts end a connection.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Longer than any deadline here.
+/// Longer than the member's timeouts for slow clients.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The window that HTTP/2 clients open if they say nothing.
 const USUAL: u32 = 65_535;
@@ -207,9 +208,13 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     let (mut cluster, endpoint) = single(None)?;
     let value = "v".repeat(4 << 20);
     let turn_history = || (0..7).try_for_each(|n| put(&endpoint, &format!("/w/{}", n % 2), &value));
-    // As many writes as come below, so that they alone make no difference.
-    (0..6).try_for_each(|_| turn_history())?;
-    let before = cluster.members[0].process()?.resident_kib()?;
+    // While it writes its image, a member keeps what changes meanwhile: over 100 MiB here. So only the lows count.
+    let mut before = u64::MAX;
+    (0..2).try_for_each(|_| turn_history())?;
+    for _ in 0..3 {
+        turn_history()?;
+        before = before.min(cluster.members[0].process()?.resident_kib()?);
+    }
     let mut watches = (Vec::new(), Vec::new());
     for _ in 0..6 {
         let index = endpoint.set("/w/begin", "v")?["node"]["modifiedIndex"].as_u64().context("index")?;
@@ -224,8 +229,11 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
             format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes(),
         )?);
     }
-    let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
-    ensure!(grown < 150, "{grown} MiB more");
+    cluster.members[0].process()?.wait_until("the image to be written", LIMIT, |member| {
+        let grown = member.resident_kib()?.saturating_sub(before) / 1024;
+        ensure!(grown < 100, "{grown} MiB more");
+        Ok(())
+    })?;
     for client in &mut watches.0 {
         client.until_closed(PATIENCE)?;
     }

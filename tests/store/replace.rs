@@ -116,7 +116,12 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let listed = operator.types("cli member list")?;
     let line = listed.lines().find(|line| line.contains(": name=m0 ")).with_context(|| listed.clone())?;
     let id = line.split(':').next().unwrap_or_default();
-    wait_for("the removal", PATIENCE, || operator.types(&format!("cli member remove {id}")))?;
+    wait_for("the removal", PATIENCE, || {
+        // During the election a removal may time out, and take effect all the same.
+        let outcome = operator.types(&format!("cli member remove {id}"));
+        ensure!(!operator.types("cli member list")?.contains(id), "{outcome:?}");
+        Ok(())
+    })?;
     let settings = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     let again = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     ensure!(again == settings, "{again}\n{settings}");
