@@ -7,15 +7,11 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// Runs `work` on a tmpfs with these mount options. That needs root; otherwise the test is skipped with a message.
+/// Runs `work` on a tmpfs with these mount options. That needs root.
 pub(crate) fn on_tmpfs(options: &str, work: impl FnOnce(&Path)) {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("SKIPPED: a tmpfs cannot be mounted; run the test as root");
-        return;
-    }
     let disk = tempfile::Builder::new().prefix("weft-small-disk-").tempdir().unwrap();
     let tmpfs = Some("tmpfs");
-    mount(tmpfs, disk.path(), tmpfs, MsFlags::empty(), Some(options)).unwrap();
+    mount(tmpfs, disk.path(), tmpfs, MsFlags::empty(), Some(options)).expect("mounting needs root");
     let tried = catch_unwind(AssertUnwindSafe(|| work(disk.path())));
     let unmounted = umount2(disk.path(), MntFlags::MNT_DETACH);
     if let Err(panic) = tried {

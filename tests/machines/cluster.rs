@@ -105,7 +105,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         })?;
         says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
         // Any host has the list.
-        says(&types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
+        says(&site.types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
         let checked =
             site.types("cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true")?;
         says(&checked, "web3 192.168.31.66 store ssh=root@192.168.31.66")?;
@@ -133,7 +133,7 @@ fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> 
 
         let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
         let before = certificate()?;
-        says(&types("cli cluster renew")?, "cluster is healthy")?;
+        says(&site.types("cli cluster renew")?, "cluster is healthy")?;
         ensure!(certificate()?.ok()? != before.ok()?, "the certificate is the old one");
         let lost = site.types("rm -r ~/.config/weft; cli cluster renew")?;
         says(&lost, "the key of the cluster's CA is not on this machine")?;
@@ -194,8 +194,8 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     let restored = site.asks("cli cluster restore shop.db --yes")?;
     ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
     says(&restored, "3 of 3 members are healthy")?;
-    says(&asks("cli kv get shop")?, "shop\nsaved")?;
-    says(&asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
+    says(&site.asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 
@@ -313,7 +313,7 @@ fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
     says(&failing, "web3: its member of the store does not work")?;
     web3.run("sed -i /ETCD_DEBUG=x/d /etc/weft/store.env; systemctl restart store")?.ok()?;
     web3.run("echo FLANNELD_IFACE=eth9 >>/etc/weft/overlayd.env; systemctl stop overlayd")?.ok()?;
-    says(&asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
+    says(&site.asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
     web3.run("sed -i /eth9/d /etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
     Ok(())
 }

@@ -8,7 +8,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::wait::LONG;
 use weft_tests::{command, prepared, programs};
 
-const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
+const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging");
 
 /// Imports the archive `$2`, and runs the images of the version `$3` with the files in `$1`. All ends with this shell, which is alone in its process and
 /// mount namespaces.

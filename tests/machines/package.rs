@@ -47,7 +47,7 @@ fn newer(root: &Root) -> Result<()> {
 fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
     let openssl = programs::tool("openssl")?;
     for (glibc, why) in [("2.17", "needs glibc 2."), ("99", "needs a library that some hosts lack: lib")] {
-        let check = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/runs-everywhere");
+        let check = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/runs-everywhere");
         let out = command::run(Command::new(check).arg(glibc).arg(&openssl))?;
         ensure!(out.code == Some(1) && out.stderr.contains(why), "{out}");
     }
@@ -61,7 +61,7 @@ fn what_a_package_needs_is_asked_for_first() -> Result<()> {
     for name in ["bash", "dirname", "readlink"] {
         symlink(programs::tool(name)?, dir.path().join(name))?;
     }
-    let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package");
+    let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/package");
     let out = command::run(Command::new(package).env("PATH", dir.path()))?;
     let wanted = "to make the package, run: apt-get install debhelper dpkg-dev help2man\n";
     ensure!(out.code == Some(1) && out.stderr == wanted, "{out}");
@@ -70,7 +70,7 @@ fn what_a_package_needs_is_asked_for_first() -> Result<()> {
 
 #[test]
 fn a_tag_that_is_not_the_version_is_no_release() -> Result<()> {
-    let release = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/release");
+    let release = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/release");
     let out = command::run(Command::new(release).arg("v0.1.0"))?;
     let cure = concat!("use the tag v", env!("CARGO_PKG_VERSION"), "\n");
     ensure!(out.code == Some(1) && out.stderr.ends_with(cure), "{out}");
@@ -80,7 +80,7 @@ fn a_tag_that_is_not_the_version_is_no_release() -> Result<()> {
 /// systemd before 239 refuses a program without its directory.
 #[test]
 fn older_systemds_find_every_program() -> Result<()> {
-    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
+    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
     let mut commands = 0;
     for unit in [
         "docker.conf",
@@ -110,7 +110,7 @@ fn older_systemds_find_every_program() -> Result<()> {
 #[test]
 fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let strip = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/strip");
+    let strip = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/strip");
     // This program, because released ones have no symbols any more.
     let built = std::env::current_exe()?;
     let name = built.file_name().context("a name")?.to_string_lossy().into_owned();
@@ -257,7 +257,7 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
 /// The docker drop-in, beside the unit of Debian's package.
 #[test]
 fn systemd_accepts_the_docker_drop_in() -> Result<()> {
-    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
+    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
     let docker = ["/lib/systemd/system/docker.service", "/usr/lib/systemd/system/docker.service"];
     let docker = docker.iter().find(|p| Path::new(p).is_file());
     let docker = docker.context("docker.service is not installed: run `apt-get install docker.io`")?;
@@ -289,7 +289,7 @@ fn network() -> Result<Namespace> {
 /// Docker's part of `packaging/docker.conf`: what it waits for, and what it gets.
 fn docker_subnet(machine: &Machine) -> Result<String> {
     let drop_in =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/docker.conf"))?;
+        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/docker.conf"))?;
     let wait = weft_tests::systemd::values(&drop_in, "ExecStartPre");
     let wait = wait.first().context("ExecStartPre= in docker.conf")?;
     machine.run(&format!("timeout 60 {wait}"))?.ok()?;
@@ -582,7 +582,7 @@ fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
 
 /// The commands of docs/overlay.md.
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/overlay.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/overlay.md");
     let page = std::fs::read_to_string(page)?;
     let commands =
         page.split("```sh\n").find(|block| block.contains("/etc/weft/blue.env")).context("the commands")?;

@@ -26,6 +26,7 @@ fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<
 
 /// `cargo install` takes the manifests and the programs' `main.rs` from the last commit, and the libraries that are built already.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     programs::require_root()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("workspace root")?;

@@ -35,6 +35,7 @@ fn refused(mut command: Command, why: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -54,6 +55,7 @@ fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -67,6 +69,7 @@ fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -83,6 +86,7 @@ fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn an_interrupted_demo_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
@@ -101,6 +105,7 @@ fn an_interrupted_demo_leaves_nothing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_demo_with_its_outer_half_killed_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -110,6 +115,7 @@ fn a_demo_with_its_outer_half_killed_leaves_nothing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_demo_with_its_inner_half_killed_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -122,6 +128,7 @@ fn a_demo_with_its_inner_half_killed_leaves_nothing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -146,6 +153,7 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
@@ -164,6 +172,7 @@ fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_plain_user_can_run_the_demo() -> Result<()> {
     let scene = DemoScene::of_nobody()?;
     let mut demo = scene.start()?;
@@ -182,6 +191,7 @@ fn a_plain_user_can_run_the_demo() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_plain_user_can_keep_a_demo_and_take_it_down() -> Result<()> {
     let scene = DemoScene::of_nobody()?;
     let mut kept = scene.keep()?;
@@ -195,6 +205,7 @@ fn a_plain_user_can_keep_a_demo_and_take_it_down() -> Result<()> {
 
 /// The setting is made in a user namespace and holds in there, so that the machine's stays as it is.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_kernel_that_forbids_user_namespaces_is_named() -> Result<()> {
     let scene = DemoScene::new()?;
     let forbid = "echo 0 > /proc/sys/user/max_user_namespaces";

@@ -37,6 +37,7 @@ fn every_file_of_a_test_program_is_one_of_its_modules() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let test = r#"ip -brief link | cut -d' ' -f1; ls -A /run; echo "$TMPDIR"; touch "$TMPDIR/file"

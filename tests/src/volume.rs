@@ -159,6 +159,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn what_a_killed_process_left_is_thawed_and_removed() -> Result<()> {
         require_root()?;
         let mut ended = Command::new("true").spawn()?;

@@ -217,6 +217,7 @@ fn ask(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<Vec
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn nobody_gets_in_without_a_right() -> Result<()> {
     let dir = tempfile::tempdir()?;
     pki::init(dir.path(), "--hosts 127.0.0.1 --out .")?;
@@ -511,6 +512,7 @@ fn open_to_stranger(member: &MemberEndpoint<'_>, asked: &[AccessRequest], dir: &
 
 /// One API has users. The stranger may have made a root in the other one before that.
 #[test]
+#[ignore = "needs curl: tests/run"]
 fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut asked = table(dir.path())?;

@@ -72,6 +72,7 @@ fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
     let dir = TempDir::new()?;
     let (first, second) = (dir.path().join("first.db"), dir.path().join("second.db"));
@@ -116,6 +117,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
 
 /// Of changes that follow each other none is in a backup without those before it, whichever API it came by.
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("busy.db");
@@ -159,6 +161,7 @@ fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("moving.db");
@@ -218,6 +221,7 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
 
 /// Keys of both APIs, out of the snapshot and the log of an etcd that has stopped.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 3)?;
     // Some of the keys are in a snapshot then, and some in the log.
@@ -280,6 +284,7 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
 
 /// Users are changed, and etcd is killed before its database has any of that.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
     theirs.members[0].push_flag("--backend-batch-interval=1h");
@@ -362,6 +367,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
 
 /// With the log, and without it when its disk is lost.
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     let dir = TempDir::new()?;
     let log = dir.path().join("log");

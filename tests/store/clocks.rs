@@ -23,6 +23,7 @@ fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
 }
 
 #[test]
+#[ignore = "needs faketime: tests/run"]
 fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     cluster.start()?;

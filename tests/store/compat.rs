@@ -180,6 +180,7 @@ fn rounded(body: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn keys_are_written_read_and_deleted_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(include_str!("../transcripts/keys.txt"))?;
@@ -187,6 +188,7 @@ fn keys_are_written_read_and_deleted_as_in_etcd() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn requests_are_checked_in_etcds_order() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(include_str!("../transcripts/checks.txt"))?;
@@ -215,6 +217,7 @@ fn requests_are_checked_in_etcds_order() -> Result<()> {
 /// Every parameter with values that are empty, unreadable or at the edge, alone and before a good one, in the query and
 /// in the form, for every method.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn parameters_with_odd_values_answer_as_in_etcd() -> Result<()> {
     const NAMES: &[&str] = &[
         "dir",
@@ -260,6 +263,7 @@ fn parameters_with_odd_values_answer_as_in_etcd() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(
@@ -348,6 +352,7 @@ fn keys(value: &serde_json::Value) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn watches_see_what_etcds_see() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript("PUT /v2/keys/w value=0\nPUT /v2/keys/dir/old value=0")?;
@@ -401,6 +406,7 @@ fn streams_deliver_every_event(pair: &mut V2Comparison) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn keys_expire_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(
@@ -512,6 +518,7 @@ const USERS: &[(&str, &str, &str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn users_may_do_what_they_may_in_etcd() -> Result<()> {
     let pair = V2Comparison::start()?;
     for (user, method, target, body) in USERS {

@@ -27,6 +27,7 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<u16> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()> {
     let mut elsewhere = Cluster::on_loopback(Server::Weft, 1)?;
     elsewhere.start()?;
@@ -142,6 +143,7 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     let ns = Namespace::new("gateway")?;
     let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
@@ -175,6 +177,7 @@ fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
 
 /// Nobody has made certificates: neither for the directory, which is found through a proxy, nor for the members.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
     let ns = Namespace::new("proxied")?;
     let dir = tempfile::tempdir()?;
@@ -253,6 +256,7 @@ fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Proces
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn members_find_each_other_by_srv_records() -> Result<()> {
     let ns = Namespace::new("srv")?;
     let dir = tempfile::tempdir()?;
@@ -276,6 +280,7 @@ fn members_find_each_other_by_srv_records() -> Result<()> {
 
 /// As in a `StatefulSet`: a pod advertises its host name, which enters DNS after the pod has started.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
     let ns = Namespace::new("alias")?;
     let dir = tempfile::tempdir()?;
@@ -314,6 +319,7 @@ fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
     let ns = Namespace::new("names")?;
     let dir = tempfile::tempdir()?;

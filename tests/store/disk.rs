@@ -77,6 +77,7 @@ fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<()> {
     let volumes = volumes()?;
     let mut cluster = Cluster::on_volumes(&volumes)?;
@@ -132,6 +133,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
     let volumes = volumes()?;
     let mut cluster = Cluster::on_volumes(&volumes)?;
@@ -157,6 +159,7 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
 /// A few keys are written again and again, so that log and image together would take more than the disk has: the member
 /// makes room before there is an alarm, or soon after.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
     const MIB: usize = 768;
     let volumes = [Volume::with_mib(MIB as u64)?];
@@ -183,6 +186,7 @@ fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     let volumes = [Volume::new()?];
     let mut cluster = Cluster::on_volumes(&volumes)?;
@@ -242,6 +246,7 @@ fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<()> {
     let volumes = volumes()?;
     let mut cluster = Cluster::on_volumes(&volumes)?;

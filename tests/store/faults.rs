@@ -148,6 +148,7 @@ fn started(fabric: &Fabric) -> Result<(Cluster<'_>, tempfile::TempDir)> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
@@ -173,6 +174,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
@@ -215,6 +217,7 @@ fn history_is_kept(cluster: &Cluster<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
@@ -263,6 +266,7 @@ fn is_turned_away(member: &mut Member<'_>, id: &str) -> Result<()> {
 
 /// A member that has forgotten its votes and its log under its old id could make acknowledged writes disappear.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
@@ -302,6 +306,7 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
 
 /// A new member waits for as many others as it needs, says so, and can be stopped meanwhile.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
@@ -327,6 +332,7 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
@@ -361,6 +367,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
 
 /// Through the other members: the connections to the leader are gone, and it may be back before anybody misses it.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
@@ -385,6 +392,7 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;

@@ -40,6 +40,7 @@ fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn what_earlier_releases_stored_opens_whole() -> Result<()> {
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats");
     for format in 1..=3 {
@@ -88,6 +89,7 @@ fn answered(name: &str) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_backup_of_an_earlier_release_is_restored_whole() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let member = &mut cluster.members[0];

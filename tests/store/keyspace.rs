@@ -70,6 +70,7 @@ fn disk_usage(dir: &Path) -> Result<u64> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn members_keep_their_v3_keys() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     for member in &mut cluster.members {

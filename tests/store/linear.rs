@@ -76,6 +76,7 @@ fn setting(name: &str) -> Result<Option<u64>> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn every_history_under_faults_is_linearizable() -> Result<()> {
     let rounds = setting("WEFT_FAULT_ROUNDS")?.map_or(Ok(ROUNDS), usize::try_from)?;
     let seed = setting("WEFT_FAULT_SEED")?.unwrap_or(1);

@@ -200,6 +200,7 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn members_are_replaced_under_load_and_cuts() -> Result<()> {
     let addresses = [63, 65, 66, 67].map(|last| Ipv4Addr::new(192, 168, 31, last));
     let fabric = Fabric::new(&addresses)?;
@@ -361,6 +362,7 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let mut cluster = cluster(4)?;
     for member in &mut cluster.members[..3] {

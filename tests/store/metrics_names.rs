@@ -134,6 +134,7 @@ fn newer_etcd() -> Result<PathBuf> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn every_name_of_etcds_is_there_but_for_a_short_list() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let cluster = |server| Cluster::on_loopback(server, 3);

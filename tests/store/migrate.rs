@@ -216,6 +216,7 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn v3_keys_keep_their_revisions_while_clients_write() -> Result<()> {
     let dir = TempDir::new()?;
     let mut old = Cluster::on_loopback(Server::Debian, 1)?;
@@ -299,6 +300,7 @@ fn move_to_store(
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("ours.db");
@@ -383,6 +385,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn what_does_not_belong_together_is_refused() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("old.db");

@@ -149,6 +149,7 @@ fn wait_enforced(member: &Member<'_>, revocation: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let stage = Stage::new(&mut cluster.members[0])?;
@@ -206,6 +207,7 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
 }
 
 #[test]
+#[ignore = "needs curl: tests/run"]
 fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
     let [first, second] = &mut cluster.members[..] else { unreachable!("there are two") };
@@ -252,6 +254,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs curl: tests/run"]
 fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let stage = Stage::new(&mut cluster.members[0])?;
@@ -270,6 +273,7 @@ fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs curl: tests/run"]
 fn members_end_their_links_to_a_revoked_one() -> Result<()> {
     let (fabric, dir) = (Fabric::tutorial()?, TempDir::new()?);
     pki::init(dir.path(), "--hosts 192.168.31.63,192.168.31.65 --out . --key-algo ecdsa")?;

@@ -15,6 +15,7 @@ use weft_tests::wait::PATIENCE;
 
 /// Weft's own clients without a CA file: the system's certificates count, which a variable replaces here.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
@@ -51,6 +52,7 @@ fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
@@ -148,6 +150,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
 
 /// As openssl makes them when it is told too little, and by a CA below the one in the CA file. etcd takes them, and shows them.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;

@@ -190,6 +190,7 @@ fn run(case: &Case, prepare: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_certificate_of_another_authority_is_refused() -> Result<()> {
     let case = Case {
         name: "wrong CA",
@@ -206,6 +207,7 @@ fn a_certificate_of_another_authority_is_refused() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn an_expired_certificate_is_refused() -> Result<()> {
     let case = Case {
         name: "expired",
@@ -218,6 +220,7 @@ fn an_expired_certificate_is_refused() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_certificate_without_the_peers_address_is_refused() -> Result<()> {
     let case = Case {
         name: "missing SAN",
@@ -230,6 +233,7 @@ fn a_certificate_without_the_peers_address_is_refused() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_certificate_without_the_usage_is_refused() -> Result<()> {
     let case = Case {
         name: "missing usage",
@@ -243,6 +247,7 @@ fn a_certificate_without_the_usage_is_refused() -> Result<()> {
 
 /// Any certificate with a name that no address can be compared with would do for every member otherwise.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn the_certificate_of_another_host_is_refused() -> Result<()> {
     let case = Case {
         name: "another host's",
@@ -256,6 +261,7 @@ fn the_certificate_of_another_host_is_refused() -> Result<()> {
 
 /// The CA signs for others too, and members are told apart by their common name.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn only_the_allowed_common_name_is_let_in() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (good, other) = (dir.path().join("good"), dir.path().join("other"));
@@ -282,6 +288,7 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
 
 /// A member dials and is dialled, so half of the usages is not enough.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_certificate_for_servers_only_is_refused() -> Result<()> {
     let case = Case {
         name: "server usage only",
@@ -314,6 +321,7 @@ fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
 
 /// The order of steps is that of docs/pki.md: both CAs are trusted, then the certificates change, then the old CA goes.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     const READS: usize = 20;
     let dir = tempfile::tempdir()?;
@@ -374,6 +382,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
 
 /// Members that know each other by their hosts' names. The address from which they dial is in no certificate.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn certificates_with_host_names_are_accepted() -> Result<()> {
     let dir = tempfile::tempdir()?;
     make_ca(dir.path())?;
@@ -401,6 +410,7 @@ fn certificates_with_host_names_are_accepted() -> Result<()> {
 
 /// As in etcd: only `--peer-client-cert-auth` asks for a certificate that is good for clients too.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn good_certificates_are_accepted() -> Result<()> {
     let dir = tempfile::tempdir()?;
     make_ca(dir.path())?;

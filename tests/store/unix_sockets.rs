@@ -25,6 +25,7 @@ fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();

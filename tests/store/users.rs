@@ -14,6 +14,7 @@ const DENIED: &str = "etcdserver: permission denied";
 const ROOT: &str = "--user=root:secret";
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_change_of_users_holds_on_every_member() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
@@ -107,6 +108,7 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
 
 /// A snapshot has the keys of both APIs, so where only the v2 API has users it is for their root.
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -165,6 +167,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
 
 /// Any member takes what another has signed.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn users_get_json_web_tokens() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [private, public] = ["private.pem", "public.pem"].map(|name| dir.path().join(name));

@@ -9,6 +9,7 @@ use weft_tests::prepared::python;
 use weft_tests::wait::PATIENCE;
 
 #[test]
+#[ignore = "needs Python: tests/run"]
 fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
     let python = python("etcd")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd_client.py");

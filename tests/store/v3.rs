@@ -31,6 +31,7 @@ fn run(member: &Member<'static>, args: &str, input: &str) -> Result<Output> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     cluster.start()?;
@@ -257,6 +258,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn answers_are_those_of_debians_etcd() -> Result<()> {
     let mut pair = V3Comparison::start()?;
     lines(ETCDCTL).try_for_each(|line| pair.etcdctl(line))?;
@@ -276,6 +278,7 @@ fn watched(log: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     cluster.start()?;
@@ -307,6 +310,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
 
 /// The commands of etcdctl that go on until they are ended.
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Result<()> {
     let [mut from, mut to] = [Cluster::on_loopback(Server::Weft, 1)?, Cluster::on_loopback(Server::Weft, 1)?];
     from.start()?;
@@ -343,6 +347,7 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
 }
 
 #[test]
+#[ignore = "needs curl: tests/run"]
 fn curl_reads_writes_and_watches_by_json() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
@@ -374,6 +379,7 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
 
 /// `etcdctl` asks for a watch that knows a leader, so that it is not left waiting on a member that hears nothing.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
     for server in [Server::Debian, Server::Weft] {
         let mut cluster = Cluster::on_loopback(server, 3)?;
@@ -395,6 +401,7 @@ fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
@@ -422,6 +429,7 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn requests_have_the_limits_that_flags_give() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let dir = tempfile::tempdir()?;
@@ -452,6 +460,7 @@ fn requests_have_the_limits_that_flags_give() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.members[0].push_flag("--quota-backend-bytes=1000000");

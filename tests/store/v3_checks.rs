@@ -21,6 +21,7 @@ fn check(what: &str, finds: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_checks_how_fast_and_large_a_member_is() -> Result<()> {
     std::thread::scope(|scope| {
         let checks = [("perf", "Throughput"), ("datascale", "Approximate system memory used")];

@@ -25,6 +25,7 @@ const PYTHON: &str = "/usr/bin/python3";
 const NOBODY: u32 = 65534;
 
 #[test]
+#[ignore = "needs Python: tests/run"]
 fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
     let python = python("etcd3")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd3_client.py");
@@ -141,6 +142,7 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (certs, from) = (tempfile::tempdir()?, &fabric.outside);

@@ -70,6 +70,7 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
 
 /// Its client goes to another member then, and does not lose the lease with this one.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
     for server in [Server::Debian, Server::Weft] {
         let mut cluster = Cluster::on_loopback(server, 3)?;

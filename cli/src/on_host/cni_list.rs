@@ -164,6 +164,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn the_list_is_roots_and_the_plugin_is_beside_the_others() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("net.d/10-weft.conflist");

@@ -123,6 +123,7 @@ mod tests {
     const SERVICE: u32 = 65534;
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn a_service_gets_its_key_and_nothing_that_it_can_put_in_the_place() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);

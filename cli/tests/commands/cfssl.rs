@@ -44,6 +44,7 @@ fn a_script_runs_a_second_time() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn the_defaults_lead_to_a_certificate() {
     let dir = guide();
     let script = "cfssl print-defaults config > ca-config.json
@@ -59,6 +60,7 @@ fn the_defaults_lead_to_a_certificate() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_request_is_made_on_one_machine_and_signed_on_another() {
     let dir = guide();
     let dir = dir.path();
@@ -97,6 +99,7 @@ fn a_request_is_made_on_one_machine_and_signed_on_another() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_certificate_needs_no_subject() {
     let dir = guide();
     let dir = dir.path();
@@ -115,6 +118,7 @@ fn a_certificate_needs_no_subject() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_request_of_openssl_is_signed_and_a_ca_only_by_a_profile_for_cas() {
     let dir = guide();
     let dir = dir.path();
@@ -153,6 +157,7 @@ fn a_request_of_openssl_is_signed_and_a_ca_only_by_a_profile_for_cas() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_renewed_ca_keeps_what_it_has_signed() {
     let dir = guide();
     let (out, _) = sh(
@@ -167,6 +172,7 @@ fn a_renewed_ca_keeps_what_it_has_signed() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn certinfo_and_version_print_what_scripts_look_for() {
     let dir = guide();
     let dir = dir.path();
@@ -188,6 +194,7 @@ fn certinfo_and_version_print_what_scripts_look_for() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn harmless_input_is_accepted_with_a_warning() {
     let dir = guide();
     let dir = dir.path();
@@ -225,6 +232,7 @@ fn harmless_input_is_accepted_with_a_warning() {
 
 /// As etcd makes the list for its tests.
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {
     let dir = guide();
     let dir = dir.path();

@@ -38,6 +38,7 @@ printf '# %s\n' "Fingerprints of the cluster's CA and members: 0000000000000000"
 ! cli kv put a other 2>&1"#;
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
     let dir = tempfile::tempdir().unwrap();
     let path = format!("{}:{}", programs::directory().unwrap().display(), std::env::var("PATH").unwrap());

@@ -46,6 +46,7 @@ impl Stage {
 }
 
 #[test]
+#[ignore = "needs tcsh: tests/run"]
 fn tcsh_and_a_login_script_without_a_line_end_are_no_obstacle() {
     programs::tool("tcsh").unwrap();
     let stage = Stage::new(&[]);
@@ -55,12 +56,14 @@ fn tcsh_and_a_login_script_without_a_line_end_are_no_obstacle() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_login_script_cannot_fill_the_memory() {
     let out = Stage::new(&[("chatty", "exec yes")]).run("chatty", "cli cluster check web1", "");
     assert!(out.exits(1).unwrap().contains("web1: its login scripts print more than 1 MiB"), "{out}");
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn sudo_that_wants_a_terminal_has_a_cure() {
     let sudo = "echo 'sudo: sorry, you must have a tty to run sudo' >&2; exit 1";
     let out = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]).run("sh", "cli cluster check ops@web1", "");
@@ -68,6 +71,7 @@ fn sudo_that_wants_a_terminal_has_a_cure() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_password_goes_only_to_the_host_for_which_it_was_typed() {
     let sudo = r#"printf %s "$3" >&2; read -r password; echo "$password" >"$HOST.password"; exit 1"#;
     let stage = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]);

@@ -216,6 +216,7 @@ fn a_daemon_that_is_not_there_and_words_that_make_no_sense() {
 }
 
 #[test]
+#[ignore = "needs tcpdump: tests/run"]
 fn a_capture_is_what_tcpdump_reads() {
     let daemon = Daemon::running();
     let child = daemon.start("--pcap x.pcapng --packets 3");
@@ -237,6 +238,7 @@ fn a_capture_is_what_tcpdump_reads() {
 }
 
 #[test]
+#[ignore = "needs tcpdump: tests/run"]
 fn a_file_that_is_there_is_kept_unless_forced() {
     let daemon = Daemon::running();
     fs::write(daemon.file(), "precious").unwrap();
@@ -272,6 +274,7 @@ fn a_busy_daemon_and_a_folder_that_is_not_there() {
 }
 
 #[test]
+#[ignore = "needs tcpdump: tests/run"]
 fn tcpdump_reads_a_capture_as_it_comes() {
     let daemon = Daemon::running();
     let mut child = daemon.start("--pcap - --seconds 3600");
@@ -302,6 +305,7 @@ fn packets_in(file: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "needs tcpdump: tests/run"]
 fn an_interrupted_capture_is_a_file_all_the_same() {
     let daemon = Daemon::running();
     let child = daemon.start("--pcap x.pcapng --seconds 3600");
@@ -316,6 +320,7 @@ fn an_interrupted_capture_is_a_file_all_the_same() {
 }
 
 #[test]
+#[ignore = "needs tcpdump: tests/run"]
 fn a_daemon_that_ends_meanwhile_is_an_error_and_what_came_is_kept() {
     let mut daemon = Daemon::running();
     let child = daemon.start("--pcap x.pcapng --seconds 3600");

@@ -96,14 +96,6 @@ impl Fixture {
 const STUCK: &str = "sleep 600 & exec sleep 600 \"$0\"";
 const STORES: &str = "three stores";
 
-fn privileged() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED: needs root");
-    }
-    root
-}
-
 fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
@@ -113,10 +105,8 @@ fn signal(child: &Child, signal: Signal) {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_failing_program_is_named_with_its_step_and_its_log() {
-    if !privileged() {
-        return;
-    }
     let fixture = Fixture::new("echo the disk is full >&2; exit 3");
     let output = fixture.command(&[]).output().unwrap();
     let text = text(&output);
@@ -128,10 +118,8 @@ fn a_failing_program_is_named_with_its_step_and_its_log() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn keep_keeps_the_logs_of_a_failure_and_says_where() {
-    if !privileged() || Path::new("/run/weft-demo.json").exists() {
-        return;
-    }
     let fixture = Fixture::new("echo the disk is full >&2; exit 3");
     let output = fixture.command(&["--keep"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
@@ -143,10 +131,8 @@ fn keep_keeps_the_logs_of_a_failure_and_says_where() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn signals_take_everything_down() {
-    if !privileged() {
-        return;
-    }
     for (sent, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143), (Signal::SIGHUP, 129)] {
         let fixture = Fixture::new(STUCK);
         let (mut child, mut output) = fixture.start_until(STORES);
@@ -160,10 +146,8 @@ fn signals_take_everything_down() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn even_a_killed_demo_leaves_nothing() {
-    if !privileged() {
-        return;
-    }
     // The first step ends with a message to the process that is killed.
     for step in ["three hosts", STORES] {
         let fixture = Fixture::new(STUCK);
@@ -175,10 +159,8 @@ fn even_a_killed_demo_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_reader_that_goes_away_does_not_keep_it_from_cleaning_up() {
-    if !privileged() {
-        return;
-    }
     let fixture = Fixture::new("exit 3");
     let mut child = fixture.command(&[]).spawn().unwrap();
     drop((child.stdout.take(), child.stderr.take()));

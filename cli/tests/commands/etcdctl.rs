@@ -132,6 +132,7 @@ const COMMANDS: &[&[&str]] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
     let (ours, theirs) = (SingleEtcd::start(), SingleEtcd::start());
     let mut differences = Vec::new();
@@ -180,6 +181,7 @@ const USERS: &[&[&str]] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
     let link = Link::new();
     let link = link.path();
@@ -220,6 +222,7 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs script: tests/run"]
 fn a_password_that_is_missing_is_asked_for_and_never_shown() {
     let store = SingleEtcd::start_store();
     for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
@@ -239,6 +242,7 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
 }
 
 #[test]
+#[ignore = "needs script: tests/run"]
 fn every_command_asks_for_a_missing_password() {
     let store = SingleEtcd::start_store();
     let v3 = |args: &str| format!("ETCDCTL_API=3 {} --endpoints {} {args}", cli(), store.url);
@@ -280,6 +284,7 @@ fn every_command_asks_for_a_missing_password() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_missing_value_comes_from_stdin_with_its_line_end() {
     let (ours, theirs) = (SingleEtcd::start(), SingleEtcd::start());
     for (args, stdin) in [
@@ -295,6 +300,7 @@ fn a_missing_value_comes_from_stdin_with_its_line_end() {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn without_a_server_the_exit_codes_are_etcdctls() {
     let nobody = SingleEtcd::nobody();
     for args in [
@@ -326,6 +332,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_watch_goes_on_and_ends_with_success_when_interrupted() {
     let etcd = SingleEtcd::start();
     let set = |value: &str| assert_eq!(run(&cli(), &etcd, &["set", "/w/k", value]).code, 0);

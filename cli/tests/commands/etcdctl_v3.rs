@@ -203,6 +203,7 @@ const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
     let (link, theirs) = (Link::new(), start());
     let expected = outcomes("etcdctl", &theirs);
@@ -309,6 +310,7 @@ const USERS: &[&[&str]] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn users_are_managed_as_by_etcdctl() {
     let link = Link::new();
     let ours = link.path();
@@ -341,6 +343,7 @@ fn users_are_managed_as_by_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn the_state_of_a_member_is_shown_as_by_etcdctl() {
     let (link, etcd) = (Link::new(), start());
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
@@ -358,6 +361,7 @@ fn the_state_of_a_member_is_shown_as_by_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_snapshot_is_told_as_by_etcdctl() {
     let (link, dir) = (Link::new(), tempfile::tempdir().unwrap());
     for (name, server) in [("theirs.db", start()), ("ours.db", start_store())] {
@@ -381,6 +385,7 @@ fn a_snapshot_is_told_as_by_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
     let (link, ours, theirs) = (Link::new(), start(), start());
     let (our_names, their_names) = (Names::of(&ours), Names::of(&theirs));
@@ -404,6 +409,7 @@ fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_watch_prints_what_etcdctl_prints() {
     let (link, ours, theirs) = (Link::new(), start(), start());
     let watched = |program: &str, etcd: &SingleEtcd| {
@@ -438,6 +444,7 @@ fn a_watch_prints_what_etcdctl_prints() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn locks_and_elections_are_shared_with_etcdctl() {
     let (link, etcd) = (Link::new(), start());
     let link = link.path();
@@ -468,6 +475,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_lock_is_held_while_a_command_runs() {
     let (link, etcd) = (Link::new(), start());
     let script = "echo $ETCD_LOCK_KEY; exit 3";
@@ -479,6 +487,7 @@ fn a_lock_is_held_while_a_command_runs() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn an_observer_sees_each_leader() {
     let (link, etcd) = (Link::new(), start());
     let mut observers = [link.path().as_str(), "etcdctl"]
@@ -496,6 +505,7 @@ fn an_observer_sees_each_leader() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn the_variable_decides_between_the_two_apis() {
     let (link, mut etcd) = (Link::new(), SingleEtcd::start());
     let link = link.path();
@@ -541,6 +551,7 @@ fn what_is_missing_is_refused_by_name() {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
 fn without_a_server_the_exit_codes_are_etcdctls() {
     let (link, mut nobody) = (Link::new(), SingleEtcd::nobody());
     nobody.api = "3";
@@ -563,6 +574,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     let etcd = start();
     let value = "one\ttwo\n\u{1b}]0;title\u{7}";
@@ -583,6 +595,7 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
 
 /// Guides write the options of a command before it as well.
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn options_may_stand_before_the_command() {
     let (etcd, link) = (start(), Link::new());
     assert_eq!(run(&cli(), &etcd, &["kv", "put", "/a", "1"]).code, 0);
@@ -598,6 +611,7 @@ fn options_may_stand_before_the_command() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn the_speed_is_checked_and_nothing_stays_behind() {
     let etcd = start();
     let check = ["check", "perf", "--duration=1", "--auto-compact", "--auto-defrag"];

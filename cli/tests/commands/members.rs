@@ -117,6 +117,7 @@ const V2: &[&[&str]] = &[
 ];
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
     let link = Link::new();
     let mut differences = Vec::new();
@@ -210,6 +211,7 @@ fn wait_started(etcd: &SingleEtcd, name: &str) {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
     // What our store does with the same commands is in `tests/store/replace.rs`.
     let program = "etcd";

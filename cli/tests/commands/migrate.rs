@@ -14,6 +14,7 @@ fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn keys_move_and_changes_follow_until_the_switch() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let at = |store: &SingleEtcd, args: &[&str]| {
@@ -78,6 +79,7 @@ fn value(store: &SingleEtcd, key: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
     for old in [SingleEtcd::start(), SingleEtcd::start_store()] {
         let set = |key: &str, value: &str| {
@@ -128,6 +130,7 @@ fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn several_places_are_followed_and_nothing_beside_them() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let set =
@@ -148,6 +151,7 @@ fn several_places_are_followed_and_nothing_beside_them() {
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn what_is_not_copied_is_named() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let args = ["migrate", "--from", &old.url, "--once"];

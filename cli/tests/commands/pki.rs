@@ -413,6 +413,7 @@ fn inspect_tells_right_from_wrong() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_list_of_revoked_certificates_grows_and_openssl_trusts_it() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

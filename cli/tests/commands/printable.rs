@@ -5,6 +5,7 @@ use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
 const PREFIX: &str = "/coreos.com/network";
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_report_cannot_fake_a_whole_mesh() {
     let etcd = SingleEtcd::start();
     let set = |key: &str, value: &str| {
@@ -52,6 +53,7 @@ mesh is broken: 2 hosts, 0 of 2 paths
 }
 
 #[test]
+#[ignore = "needs etcd: tests/run"]
 fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     let etcd = SingleEtcd::start();
     let value = "one\ttwo\n\u{1b}]0;title\u{7}\u{9b}2Jthree";

@@ -101,6 +101,7 @@ fn traffic() -> Vec<Packet> {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn once_warm_nothing_is_allocated() {
     assert_eq!(allocations(|| drop(std::hint::black_box(Box::new(1)))), 1, "it counts");
     encapsulation();

@@ -35,6 +35,7 @@ fn text_of(dir: &Path, file: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn every_kind_of_key_signs_and_is_signed() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
@@ -71,6 +72,7 @@ fn every_kind_of_key_signs_and_is_signed() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn openssl_shows_what_the_tutorial_asks_for() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -130,6 +132,7 @@ fn openssl_shows_what_the_tutorial_asks_for() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn strength_of_the_hash_follows_the_cas_key() {
     let dir = tempfile::tempdir().unwrap();
     for (kind, want) in KINDS.into_iter().zip([
@@ -150,6 +153,7 @@ fn strength_of_the_hash_follows_the_cas_key() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn openssl_knows_every_usage_by_its_meaning() {
     let dir = tempfile::tempdir().unwrap();
     let ca = ca(P256, now());
@@ -198,6 +202,7 @@ fn openssl_knows_every_usage_by_its_meaning() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn a_ca_made_by_openssl_signs_in_every_form_of_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -249,6 +254,7 @@ fn a_ca_made_by_openssl_signs_in_every_form_of_its_key() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn what_cannot_sign_is_refused_by_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -295,6 +301,7 @@ fn what_cannot_sign_is_refused_by_its_file() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn an_intermediate_made_here_holds_for_openssl() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -325,6 +332,7 @@ fn an_intermediate_made_here_holds_for_openssl() {
 }
 
 #[test]
+#[ignore = "needs openssl: tests/run"]
 fn names_hold_for_openssl() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -73,6 +73,7 @@ async fn next_values(watch: &mut store_client::v3::Watch, count: usize) -> Vec<S
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn every_call_works_on_etcd() {
     let _turn = TURN.lock().await;
     let etcd = Etcd::start(1, &["--enable-v2=false"]);
@@ -142,6 +143,7 @@ async fn every_call_works_on_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
     let _turn = TURN.lock().await;
     let mut etcd = Etcd::start(1, &["--enable-v2"]);
@@ -174,6 +176,7 @@ async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn a_killed_and_a_stopped_member_are_left() {
     let _turn = TURN.lock().await;
     let mut etcd = Etcd::start(3, &[]);
@@ -209,6 +212,7 @@ async fn a_killed_and_a_stopped_member_are_left() {
 
 /// A write is not repeated elsewhere, because it may have been carried out. The next one must not wait at the same member.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
     let _turn = TURN.lock().await;
     let etcd = Etcd::start(1, &[]);
@@ -224,6 +228,7 @@ async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn reads_go_on_while_the_leader_changes() {
     let _turn = TURN.lock().await;
     let etcd = Etcd::start(3, &[]);
@@ -261,6 +266,7 @@ async fn reads_go_on_while_the_leader_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn tls_is_checked_on_both_sides_and_explained() {
     let _turn = TURN.lock().await;
     let dir = tempfile::tempdir().unwrap();
@@ -329,6 +335,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: tests/run"]
 async fn a_user_gets_a_token_and_another_when_it_has_ended() {
     let _turn = TURN.lock().await;
     let mut etcd = Etcd::start(1, &[]);

@@ -297,6 +297,7 @@ fn write_until_full(state: &mut SledState, live: &mut Machine) -> (String, Vec<A
 /// readable, and writing goes on when there is space: with the changes that were not written, or with a whole
 /// image.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
     on_tmpfs("size=96m", |disk| {
         let dir = disk.join("image");
@@ -331,6 +332,7 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
 
 /// The reserve for the log is never used, and no image is started that would not fit.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn the_image_leaves_space_for_the_log() {
     on_tmpfs("size=64m", |disk| {
         let dir = disk.join("image");
@@ -352,6 +354,7 @@ fn the_image_leaves_space_for_the_log() {
 /// If a new image does not fit, nothing of the attempt is left on disk or in the process, however often it is
 /// repeated.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn failed_attempts_leave_nothing() {
     fn open_files(disk: &Path) -> usize {
         let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();

@@ -136,8 +136,7 @@ fn build(dir: &Path) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).context("workspace root")?;
     let mut cargo =
         Command::new(std::env::var_os("CARGO").map_or_else(|| PathBuf::from("cargo"), PathBuf::from));
-    // With the features that the tests are built with, or the dependencies would be built twice.
-    cargo.current_dir(root).args(["build", "--quiet", "--workspace", "--bins"]);
+    cargo.current_dir(root).args(["build", "--quiet", "--bins"]);
     match dir.file_name().and_then(|n| n.to_str()) {
         Some("debug") => cargo.args(["--profile", "dev"]),
         Some(profile) => cargo.args(["--profile", profile]),

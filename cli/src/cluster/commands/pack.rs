@@ -191,6 +191,7 @@ mod tests {
     use crate::cluster::{args::host, transport::programs::tests::scripts};
 
     #[tokio::test]
+    #[ignore = "needs root: tests/run"]
     async fn a_shell_finds_the_program_and_the_requests() {
         let folder = tempfile::tempdir().unwrap();
         let programs = scripts(folder.path());

@@ -28,15 +28,6 @@ const SECOND: Duration = Duration::from_secs(1);
 /// For what must come.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Whether this can run; says so when not.
-fn privileged() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED: namespaces need root");
-    }
-    root
-}
-
 /// Waits until echoes come back: a bridge forwards to a new port only after a moment.
 fn reach(net: &DemoNamespace, to: Ipv4Addr) {
     let answers = || net.run(|| ping(to, 1, 8, SECOND)).unwrap().unwrap().complete();
@@ -58,10 +49,8 @@ fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it() {
-    if !privileged() {
-        return;
-    }
     let before = host_devices();
     let (hub, a, b) = pair();
     let full = usize::from(1400_u16 - 28);
@@ -79,10 +68,8 @@ fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn silence_and_refusal_are_told_apart_from_an_answer() {
-    if !privileged() {
-        return;
-    }
     let (_hub, a, b) = pair();
     let nobody = Ipv4Addr::new(10, 9, 0, 77);
     let echoes = a.run(|| ping(nobody, 1, 8, Duration::from_millis(100))).unwrap().unwrap();
@@ -94,10 +81,8 @@ fn silence_and_refusal_are_told_apart_from_an_answer() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn errors_name_the_namespace_and_the_device() {
-    if !privileged() {
-        return;
-    }
     let net = DemoNamespace::new("lonely").unwrap();
     let missing = format!("{:#}", net.set_up("eth7").unwrap_err());
     assert!(missing.contains("lonely") && missing.contains("eth7"), "{missing}");
@@ -108,10 +93,8 @@ fn errors_name_the_namespace_and_the_device() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_process_lives_where_it_was_started_and_nothing_holds_the_namespace_after_it() {
-    if !privileged() {
-        return;
-    }
     let net = DemoNamespace::new("host").unwrap();
     let inode = BTreeSet::from([net.to_ref().unwrap().inode]);
     let mut child = net.spawn(Command::new("sleep").arg("60").stdin(Stdio::null())).unwrap();
@@ -125,10 +108,8 @@ fn a_process_lives_where_it_was_started_and_nothing_holds_the_namespace_after_it
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn the_lab_joins_hosts_to_the_fabric_and_containers_to_their_hosts() {
-    if !privileged() {
-        return;
-    }
     let network = DemoNetwork::build().unwrap();
     assert_eq!(network.namespaces().unwrap().len(), 7);
     let (first, second) = (&network.hosts[0], &network.hosts[1]);

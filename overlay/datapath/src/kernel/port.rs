@@ -184,6 +184,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn the_maps_of_a_port_are_had_from_whoever_is_there() {
         let (port, vni) = ((Family::V4, 8), |vni: u64| Vni::try_from(vni).expect("a VNI"));
         let mut first = SharedPort::make(port).expect("BPF (these tests need root)");
@@ -198,6 +199,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn files_that_are_no_such_maps_are_not_written_to() {
         let made = SharedPort::make((Family::V4, 8472)).expect("BPF (these tests need root)");
         let [numbers, sockets] = made.maps();

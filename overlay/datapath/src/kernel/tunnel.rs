@@ -298,6 +298,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn each_peer_has_its_counts_and_keeps_them() {
         for local in HOSTS {
             let peer = |last| peer(local, last);
@@ -321,8 +322,9 @@ mod tests {
         }
     }
 
-    /// `overlay/tests/linux/rust_datapath.rs` has those that arrive, because they need a tunnel.
+    /// `tests/linux/rust_datapath.rs` has those that arrive, because they need a tunnel.
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn only_peers_get_packets_from_the_device_of_their_family() {
         let (job, map) = (ProgramJob::Carry { vni: Vni::DEFAULT, source_check: true }, PeerMap::default());
         let mut halves = HOSTS.map(|local| load(job, local, &map));

@@ -63,6 +63,7 @@ mod tests {
     use crate::types::{Family, Vni, Wrapping};
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn rules_are_a_change_and_the_probes_of_any_overlayd_are_none() {
         let nft = |command| assert!(Command::new("nft").arg(command).status().expect("nft").success());
         let inspect = async move {

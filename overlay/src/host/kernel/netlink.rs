@@ -368,6 +368,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root: tests/run"]
     async fn the_kernel_says_which_kinds_of_device_it_has() {
         let netlink = Netlink::open().unwrap();
         let devices = async || {

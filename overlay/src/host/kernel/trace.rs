@@ -151,6 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn tables_are_there_while_tracing_is_on() {
         let inspect = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");

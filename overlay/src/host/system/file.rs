@@ -240,6 +240,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn a_directory_is_reached_over_our_links_and_not_over_those_of_others() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("real")).unwrap();
@@ -258,6 +259,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn what_others_can_write_is_not_trusted_and_a_pipe_not_waited_for() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");

@@ -167,6 +167,7 @@ fn a_snapshot_for_which_there_is_no_room_is_not_begun() {
 /// The disk fills while a snapshot of small values arrives, whose image takes five times as much: it is refused before raft
 /// hears of it, and the next before it is sent, until there is room. The disk is a small tmpfs, which takes root.
 #[test]
+#[ignore = "needs root: tests/run"]
 fn a_snapshot_whose_image_has_no_room_is_refused() {
     crate::small_disk::on_tmpfs("size=64m", |disk| {
         let dir = disk.join("snap-in");

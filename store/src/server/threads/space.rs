@@ -287,6 +287,7 @@ mod tests {
 
     /// A file system that shows free bytes and has no inodes, as one with a quota. It takes root.
     #[test]
+    #[ignore = "needs root: tests/run"]
     fn an_alarm_does_not_end_by_what_is_measured() {
         on_tmpfs("size=128m,nr_inodes=3", |disk| {
             let mut space = Space::open(disk, disk);
