@@ -12,7 +12,7 @@ use crate::command;
 use crate::programs::{require_root, tool};
 
 /// Room for the log, its reserve, the image, and what the store wants free.
-const VOLUME_MIB: u64 = 480;
+const VOLUME_MIB: u64 = 640;
 /// What all directories begin with, before the id of the process that made them; known to `tests/sweep`.
 const PREFIX: &str = "weft-disk-";
 

@@ -105,8 +105,10 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     write(&cluster, other, "none", 300, 100_000)?;
     cluster.members[full].process()?.wait_for_log("deleted the reserve file", PATIENCE)?;
     has_all(&cluster, full, "none", 300)?;
-    write(&cluster, other, "more", 500, 100_000)?;
-    let behind = cluster.members[full].endpoint().value("/more/499", false);
+    // Its disk has taken 18 MiB, and its memory takes 64: some 860 of these 1,000 values.
+    write(&cluster, other, "more", 700, 100_000)?;
+    cluster.members[full].process()?.wait_for_log("this member waits for its disk", PATIENCE)?;
+    let behind = cluster.members[full].endpoint().value("/more/650", false);
     ensure!(behind.is_err(), "it keeps more in memory than it may");
     refuses_writes(&cluster, full)?;
     ensure!(cluster.members[full].process()?.is_running()?);
@@ -114,7 +116,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     // Room again: nobody starts anything.
     volumes[full].clear()?;
     cluster.members[full].wait_healthy(PATIENCE)?;
-    has_all(&cluster, full, "more", 500)?;
+    has_all(&cluster, full, "more", 700)?;
     write(&cluster, full, "after", 5, 10)?;
     wait_for("the reserve", PATIENCE, || {
         ensure!(reserve.metadata()?.len() == 16 << 20);
@@ -128,7 +130,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     cluster.members[full].kill9()?;
     cluster.members[full].start()?;
     cluster.members[full].wait_healthy(PATIENCE)?;
-    has_all(&cluster, full, "more", 500)?;
+    has_all(&cluster, full, "more", 700)?;
     has_all(&cluster, full, "after", 5)
 }
 
