@@ -158,7 +158,9 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         // A host is lost, and another one takes its place. Then it comes back, and knows only the CA of before.
         machines.swap_remove(2).power_off()?;
         site.asks(NEW_PROGRAMS)?.ok()?;
-        let upgraded = site.types("cli cluster upgrade --programs new")?;
+        let refused = site.types("cli cluster upgrade --programs new")?;
+        ensure!(refused.exits(3)?.contains("the store may stop if another one fails"), "{refused}");
+        let upgraded = site.types("cli cluster upgrade --programs $PROGRAMS")?;
         ensure!(upgraded.code == Some(1), "{upgraded}");
         says(&upgraded, "not reached: web3")?;
         // Not before the store takes changes.
