@@ -8,6 +8,8 @@ use weft_tests::emulated;
 const HOSTS: &str = r#"
 store=http://10.99.0.2:2379
 export WEFT_ENDPOINTS=$store
+# Idle time is skipped only if the daemons are idle too.
+export FLANNELD_IPTABLES_RESYNC=600
 ip netns add a; ip netns add b
 ip link set eth0 netns a
 ip link set eth1 netns b name eth0
@@ -82,19 +84,20 @@ with_interval() {
     start a; start b -public-ip=10.99.0.3; leased
 }
 says() { ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s | tee /mesh; grep -q "$1" /mesh; }
+# Probes open the way, so only a silence can show anything. The command promises its verdict after 90 s, and mostly has it sooner.
+when_idle() { sleep $1; says "$2" || { sleep 90; says "$2"; }; }
 
 # A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
-# Probes open the way, so only a silence can show anything.
 forget_after 12; with_interval 25; container a; container b
-sleep 90; says 'complete: 2 hosts, 2 of 2 paths$'
+when_idle 45 'complete: 2 hosts, 2 of 2 paths$'
 forget_after 5
-sleep 90; says 'in spite of keepalives'
+when_idle 45 'in spite of keepalives'
 # While containers hold the way open, keepalives are answered, which shows nothing.
 . /run/a/subnet.env; ip netns exec cb busybox ping -q -c 30 ${FLANNEL_SUBNET%1/24}2
 says 'in spite of keepalives'
 kill $a $b; wait $a $b
 with_interval 3
-sleep 45; says 'complete: 2 hosts, 2 of 2 paths$'
+when_idle 15 'complete: 2 hosts, 2 of 2 paths$'
 "#;
 
 const IPIP: &str = r#"

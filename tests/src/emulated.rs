@@ -1,5 +1,5 @@
 //! An emulated machine with a kernel of Debian's, which has modules that the kernel here may lack. Its time is
-//! virtual: a sleep costs nothing, and no timeout there depends on how busy this machine is.
+//! virtual: idle time is skipped, and no timeout there depends on how busy this machine is.
 
 use std::process::Command;
 
@@ -47,7 +47,10 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
 
     let mut qemu = Command::new(programs::tool("qemu-system-x86_64")?);
     // Not by KVM: where it is offered inside a virtual machine, machines may hang.
-    qemu.args("-accel tcg -cpu max -m 2600 -display none -monitor none -serial stdio -no-reboot".split(' '));
+    qemu.args(
+        "-accel tcg -cpu max,la57=off -m 2600 -display none -monitor none -serial stdio -no-reboot"
+            .split(' '),
+    );
     // An instruction takes 1 ns, and idle time is skipped.
     qemu.args(["-icount", "shift=0,sleep=off", "-rtc", "clock=vm"]);
     for card in ["a", "b"] {
@@ -55,7 +58,8 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
         qemu.arg("-device").arg(format!("virtio-net-pci,netdev={card},romfile="));
     }
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
-    qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet panic=-1"]);
+    // At random addresses, a program would be translated anew each time it starts.
+    qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet norandmaps panic=-1"]);
     let out = command::run_with(qemu.current_dir(dir.path()), b"", LONG)?;
     Ok(out.ok()?.replace('\r', ""))
 }
