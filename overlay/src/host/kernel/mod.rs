@@ -1,5 +1,14 @@
 //! Reads and changes the kernel's network state, mostly through [`netlink`]. [`state`] describes that state as
 //! plain data. The callers decide what to change.
+//!
+//! | files | subject |
+//! |---|---|
+//! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
+//! | [`notifications`], [`hooks`] | changes that others make to devices and to the packet filter |
+//! | [`host`], [`sources`], [`arp`] | the host's own networks and addresses |
+//! | [`bridge`], [`cni_bridge`], [`wiring`] | the containers' bridges and ports |
+//! | [`tunnel`], [`traffic_control`], [`conntrack`] | what the BPF programs need |
+//! | [`nftables`], [`probe_table`], [`trace`] | which rule drops a probe |
 
 mod advertisements;
 mod answers;

@@ -1,5 +1,5 @@
-//! Decides how the overlay fits into the host's own networks: which interface and addresses it uses, and which subnets it leaves alone.
-//! No I/O.
+//! Decides how the overlay fits into the host's own networks: which interface ([`iface`]) and addresses
+//! ([`endpoint`]) it uses, and which subnets it leaves alone ([`networks`]). No I/O.
 
 pub(crate) mod endpoint;
 pub(crate) mod iface;
