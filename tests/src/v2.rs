@@ -9,8 +9,9 @@ use serde_json::Value;
 use crate::http::{self, Reply, Request};
 use crate::ns::Namespace;
 
-/// Longer than etcd's own request timeout (7 s), so that its answer and not ours is seen.
-const LIMIT: Duration = Duration::from_secs(10);
+/// Longer than etcd's own request timeout (7 s), so that its answer and not ours is seen. A wait that asks
+/// a stopped member must get another try before its own deadline.
+const LIMIT: Duration = Duration::from_secs(30);
 
 /// A member's plain client URL, reached from inside a namespace.
 #[derive(Debug, Clone, Copy)]

@@ -417,9 +417,24 @@ fn without_ttl(node: &Value) -> Value {
     node
 }
 
+/// A new member, which is killed after its backup is saved to `file`.
+fn saved_and_stopped(file: &Path) -> Result<Cluster<'static>> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let url = format!("http://{}", cluster.members[0].endpoint().address);
+    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url])?;
+    cluster.members[0].kill9()?;
+    Ok(cluster)
+}
+
 /// Whatever the directory was like before, and whoever restores: the files have the keys and the hashes of passwords.
-fn restored_files_are_the_owners_alone(backup: &Path, dir: &Path) -> Result<()> {
-    let data = dir.join("open to all");
+#[test]
+#[ignore = "needs root: tests/run"]
+fn restored_files_are_the_owners_alone() -> Result<()> {
+    let dir = TempDir::new()?;
+    let backup = dir.path().join("x.db");
+    saved_and_stopped(&backup)?;
+    let data = dir.path().join("open to all");
     std::fs::create_dir(&data)?;
     std::fs::set_permissions(&data, Permissions::from_mode(0o777))?;
     lchown(&data, Some(NOBODY), Some(NOBODY))?;
@@ -440,11 +455,7 @@ fn restored_files_are_the_owners_alone(backup: &Path, dir: &Path) -> Result<()> 
 fn a_damaged_backup_changes_nothing() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("x.db");
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
-    cluster.start()?;
-    let url = format!("http://{}", cluster.members[0].endpoint().address);
-    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url])?;
-    cluster.members[0].kill9()?;
+    let cluster = saved_and_stopped(&file)?;
     let whole = std::fs::read(&file)?;
     let mut turned = whole.clone();
     turned[whole.len() / 2] ^= 1;
@@ -470,7 +481,6 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
     command::run(&mut command)?.ok()?;
     let dumped = cli(&["store", "dump", &secure.display().to_string()])?;
     ensure!(dumped.contains("v3 API, revision"), "{dumped}");
-    restored_files_are_the_owners_alone(&file, dir.path())?;
     let there = restore(&file, &cluster.members[0]).err().context("it was restored over data")?.to_string();
     ensure!(there.contains("already exists"), "{there}");
     Ok(())

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::resource::{Resource, getrlimit};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::Fabric;
 use weft_tests::h2::{self, H2};
@@ -62,8 +61,7 @@ fn ended_within(what: &str, ended: &Ended, seconds: std::ops::Range<u64>) -> Res
 #[test]
 fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     const EACH_KIB: u64 = 8;
-    raise_files()?;
-    let (files, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let files = raise_files()?;
     let watches = (files / 2).min(10_000);
     let (mut cluster, endpoint) = single()?;
     let before = cluster.members[0].process()?.resident_kib()?;
@@ -160,7 +158,8 @@ fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Resu
     let port = everywhere.members[0].endpoint().address.port();
     everywhere.members[0].set_flag("listen-client-urls", &format!("http://0.0.0.0:{port}"))?;
     everywhere.start()?;
-    let mut six = Raw::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())?;
+    let mut six = Raw::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())
+        .context("this test needs the address ::1")?;
     ensure!(six.head(LIMIT)?.starts_with("HTTP/1.1 200 "));
     Ok(())
 }

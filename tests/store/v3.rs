@@ -527,7 +527,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
 #[test]
 fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
     const WATCHES: usize = 10_000;
-    raise_files()?;
+    ensure!(raise_files()? >= 4096, "this test needs `ulimit -Hn` of 4096 or more");
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();

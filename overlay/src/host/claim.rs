@@ -196,7 +196,9 @@ mod tests {
         assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
     }
 
+    /// A child of another test would hold copies of the sockets until its `exec`.
     #[tokio::test]
+    #[ignore = "needs a process of its own: tests/run"]
     async fn a_vni_is_one_networks_and_the_refusal_names_both() {
         let vni = Vni::try_from(0x00ff_fff1).unwrap();
         let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();

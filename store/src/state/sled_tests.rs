@@ -268,8 +268,17 @@ fn many_changes_become_a_new_image() {
     assert_eq!(open(dir.path()).load().unwrap().unwrap().1.snapshot(), live.snapshot());
 }
 
+/// Not by `cp`: until its `exec`, a child would hold the locks of all other tests' directories.
 fn copy(from: &Path, to: &Path) {
-    assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    if !from.is_dir() {
+        std::fs::copy(from, to).unwrap();
+        return;
+    }
+    std::fs::create_dir(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let name = entry.unwrap().file_name();
+        copy(&from.join(&name), &to.join(&name));
+    }
 }
 
 /// Writes values of 20 KB until the disk is full. Returns the error, the paths that were not written, and the

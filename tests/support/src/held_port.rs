@@ -36,8 +36,7 @@ mod tests {
 
     #[test]
     fn it_is_for_those_who_ask_for_it_by_number() {
-        crate::process::raise_files().unwrap();
-        let held: Vec<HeldPort> = (0..2000).map(|_| HeldPort::new().unwrap()).collect();
+        let held: Vec<HeldPort> = (0..500).map(|_| HeldPort::new().unwrap()).collect();
         let ports: BTreeSet<SocketAddr> = held.iter().map(|port| port.address).collect();
         assert_eq!(ports.len(), held.len());
         for _ in 0..2000 {

@@ -16,13 +16,14 @@ use crate::wait::wait_for;
 /// The unit of the kernel's processor times: `USER_HZ` is 100 on every architecture Linux has today.
 pub const CPU_TICK: Duration = Duration::from_millis(10);
 
-/// Lets this process have as many files and sockets as it may.
+/// Lets this process have as many files and sockets as it may. Returns how many.
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn raise_files() -> Result<()> {
+pub fn raise_files() -> Result<u64> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+    Ok(hard)
 }
 
 /// A running child process with its log.

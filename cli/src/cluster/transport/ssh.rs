@@ -432,8 +432,9 @@ mod tests {
     async fn a_host_that_hangs_is_given_up() {
         let mut ssh = Ssh::new().unwrap();
         ssh.program = ssh.sockets.path().join("ssh");
-        std::fs::write(&ssh.program, "#!/bin/sh\nprintf hello; exec sleep 600\n").unwrap();
-        std::fs::set_permissions(&ssh.program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        // If this process wrote it, a child of another test could hold it open, and it could not be executed.
+        let write = r#"printf '#!/bin/sh\nprintf hello; exec sleep 600\n' >"$0"; chmod 755 "$0""#;
+        std::process::Command::new("sh").args(["-c", write]).arg(&ssh.program).status().unwrap();
         let limit = Duration::from_millis(50);
         let login = ssh.script("web1", "true", Stdio::null(), limit).await.unwrap_err().to_string();
         let endless = File::open("/dev/zero").unwrap();
