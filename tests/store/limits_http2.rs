@@ -231,7 +231,8 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     }
     cluster.members[0].process()?.wait_until("the image to be written", LIMIT, |member| {
         let grown = member.resident_kib()?.saturating_sub(before) / 1024;
-        ensure!(grown < 100, "{grown} MiB more");
+        // The watches may hold six events of 8 MiB, and the 48 MiB that one address gets for large answers.
+        ensure!(grown < 150, "{grown} MiB more");
         Ok(())
     })?;
     for client in &mut watches.0 {
