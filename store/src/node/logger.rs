@@ -94,12 +94,12 @@ impl Drain for ToTracing {
         if held_back > 0 {
             let _ = write!(fields.0, " held_back={held_back}");
         }
-        let (message, fields, member) = (record.msg(), fields.0, format_args!("{:x}", self.member));
+        let (message, fields, member) = (record.msg(), fields.0, format!("{:x}", self.member));
         match record.level() {
-            Level::Critical | Level::Error => tracing::error!(target: "raft", member, "{message}{fields}"),
-            Level::Warning => tracing::warn!(target: "raft", member, "{message}{fields}"),
-            Level::Info | Level::Debug => tracing::debug!(target: "raft", member, "{message}{fields}"),
-            Level::Trace => tracing::trace!(target: "raft", member, "{message}{fields}"),
+            Level::Critical | Level::Error => tracing::error!(target: "raft", %member, "{message}{fields}"),
+            Level::Warning => tracing::warn!(target: "raft", %member, "{message}{fields}"),
+            Level::Info | Level::Debug => tracing::debug!(target: "raft", %member, "{message}{fields}"),
+            Level::Trace => tracing::trace!(target: "raft", %member, "{message}{fields}"),
         }
         Ok(())
     }

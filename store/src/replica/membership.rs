@@ -80,7 +80,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if self.core.is_changing() || !self.propose_own(Command::Members(MemberChange::Keep { id })) {
             return true;
         }
-        let member = format_args!("{id:x}");
+        let member = format!("{id:x}");
         tracing::warn!(%member, "not removing this member: the others that answer are not a majority");
         self.removal = Removal { withdrawn_at: self.core.last_index(), ..Removal::default() };
         false

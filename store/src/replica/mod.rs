@@ -334,7 +334,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if kind == MessageType::MsgHeartbeatResponse {
             let level = raft_message::level(&message);
             if self.levels.insert(from, level) != Some(level) && level < raft_message::V3 {
-                let member = format_args!("{from:x}");
+                let member = format!("{from:x}");
                 tracing::warn!(%member, "this member runs the first release: upgrade it, so that the v3 API can be served");
             }
         }

@@ -167,7 +167,7 @@ pub(super) async fn deliver(
             return Err(error);
         }
         if let Some(Admitted { held_back }) = complaints.admit(now(), &link.id, &error.to_string()) {
-            let peer = format_args!("{:x}", link.id);
+            let peer = format!("{:x}", link.id);
             tracing::warn!(%peer, %error, held_back, received = progress.have, "sending a snapshot was interrupted; trying again");
         }
         tokio::time::sleep(REDIAL).await;

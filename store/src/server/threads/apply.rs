@@ -210,7 +210,7 @@ fn publish(shared: &SharedState, done: &Done) {
             );
         }
         Done::Alarm { member, kind, raised } => {
-            let member = format_args!("{member:x}");
+            let member = format!("{member:x}");
             if *raised {
                 tracing::error!(%member, %kind, "alarm raised");
             } else {

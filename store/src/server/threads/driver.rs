@@ -296,7 +296,7 @@ impl<L: LogStore> Driver<L> {
             }
             *old = new;
         });
-        let leader = format_args!("{:x}", new.leader);
+        let leader = format!("{:x}", new.leader);
         match (new.leader, new.leads) {
             (0, _) => tracing::warn!(term = new.term, "no leader"),
             (_, true) => tracing::info!(term = new.term, "this member leads"),

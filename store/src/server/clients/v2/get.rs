@@ -52,7 +52,7 @@ pub(in crate::server::clients) async fn encode_node(
             Err(needed) => needed,
         };
         share = timeout(time_until(by), memory.reserve(needed)).await.map_err(|_| {
-            let what = format_args!("no room for an answer of {needed} bytes beside the others");
+            let what = format!("no room for an answer of {needed} bytes beside the others");
             ApiError::busy_with("no room for an answer", what)
         })?;
     }

@@ -116,7 +116,7 @@ impl V2Watch {
     ) -> Result<V2Watch, ApiError> {
         let (shared, admission) = (api.handle.shared(), &api.admission);
         let place = Arc::clone(&admission.watches).try_acquire_owned().map_err(|_| {
-            let what = format_args!("{} watches are the most that this member takes", admission.max_watches);
+            let what = format!("{} watches are the most that this member takes", admission.max_watches);
             ApiError::busy_with("watches", what)
         })?;
         let machine = shared.machine.read();
