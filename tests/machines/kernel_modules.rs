@@ -119,7 +119,7 @@ containers; flows ipip ${ipv4}2
 "#;
 
 const VXLAN: &str = r#"
-# Without the module the workers carry the packets, as they do in some networks before Linux 6.0.
+# Without the module the workers carry the packets.
 modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/etc/modprobe.d/no-vxlan.conf
 start_both '"Backend":{"Type":"vxlan"}'; leased
 ip -n a -d link show flannel.1 | grep 'tun type tap'
@@ -128,7 +128,7 @@ kill $a $b; wait $a $b
 rm /etc/modprobe.d/no-vxlan.conf
 
 start_both '"Backend":{"Type":"vxlan"}'; leased
-ip -n a -d link show flannel.1 | grep 'vxlan external'
+ip -n a -d link show flannel.1 | grep 'vxlan id 1'
 containers; flows VXLAN ${ipv4}2; ipsec
 "#;
 

@@ -10,7 +10,6 @@ use proptest::prelude::*;
 use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, Packet, Signal, Size, address, one_hop_on};
 use crate::resident::Resident;
 use crate::shortcut::{Addresses, Direction, Prefix, Settings};
-use crate::tunnel::{self, Source, check_source, in_tunnel};
 use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope};
 use crate::way::{Exit, Key, NO_TICKET, Question, Step, Ticket, Way, fits, step};
 use crate::{at, put};
@@ -301,14 +300,13 @@ fn envelope(inner: &[u8]) -> Envelope {
     let builder =
         PacketBuilder::ethernet2([2; 6], [8; 6]).ipv4([192, 0, 2, 1], [192, 0, 2, 2], 64).udp(50_000, 8472);
     builder.write(&mut frame, &payload).unwrap();
-    put(&mut frame, 40, [0; 2]);
     at(&frame, 0)
 }
 
 #[test]
 fn only_whole_packets_of_this_tunnel_are_unwrapped() {
     let (good, end) = (envelope(&[0; 100]), End::new([192, 0, 2, 2], 8472, 7));
-    assert!(end.receives(&good, 100) && end.sends(&good, 100));
+    assert!(end.receives(&good, 100) && end.wraps(&good, 100));
     assert_eq!(
         (vxlan::sender(&good), vxlan::inner_addresses(&good)[5..7].to_vec()),
         ([192, 0, 2, 1], vec![4, 6])
@@ -330,11 +328,8 @@ fn only_whole_packets_of_this_tunnel_are_unwrapped() {
     ] {
         let mut other = good;
         other[place] = byte;
-        assert!(!end.receives(&other, 100) && !end.sends(&other, 100), "{what}");
+        assert!(!end.receives(&other, 100) && !end.wraps(&other, 100), "{what}");
     }
-    let mut checked = good;
-    checked[41] = 1;
-    assert!(end.receives(&checked, 100) && !end.sends(&checked, 100), "a checksum cannot be repeated");
     let mut blank = good;
     blank[30..34].fill(0);
     blank[36..38].fill(0);
@@ -355,18 +350,6 @@ fn congestion_bits_go_out_as_rfc_6040_says_and_marks_are_left_to_the_host() {
     }
 }
 
-#[test]
-fn the_source_check_lets_in_a_peer_from_its_own_host() {
-    let [peer, other] = ["192.0.2.1", "c000:201::1"].map(|address| in_tunnel(address.parse().unwrap()));
-    let cases = [(Some(&peer), &peer), (Some(&peer), &other), (None, &peer)];
-    let judged = |checks_source| {
-        let settings = tunnel::Settings { checks_source, ..tunnel::Settings::default() };
-        cases.map(|(peer, sender)| check_source(&settings, peer, sender))
-    };
-    assert_eq!(judged(1), [Source::Accepted, Source::Spoofed, Source::Unknown]);
-    assert_eq!(judged(0), [Source::Accepted; 3]);
-}
-
 proptest! {
     #[test]
     fn a_hop_keeps_the_checksum_right(id: u16, hops in 2_u8.., source: [u8; 4], payload in 0_u16..9000) {
@@ -381,7 +364,7 @@ proptest! {
     fn the_headers_of_one_packet_fit_any_other(bytes in 20..=vxlan::LONGEST, class: u8, id: u16) {
         let mut headers = envelope(&[0; 77]);
         vxlan::fill_in(&mut headers, bytes, class, id);
-        prop_assert!(End::new([0; 4], 8472, 7).sends(&headers, bytes));
+        prop_assert!(End::new([0; 4], 8472, 7).wraps(&headers, bytes));
         let frame = [&headers[..], &vec![0; bytes as usize]].concat();
         let sliced = SlicedPacket::from_ethernet(&frame).unwrap();
         let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Udp(udp))) = (sliced.net, sliced.transport) else {
@@ -389,7 +372,7 @@ proptest! {
         };
         let header = ip.header().to_header();
         prop_assert_eq!((header.identification, header.header_checksum), (id, header.calc_header_checksum()));
-        prop_assert_eq!(udp.payload(), &frame[ENVELOPE_BYTES - 22..]);
+        prop_assert_eq!((udp.checksum(), udp.payload()), (0, &frame[ENVELOPE_BYTES - 22..]));
     }
 
     /// The programs read into a buffer that still has the packet before.

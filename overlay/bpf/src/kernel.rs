@@ -10,8 +10,6 @@ use core::marker::PhantomData;
 use core::ptr;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::packet::Address;
-use crate::tunnel::Underlay;
 use crate::way::Ticket;
 
 /// Calls the helper of this number, which `linux/bpf.h` lists. To the compiler the number is its address.
@@ -87,22 +85,6 @@ macro_rules! fields {
         }
     )+};
 }
-
-/// `struct bpf_tunnel_key`, from `vni` on. The compiler copies addresses in words of 8 bytes, which the kernel wants aligned on the stack.
-#[derive(Debug, Default)]
-#[repr(C, align(8))]
-pub struct TunnelKey {
-    pub before: u32,
-    pub vni: u32,
-    pub remote: Address,
-    /// Type of service, time to live and flow label: 0 for the kernel's choice.
-    pub outer: [u32; 2],
-    pub local: Address,
-}
-
-/// Its length; and that before Linux 6.0, without `local`.
-const TUNNEL_KEY: usize = 44;
-const SHORT_TUNNEL_KEY: usize = 28;
 
 #[allow(clippy::missing_errors_doc, reason = "`Refused` says it")]
 impl Skb {
@@ -182,29 +164,6 @@ impl Skb {
         let mut state = core::mem::MaybeUninit::<[u32; 7]>::uninit();
         helper!(66, fn(self => *const Self, 0 => u32, state.as_mut_ptr() => *mut [u32; 7], 28 => u32, 0 => u64) -> i64)
             == 0
-    }
-
-    /// The tunnel that it has come through or that its route names, if that is of this family.
-    pub fn tunnel(&self, underlay: Underlay, key: &mut TunnelKey) -> Result<(), Refused> {
-        done(
-            helper!(20, fn(self => *const Self, ptr::from_mut(key).byte_add(4) => *mut TunnelKey, SHORT_TUNNEL_KEY => usize, underlay as u64 => u64) -> i64),
-        )
-    }
-
-    /// Tells an `external` device where to send it.
-    pub fn set_tunnel(
-        &mut self,
-        underlay: Underlay,
-        key: &TunnelKey,
-        with_local: bool,
-    ) -> Result<(), Refused> {
-        // `BPF_F_ZERO_CSUM_TX`. The kernel's devices take no IPv6 packets without a checksum.
-        const WITHOUT_CHECKSUM: u64 = 2;
-        let flags = if underlay == Underlay::V4 { WITHOUT_CHECKSUM } else { underlay as u64 };
-        let bytes = if with_local { TUNNEL_KEY } else { SHORT_TUNNEL_KEY };
-        done(
-            helper!(21, fn(self => *mut Self, ptr::from_ref(key).byte_add(4) => *const TunnelKey, bytes => usize, flags => u64) -> i64),
-        )
     }
 }
 

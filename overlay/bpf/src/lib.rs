@@ -9,7 +9,7 @@
 //! | [`way`] | what the shortcut asks of the host, what it learns, and when it uses that |
 //! | [`resident`] | which port may answer |
 //! | [`shortcut`] | what overlayd tells the shortcut, and what that counts |
-//! | [`tunnel`] | the same for the programs at the VXLAN device, and the source check |
+//! | [`tunnel`] | what is counted for each peer |
 //! | `programs` | the entry points |
 //! | `kernel` | the kernel's packets, maps and helpers as safe types |
 
@@ -58,9 +58,8 @@ mod plain {
         resident::Resident: 28,
         shortcut::Settings: 192,
         shortcut::ProcessorBytes: 576,
-        tunnel::Settings: 32,
         tunnel::PeerKey: 8,
-        tunnel::KnownPeer: 72,
+        tunnel::KnownPeer: 48,
     }
 }
 

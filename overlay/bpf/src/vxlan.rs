@@ -42,7 +42,7 @@ impl End {
     }
 
     /// Whether these are the headers of an IPv4 packet in this tunnel, with `bytes` behind them.
-    fn wraps(&self, envelope: &Envelope, bytes: u32) -> bool {
+    pub fn wraps(&self, envelope: &Envelope, bytes: u32) -> bool {
         let number = |place| u16::from_be_bytes(at(envelope, place));
         envelope[IP + 9] == UDP
             && at(envelope, UDP_AT + 2) == self.port
@@ -53,11 +53,6 @@ impl End {
             && number(IP + 6) & FRAGMENT == 0
             && u32::from(number(IP + 2)) == bytes + 50
             && u32::from(number(UDP_AT + 4)) == bytes + 30
-    }
-
-    /// Whether the host sends this, so that [`fill_in`] can make the same for other packets. It makes no UDP checksum.
-    pub fn sends(&self, envelope: &Envelope, bytes: u32) -> bool {
-        self.wraps(envelope, bytes) && at(envelope, UDP_AT + 6) == [0; 2]
     }
 
     /// Whether this is for the host's VXLAN device.
@@ -94,6 +89,8 @@ pub fn fill_in(envelope: &mut Envelope, bytes: u32, inner_class: u8, id: u16) {
     put(envelope, IP + 2, length(50));
     put(envelope, IP + 4, id.to_be_bytes());
     put(envelope, UDP_AT + 4, length(30));
+    // No UDP checksum: only packets with one of their own come here.
+    put(envelope, UDP_AT + 6, [0; 2]);
     put(envelope, IP + 10, [0; 2]);
     settle(envelope);
     // RFC 1071: the sum is the same in either byte order, and with words of any length.

@@ -1,4 +1,4 @@
-//! The data path of `-datapath=rust`. Normally the kernel carries the packets, steered by the BPF programs that [`kernel`] loads. On a
+//! The data path of `-datapath=rust`. Normally the kernel carries the packets, sped up by the BPF programs that [`kernel`] loads. On a
 //! host without BPF or VXLAN, worker threads carry them between a TAP device and UDP sockets.
 //!
 //! | folder | holds |

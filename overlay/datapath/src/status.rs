@@ -127,7 +127,7 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tier {
-    /// `ebpf` if the kernel's VXLAN device carries them by our BPF programs, `portable` if workers do; empty before these have started.
+    /// `ebpf` if the kernel's VXLAN device and our BPF programs carry them, `portable` if workers do; empty before these have started.
     pub name: String,
     pub reason: String,
 }

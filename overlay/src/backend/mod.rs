@@ -44,7 +44,7 @@ use crate::config::network::BackendConfig;
 use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::iface::External;
-use crate::types::{HostId, Mtu, Peer, Subnet};
+use crate::types::{HostId, Mtu, Peer, Subnet, Vni};
 
 /// The backend that the network config names. Changes nothing on the host yet.
 pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
@@ -136,6 +136,11 @@ pub trait DataPath: Send {
     /// How far the shortcut may forward packets.
     fn reach(&self) -> Reach {
         Reach::Device
+    }
+
+    /// The VNI and UDP port of the datagrams whose source the packet filter is to check.
+    fn source_check(&self) -> Option<(Vni, u16)> {
+        None
     }
 
     /// The MTU for containers.

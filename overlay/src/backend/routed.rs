@@ -188,6 +188,10 @@ impl DataPath for Routed {
         }
     }
 
+    fn source_check(&self) -> Option<(Vni, u16)> {
+        self.tunnel.as_ref()?.source_check()
+    }
+
     fn mtu(&self) -> Mtu {
         self.tunnel.as_ref().map_or(self.host.external.mtu, |tunnel| tunnel.mtu())
     }

@@ -11,7 +11,7 @@ use crate::kernel::{Map, add, given};
 use crate::tunnel::{KnownPeer, PeerKey, Traffic};
 
 given! {
-    /// The programs of all devices of a network share it.
+    /// The programs at the VXLAN device share it with the shortcut.
     PEERS: Map<PeerKey, KnownPeer>;
 }
 

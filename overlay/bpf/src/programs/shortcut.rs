@@ -14,7 +14,7 @@ use crate::packet::{
 };
 use crate::resident::{FRAME_BYTES, Resident};
 use crate::shortcut::{Direction, ProcessorBytes, QUESTIONS_EACH, Settings, Tally};
-use crate::tunnel::{KnownPeer, PeerKey, Underlay};
+use crate::tunnel::{KnownPeer, PeerKey};
 use crate::vxlan::{self, ENVELOPE_BYTES, Envelope, OVERHEAD_BYTES};
 use crate::way::{Exit, Key, NO_TICKET, Origin, Question, Step, Ticket, Way, fits, step};
 use crate::{at, put, settle};
@@ -193,7 +193,7 @@ fn see_leaving(skb: &Skb, link: Link) -> Option<()> {
     let here = Processor::with(skb, link)?;
     if link == Link::Bare {
         here.answer_leaving(skb, link, Exit::Bare)
-    } else if SETTINGS.tunnel.sends(here.frame.envelope(), inner_bytes(skb))
+    } else if SETTINGS.tunnel.wraps(here.frame.envelope(), inner_bytes(skb))
         && here.answer_leaving(skb, Link::Vxlan, Exit::Tunnel).is_some()
     {
         Some(())
@@ -443,7 +443,7 @@ impl Processor {
 
     /// The programs at the overlay's device decide about the packets of a host that is no peer.
     fn peer(&mut self, address: [u8; 6]) -> Option<&'static mut KnownPeer> {
-        self.peer = PeerKey::new(address, Underlay::V4);
+        self.peer = PeerKey::new(address);
         PEERS.get(&self.peer)
     }
 }

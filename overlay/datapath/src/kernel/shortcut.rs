@@ -57,7 +57,7 @@ pub struct Programs {
 impl Programs {
     /// # Errors
     /// The kernel does not let us, or is older than Linux 5.10.
-    pub fn load(peers: &PeerMap) -> io::Result<Self> {
+    pub fn load(peers: Option<PeerMap>) -> io::Result<Self> {
         let possible = fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
         let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
         let count = last.map_or(PROCESSORS, |last| PROCESSORS.min(last + 1));
@@ -68,7 +68,8 @@ impl Programs {
         let residents =
             Map::create(MapSpec { kind: MapKind::RECENT, name: "residents", entries: RESIDENTS })?;
         let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: RESETS })?;
-        let (settings, peers) = (programs::settings(Settings::default())?, peers.get()?);
+        let (settings, peers) =
+            (programs::settings(Settings::default())?, peers.map_or_else(PeerMap::create, Ok)?.0);
         let maps = [
             ("SETTINGS", settings.as_fd()),
             ("PROCESSORS", processors.as_fd()),

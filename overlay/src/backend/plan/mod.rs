@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::host::kernel::state::{
-    Change, KindSpec, KindState, LinkSpec, LinkState, Observed, Route, RouteTunnel, VxlanSpec, VxlanState,
+    Change, KindSpec, KindState, LinkSpec, LinkState, Observed, Route, VxlanSpec, VxlanState,
 };
 use crate::types::{Subnet, VtepMac, VxlanPeer};
 
@@ -72,11 +72,10 @@ fn differs(what: &str, want: &dyn std::fmt::Display, have: &dyn std::fmt::Displa
 }
 
 fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String> {
-    if vxlan.external != spec.external {
-        return Some(differs("external", &spec.external, &vxlan.external));
+    if vxlan.external {
+        return Some(differs("external", &false, &true));
     }
-    // An `external` device has no VNI of its own, so flannel and other releases do not mistake it for theirs.
-    if !spec.external && vxlan.vni != spec.vni.get() {
+    if vxlan.vni != spec.vni.get() {
         return Some(differs("vni", &spec.vni, &vxlan.vni));
     }
     if vxlan.parent != spec.parent {
@@ -139,7 +138,7 @@ pub(crate) fn additions(
     }
     let is_plain = |route: &&Route| route.is_to_peer() && route.next_hop.is_none();
     let mut plain = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
-    changes.extend(new.iter().map(|peer| missing_route(link, peer, &mut plain, observed)));
+    changes.extend(new.keys().map(|to| missing_route(*to, &mut plain, observed)));
     changes
 }
 
@@ -197,11 +196,9 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     let (wrong, stale_fdb) = differences(&fdb, &observed.fdb);
     changes.extend(wrong.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
     let mut plain = routes.iter().filter(|r| r.next_hop.is_none()).count();
-    let routes: BTreeSet<_> = routes.into_iter().map(|r| (r.to, r.tunnel)).collect();
-    let link = &desired.link;
-    let missing =
-        peers.iter().filter(|(to, peer)| !routes.contains(&(**to, RouteTunnel::to_peer(link, peer))));
-    changes.extend(missing.map(|peer| missing_route(link, peer, &mut plain, observed)));
+    let routes: BTreeSet<_> = routes.into_iter().map(|r| r.to).collect();
+    let missing = peers.keys().filter(|to| !routes.contains(to));
+    changes.extend(missing.map(|to| missing_route(*to, &mut plain, observed)));
 
     changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
     changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
@@ -220,16 +217,10 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
 }
 
 /// The change that adds the route to a peer. `plain` counts the routes without a nexthop object.
-fn missing_route(
-    link: &LinkSpec,
-    (to, peer): (&Subnet, &VxlanPeer),
-    plain: &mut usize,
-    observed: &Observed,
-) -> Change {
-    let tunnel = RouteTunnel::to_peer(link, peer);
-    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops || tunnel.is_some();
+fn missing_route(to: Subnet, plain: &mut usize, observed: &Observed) -> Change {
+    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops;
     *plain += usize::from(is_plain);
-    Change::SetRoute(if is_plain { Route { tunnel, ..Route::to_peer(*to) } } else { Route::by_next_hop(*to) })
+    Change::SetRoute(if is_plain { Route::to_peer(to) } else { Route::by_next_hop(to) })
 }
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;

@@ -26,7 +26,6 @@ fn vxlan_spec() -> VxlanSpec {
         local: [10, 99, 0, 1].into(),
         gbp: false,
         learning: false,
-        external: false,
     }
 }
 
@@ -60,7 +59,7 @@ fn vxlan(spec: &VxlanSpec) -> VxlanState {
         local: Some(spec.local),
         gbp: spec.gbp,
         learning: spec.learning,
-        external: spec.external,
+        external: false,
         ..VxlanState::default()
     }
 }
@@ -208,25 +207,6 @@ fn a_peer_that_moved_leaves_nothing_stale_behind() {
 }
 
 #[test]
-fn over_ipv6_the_route_through_an_external_device_names_its_peer_wherever_that_is() {
-    let (from, to) = ("fd99::1".parse().unwrap(), "fd00:2::/64".parse().unwrap());
-    let mut wanted = desired(&[]);
-    wanted.link.kind = KindSpec::Vxlan(VxlanSpec { external: true, local: IpAddr::V6(from), ..vxlan_spec() });
-    // An earlier release has left one without.
-    let mut state = settle(&wanted, Observed::default());
-    state.routes.insert(Route::to_peer(to));
-    for host in ["fd99::2", "fd99::3", "fd99::2"].map(|host| host.parse().unwrap()) {
-        wanted.peers.insert(to, VxlanPeer { mac: mac(2), public_ip: IpAddr::V6(host) });
-        for change in plan(&wanted, &state) {
-            state.note(&change);
-        }
-        let tunnel = Some(RouteTunnel { vni: 1, from, to: host });
-        assert_eq!(state.routes, [Route { tunnel, ..Route::to_peer(to) }].into());
-        assert_eq!(plan(&wanted, &state), []);
-    }
-}
-
-#[test]
 fn a_departed_peer_loses_its_route_first() {
     let state = settle(&desired(&[3, 4]), Observed::default());
     let expected = vec![
@@ -328,6 +308,7 @@ fn incompatible_devices_are_named_in_flannels_words() {
     let other = IpAddr::from([239, 1, 1, 1]);
     for (kind, words) in [
         (VxlanState { vni: 2, ..good.clone() }, "vni: 1 vs 2"),
+        (VxlanState { external: true, ..good.clone() }, "external: false vs true"),
         (VxlanState { parent: 3, ..good.clone() }, "vtep (external) interface: 2 vs 3"),
         (VxlanState { local: None, ..good.clone() }, "vtep (external) IP: 10.99.0.1 vs none"),
         (VxlanState { group: Some(other), ..good.clone() }, "group address: none vs 239.1.1.1"),

@@ -84,10 +84,10 @@ pub(crate) fn start(
 async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChanges), String> {
     let (tunnel, peers) = match reach {
         Reach::Nowhere(why) => return Err(why.to_owned()),
-        Reach::Device => (None, PeerMap::default()),
-        Reach::Uplink { end, peers } => (Some(end), peers),
+        Reach::Device => (None, None),
+        Reach::Uplink { end, peers } => (Some(end), Some(peers)),
     };
-    let loaded = tokio::task::spawn_blocking(move || Programs::load(&peers)).await;
+    let loaded = tokio::task::spawn_blocking(move || Programs::load(peers)).await;
     let programs = loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
         format!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
     })?;

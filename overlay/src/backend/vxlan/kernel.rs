@@ -1,9 +1,7 @@
 //! The kernel's VXLAN device as a [`DataPath`].
 //!
-//! Either the device looks up destinations in its FDB, as flannel's does, or two BPF programs set them
-//! ([`crate::datapath::kernel::tunnel`]). The programs also drop packets that claim to be from a peer but come from another
-//! host. In both cases the device has the same addresses, routes, neighbours and FDB entries; with the programs, the FDB
-//! entries are only for operators to read.
+//! It is the device that flannel makes, and needs no program of ours. Two BPF programs count its packets
+//! ([`crate::datapath::kernel::tunnel`]).
 
 #![expect(
     clippy::disallowed_methods,
@@ -13,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -23,9 +20,8 @@ use overlay_bpf::vxlan::End;
 use serde_json::Value;
 use tracing::{info, warn};
 
-use super::before_linux_6::{Facts, check_sources};
+use super::DataPath;
 use super::status::wrong_marks;
-use super::{DataPath, Vxlan};
 use crate::backend::Place;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
 use crate::backend::shortcut::Reach;
@@ -34,7 +30,7 @@ use crate::config::DatapathOptions;
 use crate::config::network::vxlan::{VxlanConfig, device_name, overhead};
 use crate::datapath::capture::Capture;
 use crate::datapath::counters::DropReason;
-use crate::datapath::kernel::tunnel::{PeerMap, ProgramJob, Tunnel};
+use crate::datapath::kernel::tunnel::Tunnel;
 use crate::datapath::kernel::{observer, socket};
 use crate::datapath::status::{self, Engine, Kind, Report, Source};
 use crate::host::kernel::netlink::Netlink;
@@ -42,9 +38,9 @@ use crate::host::kernel::state::{KindSpec, LinkSpec, VxlanSpec};
 use crate::host::system::mutex::lock;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
-use crate::problem::repeated_warning::should_log;
+use crate::problem::repeated_warning::{log_info, should_log};
 use crate::types::vxlan::LINUX_PORT;
-use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
+use crate::types::{Family, Mtu, Peer, Subnet, Vni, VtepMac, VxlanPeer};
 
 /// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {
@@ -56,6 +52,7 @@ pub struct KernelVxlan {
     status: Arc<KernelStatus>,
     /// The index of the device to which the programs are attached.
     has_programs: Option<u32>,
+    checks_source: bool,
 }
 
 /// What the status socket reports.
@@ -63,8 +60,7 @@ struct KernelStatus {
     device: DeviceStatus,
     /// `None` where the programs that count packets cannot be loaded.
     tunnel: Mutex<Option<Tunnel>>,
-    /// `Some` if the programs steer the packets; then whether they check the source.
-    source_check: Option<bool>,
+    kind: Kind,
     capture: Arc<Capture>,
     since: Instant,
 }
@@ -74,7 +70,7 @@ impl Source for KernelStatus {
         let tunnel = lock(&self.tunnel);
         let peers = tunnel.as_ref().map(Tunnel::report).unwrap_or_default();
         let report = self.device.report();
-        let (Some(source_check), Some(tunnel)) = (self.source_check, tunnel.as_ref()) else {
+        let (Kind::Rust, Some(tunnel)) = (self.kind, tunnel.as_ref()) else {
             return Report { traffic: peers, ..report };
         };
         let [sent, received] = tunnel.traffic();
@@ -83,7 +79,6 @@ impl Source for KernelStatus {
             running: true,
             capturing: self.capture.is_on(),
             uptime_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
-            settings: status::Settings { source_check, ..status::Settings::default() },
             tier: status::Tier { name: "ebpf".to_owned(), reason: String::new() },
             peers,
             ..Engine::default()
@@ -91,8 +86,6 @@ impl Source for KernelStatus {
         let engine = [
             (DropReason::UnknownDestination, dropped.unknown_destination),
             (DropReason::Flood, dropped.flood),
-            (DropReason::UnknownSource, dropped.unknown_source),
-            (DropReason::SpoofedSource, dropped.spoofed_source),
             (DropReason::EcnMismatch, wrong_marks(&report.device).unwrap_or(0)),
         ]
         .into_iter()
@@ -103,7 +96,7 @@ impl Source for KernelStatus {
     }
 
     fn capture(&self) -> Option<Arc<Capture>> {
-        self.source_check.map(|_| Arc::clone(&self.capture))
+        (self.kind == Kind::Rust).then(|| Arc::clone(&self.capture))
     }
 
     fn capturing(&self) {
@@ -126,38 +119,28 @@ impl KernelVxlan {
         external: &External,
         random: [u8; 6],
     ) -> Result<Self, DeviceError> {
-        let tunnel = Tunnel::load(ProgramJob::Count, external.address, &PeerMap::default())
-            .inspect_err(|error| info!("packets are not counted for each host: {error}"))
-            .ok();
-        Self::with(netlink, config, external, random, tunnel, None).await
+        let tunnel =
+            Tunnel::load().inspect_err(|error| info!("packets are not counted for each host: {error}")).ok();
+        Self::with(netlink, config, external, random, tunnel, Kind::Kernel).await
     }
 
     /// Loads the programs for [`Self::open_with`].
     ///
     /// # Errors
     /// The reason why this host cannot run them.
-    pub async fn programs(place: &Place, vxlan: &Vxlan, options: &DatapathOptions) -> Result<Tunnel, String> {
-        let Place { netlink, external, .. } = place;
-        if !netlink.has_vxlan().await.map_err(|error| error.to_string())? {
+    pub async fn programs(place: &Place) -> Result<Tunnel, String> {
+        if !place.netlink.has_vxlan().await.map_err(|error| error.to_string())? {
             return Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned());
         }
-        let job = ProgramJob::Carry { vni: vxlan.config.vni, source_check: options.source_check };
-        let tunnel =
-            Tunnel::load(job, external.address, &vxlan.peers).map_err(|error| match error.kind() {
-                std::io::ErrorKind::PermissionDenied => {
-                    format!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
-                }
-                _ => format!("BPF: {error}"),
-            })?;
-        if tunnel.names_local() {
-            return Ok(tunnel);
-        }
-        let is_dual_stack = vxlan.is_dual_stack.load(Ordering::Relaxed);
-        let facts = Facts::find(place, &vxlan.config, options.shortcut, is_dual_stack).await;
-        facts.map_err(|error| error.to_string())?.obstacle().map_or(Ok(tunnel), Err)
+        Tunnel::load().map_err(|error| match error.kind() {
+            std::io::ErrorKind::PermissionDenied => {
+                format!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
+            }
+            _ => format!("BPF: {error}"),
+        })
     }
 
-    /// As [`Self::open`], with programs that steer the packets.
+    /// As [`Self::open`], for `-datapath=rust`.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -170,7 +153,8 @@ impl KernelVxlan {
         options: &DatapathOptions,
     ) -> Result<Self, DeviceError> {
         super::check(config)?;
-        Self::with(netlink, config, external, random, Some(programs), Some(options.source_check)).await
+        let opened = Self::with(netlink, config, external, random, Some(programs), Kind::Rust).await?;
+        Ok(Self { checks_source: options.source_check, ..opened })
     }
 
     async fn with(
@@ -179,7 +163,7 @@ impl KernelVxlan {
         external: &External,
         random: [u8; 6],
         tunnel: Option<Tunnel>,
-        source_check: Option<bool>,
+        kind: Kind,
     ) -> Result<Self, DeviceError> {
         let options = VxlanSpec {
             vni: config.vni,
@@ -188,7 +172,6 @@ impl KernelVxlan {
             local: external.address,
             gbp: config.gbp,
             learning: config.learning,
-            external: source_check.is_some(),
         };
         let link = LinkSpec {
             name: device_name(config.vni, Family::of(external.address)),
@@ -202,17 +185,16 @@ impl KernelVxlan {
         netlink.check_port(&link).await?;
         let device = Device::open(netlink, link).await?;
         let link = &device.desired.link;
-        let kind = if source_check.is_some() { Kind::Rust } else { Kind::Kernel };
         let status = DeviceStatus::new(kind, link, config.vni, config.udp_port(), external.address);
         let status = KernelStatus {
             device: status,
             tunnel: Mutex::new(tunnel),
-            source_check,
+            kind,
             capture: Arc::default(),
             since: Instant::now(),
         };
         let (parent, status) = (external.name.clone(), Arc::new(status));
-        Ok(Self { device, options, parent, status, has_programs: None })
+        Ok(Self { device, options, parent, status, has_programs: None, checks_source: false })
     }
 
     /// Finds the external interface by its index, which survives renaming, or else by its name.
@@ -244,26 +226,23 @@ impl KernelVxlan {
         if let Err(error) = told
             && should_log("the programs do not know some peers")
         {
-            warn!("some hosts cannot be reached, because the kernel does not store their addresses: {error}");
+            warn!(
+                "some hosts' packets are not counted, because the kernel does not store their addresses: {error}"
+            );
         }
     }
 
     /// Attaches the programs to the device with this index, replacing those of the previous run.
-    async fn attach_programs(&mut self, index: u32) -> Result<(), DeviceError> {
+    async fn attach_programs(&mut self, index: u32) {
         // Take the descriptors out, so that the lock is not held across the await.
-        let programs = lock(&self.status.tunnel).as_ref().map(|tunnel| tunnel.programs_for(index));
-        let Some(Ok([leaving, arriving])) = programs else { return Ok(()) };
+        let programs = lock(&self.status.tunnel).as_ref().map(Tunnel::programs);
+        let Some(Ok([leaving, arriving])) = programs else { return };
         match self.device.netlink.show_packets(index, leaving.as_fd(), arriving.as_fd()).await {
             Ok(()) => self.has_programs = Some(index),
             // The device was just deleted. Its successor will get the programs.
             Err(error) if error.errno() == Some(Errno::ENODEV) => {}
-            Err(error) if self.options.external => return Err(error.into()),
-            Err(error) => {
-                info!("packets are not counted for each host: {error}");
-                *lock(&self.status.tunnel) = None;
-            }
+            Err(error) => log_info(&format!("packets are not counted for each host: {error}")),
         }
-        Ok(())
     }
 
     async fn has_programs(&self, index: u32) -> bool {
@@ -288,6 +267,10 @@ impl DataPath for KernelVxlan {
         }
     }
 
+    fn source_check(&self) -> Option<(Vni, u16)> {
+        self.checks_source.then_some((self.options.vni, self.options.port.unwrap_or(LINUX_PORT)))
+    }
+
     fn mtu(&self) -> Mtu {
         self.device.desired.link.mtu
     }
@@ -308,14 +291,6 @@ impl DataPath for KernelVxlan {
         Box::pin(async move {
             self.status.device.set_subnet(own);
             self.find_parent().await?;
-            // Without programs, a new device would accept packets from anybody. The previous run's device keeps its
-            // programs, which know the peers.
-            if self.options.external
-                && let Some(state) = self.device.state().await?
-                && !self.has_programs(state.index).await
-            {
-                self.attach_programs(state.index).await?;
-            }
             self.device.address(own.base()).await
         })
     }
@@ -333,17 +308,13 @@ impl DataPath for KernelVxlan {
             if has_changed {
                 // Update the map before adding the routes.
                 self.write_peers(new);
-                if lock(&self.status.tunnel).as_ref().is_some_and(|tunnel| !tunnel.names_local()) {
-                    let hosts = new.unwrap_or(&self.device.desired.peers).values().map(|peer| peer.public_ip);
-                    check_sources(&self.device.netlink, self.options.local, hosts.collect()).await;
-                }
             }
             let made = self.device.program(new).await?;
             if new.is_none()
                 && let Some(index) = self.device.index()
                 && !(self.has_programs == Some(index) && self.has_programs(index).await)
             {
-                self.attach_programs(index).await?;
+                self.attach_programs(index).await;
             }
             self.device.settle();
             Ok(made)

@@ -2,14 +2,12 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `before_linux_6` | whether our programs can guide the device of an older kernel |
 //! | [`kernel`] | the kernel's VXLAN device |
 //! | [`userspace`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
 //! | `queues` | opens and tests the queues and sockets of our own data path |
 //! | `status` | what the status socket reports |
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
 
-mod before_linux_6;
 pub(crate) mod kernel;
 mod queues;
 mod status;
@@ -17,7 +15,6 @@ pub(crate) mod userspace;
 pub(crate) mod waiting;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use tracing::{info, warn};
@@ -25,9 +22,8 @@ use tracing::{info, warn};
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
-use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
+use super::{Backend, DataPath, DeviceError, HostSetup, Place};
 use crate::config::network::vxlan::{VxlanConfig, device_name};
-use crate::datapath::kernel::tunnel::PeerMap;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
@@ -35,18 +31,14 @@ use crate::host::underlay::iface::External;
 use crate::problem::recent_warnings::log_lasting;
 use crate::types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 
-/// The backend, with the state that the devices of both address families share.
+/// The backend.
 pub struct Vxlan {
     config: VxlanConfig,
-    peers: PeerMap,
-    /// Whether this run has opened a device yet.
-    is_open: AtomicBool,
-    is_dual_stack: AtomicBool,
 }
 
 impl From<VxlanConfig> for Vxlan {
     fn from(config: VxlanConfig) -> Self {
-        Self { config, peers: PeerMap::default(), is_open: false.into(), is_dual_stack: false.into() }
+        Self { config }
     }
 }
 
@@ -81,15 +73,6 @@ impl Backend for Vxlan {
             let way = if self.config.direct_routing { RouteMode::DirectOrTunnel } else { RouteMode::Tunnel };
             Ok(Box::new(Routed::new(place, self.config.vni, way, Some(tunnel))) as Box<dyn DataPath>)
         })
-    }
-
-    fn open_both(
-        &self,
-        ipv4: HostSetup,
-        ipv6: HostSetup,
-    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
-        self.is_dual_stack.store(true, Ordering::Relaxed);
-        open_each(self, ipv4, ipv6)
     }
 }
 
@@ -130,17 +113,14 @@ pub async fn open(
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => Some(KernelVxlan::programs(place, vxlan, &local.options).await),
+        DatapathChoice::Rust => Some(KernelVxlan::programs(place).await),
         // Check before changing the device, which may be the previous run's.
         DatapathChoice::Auto if netlink.has_vxlan().await? => None,
         DatapathChoice::Auto => {
             Some(Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned()))
         }
     };
-    if !vxlan.is_open.swap(true, Ordering::Relaxed) {
-        let is_guided = matches!(programs, Some(Ok(_)));
-        free_port(&netlink, config.vni, Family::of(external.address), is_guided).await?;
-    }
+    free_port(&netlink, config.vni).await?;
     if let Some(Err(why)) = programs {
         log_lasting(&format!("overlayd carries the packets itself, which takes more processor time: {why}"));
         let vxlan = UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
@@ -159,14 +139,12 @@ pub async fn open(
     Ok(Box::new(vxlan))
 }
 
-/// Takes down the previous run's device of the other address family, if it cannot share the UDP port with this run's device.
-/// The other family's stack recreates it.
-async fn free_port(netlink: &Netlink, vni: Vni, family: Family, is_guided: bool) -> Result<(), DeviceError> {
-    for other in Family::ALL.into_iter().filter(|other| *other != family) {
-        let name = device_name(vni, other);
+/// Takes down this network's `external` devices, which release 0.2.0 made. They hold the UDP port for both address
+/// families, and do not share it. Each family's stack replaces its own.
+async fn free_port(netlink: &Netlink, vni: Vni) -> Result<(), DeviceError> {
+    for name in Family::ALL.map(|family| device_name(vni, family)) {
         let state = netlink.link(&name).await?;
-        if matches!(state, Some(LinkState { kind: KindState::Vxlan(state), .. }) if state.external != is_guided)
-        {
+        if matches!(state, Some(LinkState { kind: KindState::Vxlan(state), .. }) if state.external) {
             netlink.take_down(&name).await?;
         }
     }

@@ -3,15 +3,12 @@
 
 use std::net::IpAddr;
 
-use super::state::{Route, RouteTunnel};
+use super::state::Route;
 use crate::types::{Family, Subnet, VtepMac};
 
 // Of linux/netlink.h.
 pub(super) const ERROR: u16 = 2;
 pub(super) const DONE: u16 = 3;
-
-/// `LWTUNNEL_ENCAP_IP6`.
-pub(super) const TUNNEL_OVER_IPV6: u16 = 4;
 
 const TABLE_MAIN: u32 = 254;
 const ONLINK: u32 = 4;
@@ -95,19 +92,7 @@ pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
     }
     let onlink = number(body, 8)? & ONLINK != 0;
     let to = Subnet::new(to, *body.get(1)?).filter(|_| table == TABLE_MAIN)?;
-    Some(Route { to, gateway, onlink, next_hop, tos: *body.get(3)?, tunnel: tunnel(body) })
-}
-
-/// `RTA_ENCAP`, if `RTA_ENCAP_TYPE` says that it is a tunnel over IPv6.
-fn tunnel(route: &[u8]) -> Option<RouteTunnel> {
-    let tunnel = attribute(route, 12, 22)
-        .filter(|_| attribute(route, 12, 21) == Some(&TUNNEL_OVER_IPV6.to_ne_bytes()))?;
-    let end = |kind| <[u8; 16]>::try_from(attribute(tunnel, 0, kind)?).ok().map(Into::into);
-    Some(RouteTunnel {
-        vni: u64::from_be_bytes(*attribute(tunnel, 0, 1)?.first_chunk()?),
-        to: end(2)?,
-        from: end(3)?,
-    })
+    Some(Route { to, gateway, onlink, next_hop, tos: *body.get(3)? })
 }
 
 /// The interface of a route that has one.

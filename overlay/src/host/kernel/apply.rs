@@ -16,7 +16,7 @@ use super::decode::{interface, link_state};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::requests::Requests;
 use super::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
-use super::tunnel;
+use crate::host::underlay::networks::is_overlay_device;
 use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Subnet, ipv4};
 
@@ -91,8 +91,16 @@ impl Netlink {
     /// # Errors
     /// Who has it, or the kernel cannot be asked.
     pub async fn check_port(&self, spec: &LinkSpec) -> Result<(), NetlinkError> {
-        let KindSpec::Vxlan(options) = &spec.kind else { return Ok(()) };
-        let others = self.holders(spec, |state| state.external != options.external).await?;
+        let others = self.holders(spec, |state| state.external).await?;
+        if let Some(other) = others.iter().find(|name| is_overlay_device(name)) {
+            return Err(NetlinkError::Other {
+                what: format!("{}: bring it up", spec.name),
+                why: format!(
+                    "UDP port {} is taken by {other}, which an earlier release has made: restart that network's overlayd too",
+                    port(spec)
+                ),
+            });
+        }
         if others.is_empty() { Ok(()) } else { Err(port_taken(spec, &others)) }
     }
 
@@ -145,7 +153,7 @@ impl Netlink {
                 change => requests.push(number, index, change),
             }
         }
-        let (hidden, mut refused): (Vec<_>, Vec<_>) =
+        let (hidden, refused): (Vec<_>, Vec<_>) =
             self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
                 *errno == Errno::EINVAL && of(changes, *number).is_some_and(is_by_ipv6_gateway)
             });
@@ -158,14 +166,6 @@ impl Netlink {
                 requests.push(number, index, change);
             }
         }
-        // A kernel without `CONFIG_LWTUNNEL` does with a route that names no tunnel.
-        refused.retain(|(number, errno)| match of(changes, *number) {
-            Some(Change::SetRoute(route)) if route.tunnel.is_some() && *errno == Errno::EOPNOTSUPP => {
-                requests.push(*number, index, &Change::SetRoute(Route::to_peer(route.to)));
-                false
-            }
-            _ => true,
-        });
         let refused =
             refused.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
                 let change = of(changes, number)?;
@@ -184,6 +184,7 @@ impl Netlink {
 
     async fn create(&self, spec: &LinkSpec, options: &VxlanSpec) -> Result<(), NetlinkError> {
         let mut link = LinkMessageBuilder::<LinkVxlan>::new(&spec.name)
+            .id(options.vni.get())
             .dev(options.parent)
             .append_info_data(match options.local {
                 IpAddr::V4(ip) => InfoVxlan::Local(ip),
@@ -202,21 +203,9 @@ impl Netlink {
         if options.gbp {
             link = link.gbp();
         }
-        link = if options.external {
-            link.collect_metadata(true).vnifilter(true)
-        } else {
-            link.id(options.vni.get())
-        };
         let link = link.txqueuelen(0).mtu(spec.mtu.get().into()).address(spec.mac.octets().to_vec());
         let port = options.port.unwrap_or(LINUX_PORT);
         let outcome = self.handle.link().add(link.build()).execute().await;
-        if outcome.is_ok() && options.external {
-            let index = self.link(&spec.name).await?.map_or(0, |link| link.index);
-            return tunnel::add_vni(index, options.vni).map_err(|error| NetlinkError::Other {
-                what: format!("{}: add VNI {}", spec.name, options.vni),
-                why: error.to_string(),
-            });
-        }
         outcome.map_err(failed(format!("create {}", spec.name))).map_err(|e| match e {
             NetlinkError::Kernel { what, errno: Errno::EEXIST } => NetlinkError::Other {
                 what,

@@ -185,7 +185,7 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
     }
     let onlink = message.header.flags.contains(RouteFlags::Onlink);
     let (to, tos) = (Subnet::new(to, message.header.destination_prefix_length)?, message.header.tos);
-    Some(Route { to, gateway, onlink, next_hop, tos, tunnel: None })
+    Some(Route { to, gateway, onlink, next_hop, tos })
 }
 
 #[cfg(test)]

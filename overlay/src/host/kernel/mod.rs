@@ -5,9 +5,9 @@
 //! |---|---|
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
 //! | [`notifications`], [`hooks`] | changes that others make to devices and to the packet filter |
-//! | [`host`], [`sources`], [`arp`] | the host's own networks and addresses |
+//! | [`host`], [`arp`] | the host's own networks and addresses |
 //! | [`bridge`], [`cni_bridge`], [`wiring`] | the containers' bridges and ports |
-//! | [`tunnel`], [`traffic_control`], [`conntrack`] | what the BPF programs need |
+//! | [`traffic_control`], [`conntrack`] | what the BPF programs need |
 //! | [`nftables`], [`probe_table`], [`trace`] | which rule drops a probe |
 
 mod advertisements;
@@ -27,13 +27,11 @@ pub(crate) mod notifications;
 pub(crate) mod own_routes;
 mod probe_table;
 mod requests;
-mod sources;
 pub(crate) mod state;
 pub(crate) mod sysctl;
 pub(crate) mod trace;
 mod trace_events;
 pub(crate) mod traced;
 pub(crate) mod traffic_control;
-mod tunnel;
 pub(crate) mod wireguard;
 pub(crate) mod wiring;

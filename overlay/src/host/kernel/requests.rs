@@ -11,8 +11,7 @@
 
 use std::net::IpAddr;
 
-use super::answers::TUNNEL_OVER_IPV6;
-use super::state::{Change, Route, RouteTunnel};
+use super::state::{Change, Route};
 use crate::types::{Family, Octets};
 
 // Of linux/rtnetlink.h.
@@ -206,13 +205,9 @@ impl Requests {
         }
         self.body(&if route.onlink { ONLINK } else { 0 }.to_ne_bytes());
         let device = device.to_ne_bytes();
-        let (gateway, tunnel) = (route.gateway.map(Octets::of), route.tunnel.map(tunnel));
-        let over_ipv6 = TUNNEL_OVER_IPV6.to_ne_bytes();
+        let gateway = route.gateway.map(Octets::of);
         let mut attributes: Vec<(u16, &[u8])> = vec![(1, &to), (4, &device)];
         attributes.extend(gateway.as_deref().map(|gateway| (5, gateway)));
-        if let Some(tunnel) = &tunnel {
-            attributes.extend([(21, &over_ipv6[..]), (NESTED + 22, tunnel)]);
-        }
         self.attributes(&attributes);
     }
 
@@ -233,18 +228,6 @@ pub(super) fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
         bytes.extend(*value);
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
-}
-
-/// The attributes `LWTUNNEL_IP6_ID`, `_DST`, `_SRC` and `_FLAGS`.
-fn tunnel(RouteTunnel { vni, from, to }: RouteTunnel) -> Vec<u8> {
-    // Other hosts' devices take no IPv6 packets without one.
-    const WITH_CHECKSUM: [u8; 2] = [0, 1];
-    let mut bytes = Vec::new();
-    append(
-        &mut bytes,
-        &[(1, &vni.to_be_bytes()), (2, &to.octets()), (3, &from.octets()), (6, &WITH_CHECKSUM)],
-    );
-    bytes
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
-use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, VxlanPeer, number};
+use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, number};
 
 /// The device as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,8 +58,6 @@ pub struct VxlanSpec {
     pub gbp: bool,
     /// Whether the device learns FDB entries from received packets.
     pub learning: bool,
-    /// Whether it is an `external` device, whose destinations our BPF programs set ([`crate::datapath::kernel::tunnel`]).
-    pub external: bool,
 }
 
 /// The options of a VXLAN device as the kernel reports them.
@@ -76,7 +74,7 @@ pub struct VxlanState {
     pub group: Option<IpAddr>,
     pub gbp: bool,
     pub learning: bool,
-    /// Whether it is an `external` device, whose destinations come from packet metadata.
+    /// Whether it is an `external` device, whose destinations come from packet metadata. Release 0.2.0 made such.
     pub external: bool,
     /// Whether it reports unknown destinations.
     pub l2miss: bool,
@@ -143,32 +141,6 @@ pub struct Route {
     pub next_hop: Option<u32>,
     /// The type of service that packets must have to take it; 0 for any.
     pub tos: u8,
-    pub tunnel: Option<RouteTunnel>,
-}
-
-/// The tunnel that a route names (`encap ip6`).
-///
-/// An `external` device records the path MTU in the packet's route, from which the host tells the sender. But a packet loses
-/// its route when a BPF program sets its tunnel. Oversized outer IPv4 packets are then fragmented on the way, but IPv6 ones
-/// would be dropped. So over IPv6 the route sets the tunnel instead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RouteTunnel {
-    pub vni: u64,
-    pub from: Ipv6Addr,
-    pub to: Ipv6Addr,
-}
-
-impl RouteTunnel {
-    /// The tunnel for the route to `peer`, if that needs one.
-    pub(crate) fn to_peer(link: &LinkSpec, peer: &VxlanPeer) -> Option<Self> {
-        match (&link.kind, peer.public_ip) {
-            (
-                KindSpec::Vxlan(VxlanSpec { external: true, vni, local: IpAddr::V6(from), .. }),
-                IpAddr::V6(to),
-            ) => Some(Self { vni: vni.get().into(), from: *from, to }),
-            _ => None,
-        }
-    }
 }
 
 /// A type of service that matches no packet. Before Linux 6.18 routes compare only four of its bits; since then it is DSCP
@@ -178,13 +150,13 @@ const OF_NO_PACKET: u8 = 63 << 2;
 impl Route {
     /// The route flannel makes to a peer's subnet.
     pub fn to_peer(to: Subnet) -> Self {
-        Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0, tunnel: None }
+        Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0 }
     }
 
     /// A route that no packet takes, and that reserves `network`. dockerd avoids addresses to which the host has a route of
     /// scope "link", and the routes to peers have another scope.
     pub fn reserving(network: Subnet) -> Self {
-        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET, tunnel: None }
+        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET }
     }
 
     /// Whether `network` can be reserved. IPv6 has no such routes, and dockerd does not pick IPv6 networks by itself.
@@ -214,7 +186,7 @@ impl Route {
 
     /// Whether it forwards like flannel's route to a peer.
     pub fn is_to_peer(&self) -> bool {
-        Self { next_hop: None, tunnel: None, ..*self } == Self::to_peer(self.to)
+        Self { next_hop: None, ..*self } == Self::to_peer(self.to)
     }
 
     /// Whether its nexthop object is ours, and so is removed with the route.
@@ -256,15 +228,6 @@ impl Observed {
             Change::SetFdb(mac, ip) => drop(self.fdb.insert(*mac, *ip)),
             Change::RemoveFdb(mac, _) => drop(self.fdb.remove(mac)),
             Change::SetRoute(route) => {
-                if route.tunnel.is_some() {
-                    let first = Route { tunnel: None, ..*route };
-                    let replaced = self
-                        .routes
-                        .range(first..)
-                        .next()
-                        .filter(|old| old.to == route.to && old.is_to_peer());
-                    replaced.copied().map(|old| self.routes.remove(&old));
-                }
                 self.routes.insert(*route);
                 self.next_hops.extend(route.next_hop);
             }

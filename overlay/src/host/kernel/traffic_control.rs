@@ -44,7 +44,7 @@ impl Slot {
     /// That of the programs at the VXLAN device.
     pub const TUNNEL: Self = Self { priority: 8472, handle: 1 };
 
-    /// That of a network's shortcut: after the source check, and after all that others are likely to add.
+    /// That of a network's shortcut: after the counting, and after all that others are likely to add.
     pub fn shortcut(vni: Vni) -> Self {
         Self { priority: 65_472, handle: vni.get() + 1 }
     }
@@ -102,7 +102,13 @@ impl Netlink {
         leaving: BorrowedFd<'_>,
         arriving: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
-        // What arrives first: it is what has to be checked.
+        // The kernel would give it both programs, for arriving packets.
+        if self.filtering_devices().await?.contains(&(device, false)) {
+            return Err(NetlinkError::Other {
+                what: "add filters to the device".to_owned(),
+                why: "its queueing discipline `ingress` leaves no room: use `clsact`".to_owned(),
+            });
+        }
         self.add_filter(device, Side::Arriving, Slot::TUNNEL, arriving).await?;
         self.add_filter(device, Side::Leaving, Slot::TUNNEL, leaving).await
     }
