@@ -7,15 +7,19 @@ use etherparse::{
 };
 use proptest::prelude::*;
 
-use crate::packet::{ETHER_IPV4, ETHER_IPV6, HEAD_BYTES, Packet, Signal, Size, address, one_hop_on};
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, Flow, HEAD_BYTES, Packet, Signal, Size, address};
+use crate::question::{Entrance, Key, NO_TICKET, Origin, Question, Term, Ticket};
 use crate::resident::Resident;
-use crate::shortcut::{Addresses, Direction, Prefix, Settings};
-use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope};
-use crate::way::{Exit, Key, NO_TICKET, Question, Step, Ticket, Way, fits, step};
-use crate::{at, put};
+use crate::rewrite::Rewrite;
+use crate::shortcut::{Addresses, HelperPorts, Prefix, Settings};
+use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope, SourcePorts};
+use crate::way::{Answer, Exit, Step, Way};
+use crate::{at, fold, put};
 
 const NOW: u64 = 1000;
 const TICKS: u32 = 237;
+const NEXT_TERM: u64 = NOW + TICKS as u64;
+const HASH: u32 = 0x1234_5678;
 
 fn prefix(text: &str) -> Prefix {
     let (base, bits) = text.split_once('/').unwrap();
@@ -90,31 +94,52 @@ fn read(bytes: &[u8]) -> Packet {
     read_with(bytes, 0, 0xee).unwrap()
 }
 
-fn forwarded(bytes: &[u8]) -> Vec<u8> {
-    let mut bytes = bytes.to_vec();
-    one_hop_on(bytes.first_chunk_mut().unwrap());
-    bytes
+/// The packet in another flow, with its checksum corrected as the kernel does that.
+fn rewritten(bytes: &[u8], to: &Flow) -> Vec<u8> {
+    let (mut rewrite, mut changed) = (Rewrite::default(), [bytes, &[0; HEAD_BYTES]].concat());
+    rewrite.learn(&read(bytes).flow, to);
+    rewrite.apply(changed.first_chunk_mut().unwrap());
+    let place = if to.version == 4 { 20 } else { 40 } + if to.protocol == 6 { 16 } else { 6 };
+    let parts = [!u16::from_ne_bytes(at(bytes, place)), rewrite.in_addresses, rewrite.in_ports];
+    put(&mut changed, place, (!fold(parts.into_iter().map(u64::from).sum())).to_ne_bytes());
+    changed[..bytes.len()].to_vec()
 }
 
+fn forwarded(bytes: &[u8]) -> Vec<u8> {
+    rewritten(bytes, &Flow { hops: 63, ..read(bytes).flow })
+}
+
+/// About a packet from a container.
 fn question(bytes: &[u8], now: u64) -> Question {
-    let (packet, mut question) = (read(bytes), Question::default());
-    question.ask(&Key { flow: packet.flow, ..Key::default() }, &packet, Direction::Out, &settings(), now);
-    question
+    let Packet { flow, details, longest, .. } = read(bytes);
+    let key = Key { flow, origin: Origin { entrance: Entrance::Port, ..Origin::default() } };
+    Question { key, details, term: Term::new(longest, &settings(), now), hash: HASH, is_carried: false }
+}
+
+fn answer_at(way: &mut Way, bytes: &[u8], device: u32, now: u64) {
+    let answer = Answer { exit: Exit::Container, device, addresses: &[2; 12], flow: &read(bytes).flow };
+    way.learn(&question(bytes, now), answer, &settings(), now);
 }
 
 fn answer(way: &mut Way, bytes: &[u8], ticket: Ticket, now: u64) {
-    way.learn(&question(bytes, now), ticket, Exit::Container, &settings(), now);
+    answer_at(way, bytes, 7, now);
+    way.release(ticket);
+}
+
+/// What would become of a packet.
+fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
+    { *way }.step(packet, settings, now)
 }
 
 fn way(bytes: &[u8]) -> Way {
-    let mut way = Way::UNKNOWN;
+    let mut way = Way::default();
     way.hold(1);
     answer(&mut way, bytes, 1, NOW);
     way
 }
 
 #[test]
-fn only_packets_between_this_hosts_subnet_and_another_go_a_way() {
+fn only_other_hosts_subnets_are_reached_unless_the_outside_is_asked_for() {
     for (from, to, out, inward) in [
         ("172.21.1.130", "172.22.2.2", true, false),
         ("172.21.1.130", "172.21.1.127", true, false),
@@ -127,7 +152,8 @@ fn only_packets_between_this_hosts_subnet_and_another_go_a_way() {
         ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
     ] {
         let flow = read(&ip(from, to, None, 0)).flow;
-        let goes = |settings: Settings| [Direction::Out, Direction::In].map(|way| settings.goes(&flow, way));
+        let goes = |settings: Settings| [settings.may_go_out(&flow), settings.may_come_in(&flow)];
+        assert_eq!(goes(Settings { has_outside: 1, ..settings() }), [true, true]);
         assert_eq!(goes(settings()), [out, inward], "from {from} to {to}");
         assert_eq!(goes(Settings::default()), [false, false], "a family that the network does not have");
     }
@@ -157,7 +183,7 @@ fn the_host_sees_whatever_is_not_plain() {
         ("an extension header", changed(ipv6.clone(), 6, &[44])),
         ("UDP without a checksum", changed(ipv6.clone(), 46, &[0, 0])),
     ] {
-        assert_eq!(step(&read(&bytes), &way(&plain), &settings(), NOW), Step::Show, "{what}");
+        assert_eq!(step(&read(&bytes), &way(&plain), &settings(), NOW), Step::Pass, "{what}");
     }
     let accepting = tcp(TcpHeader { syn: true, ..segment() });
     assert_eq!(step(&read(&accepting), &way(&plain), &settings(), NOW), Step::Ask);
@@ -166,8 +192,8 @@ fn the_host_sees_whatever_is_not_plain() {
     assert_eq!(step(&read(&padded), &way(&plain), &settings(), NOW), Step::Shortcut);
     let only_udp = Settings { has_tcp: 0, ..settings() };
     assert_eq!(
-        [&plain, &ipv6].map(|bytes| step(&read(bytes), &Way::UNKNOWN, &only_udp, NOW)),
-        [Step::Show, Step::Ask]
+        [&plain, &ipv6].map(|bytes| step(&read(bytes), &Way::default(), &only_udp, NOW)),
+        [Step::Pass, Step::Ask]
     );
 }
 
@@ -209,7 +235,7 @@ fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
         let (packet, mut way, last) = (read(&bytes), way(&bytes), NOW + u64::from(TICKS) - 1);
         let step_at = |way: &Way, now| step(&packet, way, &settings(), now);
-        assert_eq!(step(&packet, &Way::UNKNOWN, &settings(), NOW), Step::Ask);
+        assert_eq!(step(&packet, &Way::default(), &settings(), NOW), Step::Ask);
         assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Shortcut, Step::Ask]);
         assert_eq!(step(&packet, &way, &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
         assert_eq!(step(&read(&longer), &way, &settings(), NOW), Step::Ask);
@@ -221,14 +247,13 @@ fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
     for ((short, _), (longer, _)) in outgoing(0).zip(outgoing(400)) {
         assert_eq!(step(&read(&longer), &way(&short), &settings(), NOW), Step::Shortcut);
     }
-    assert_eq!([65_485, 65_486].map(|bytes| fits(Exit::Tunnel, bytes)), [true, false]);
 }
 
 #[test]
 fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
     let [long, short] = [1400, 10].map(|payload| ip("172.22.2.2", "172.21.1.130", None, payload));
     let next = |way: &Way| step(&read(&long), way, &settings(), NOW);
-    let mut way = Way::UNKNOWN;
+    let mut way = Way::default();
     (1..=3).for_each(|ticket| way.hold(ticket));
     for (ticket, bytes, then) in [(1, &long, Step::Ask), (2, &long, Step::Ask), (3, &short, Step::Shortcut)] {
         answer(&mut way, bytes, ticket, NOW);
@@ -257,12 +282,76 @@ fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
 
 #[test]
 fn only_short_packets_of_tcp_skip_the_last_queue_and_not_right_after_an_answer() {
-    let tcp = |payload| way(&ip("172.22.2.2", "172.21.1.130", Some(segment()), payload));
-    let cases = [(100, 6, NOW + 2), (100, 6, NOW + 1), (100, 17, NOW + 2), (1400, 6, NOW + 2)];
+    let at_once =
+        |tcp, payload, now| way(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).arrives_at_once(now);
+    let cases = [(100, true, NOW + 2), (100, true, NOW + 1), (100, false, NOW + 2), (1400, true, NOW + 2)];
     assert_eq!(
-        cases.map(|(payload, protocol, now)| tcp(payload).arrives_at_once(protocol, now)),
+        cases.map(|(payload, is_tcp, now)| at_once(is_tcp.then(segment), payload, now)),
         [true, false, false, false]
     );
+}
+
+#[test]
+fn a_changed_answer_counts_from_the_next_term_and_two_that_alternate_never() {
+    let bytes = ip("172.21.1.130", "172.22.2.2", None, 30);
+    for (devices, expected) in [(&[8][..], [Step::Pass, Step::Shortcut]), (&[8, 7], [Step::Pass; 2])] {
+        let mut way = way(&bytes);
+        let steps = [NEXT_TERM, 2 * NEXT_TERM].map(|now| {
+            way.hold(1);
+            for device in devices {
+                answer_at(&mut way, &bytes, *device, now);
+                way.release(1);
+            }
+            step(&read(&bytes), &way, &settings(), now)
+        });
+        assert_eq!(steps, expected, "{devices:?}");
+    }
+}
+
+#[test]
+fn a_way_ends_with_its_connection_and_the_next_one_may_lead_elsewhere() {
+    let [data, fin, syn] =
+        [segment(), TcpHeader { fin: true, ..segment() }, TcpHeader { syn: true, ack: false, ..segment() }]
+            .map(|tcp| ip("172.21.1.130", "10.96.0.1", Some(tcp), 0));
+    let mut way = way(&data);
+    let steps = [&data, &fin, &data, &syn, &data].map(|bytes| way.step(&read(bytes), &settings(), NOW));
+    assert_eq!(steps, [Step::Shortcut, Step::Pass, Step::Pass, Step::Pass, Step::Ask]);
+    way.hold(2);
+    answer_at(&mut way, &data, 8, NOW);
+    way.release(2);
+    assert_eq!(
+        (way.step(&read(&data), &settings(), NOW), way.device, way.is_young),
+        (Step::Shortcut, 8, true)
+    );
+    assert_eq!((way.step(&read(&data), &settings(), NEXT_TERM), way.is_young), (Step::Ask, false));
+}
+
+#[test]
+fn a_peer_carries_what_is_no_longer_than_its_answer_and_only_in_that_term() {
+    let [short, long] =
+        [900, 901].map(|payload| read(&ip("172.21.1.130", "172.22.2.2", Some(segment()), payload)));
+    let mut peer = Way::default();
+    peer.renew(&Term::new(short.longest, &settings(), NOW), Exit::Frame, &settings(), NOW);
+    peer.learn_envelope(&envelope(&[]), 2, short.longest);
+    let cases = [(&short, NOW), (&long, NOW), (&short, NEXT_TERM)];
+    assert_eq!(cases.map(|(packet, now)| peer.carries(packet, &settings(), now)), [true, false, false]);
+    peer.learn_envelope(&envelope(&[]), 3, short.longest);
+    assert!(!peer.carries(&short, &settings(), NOW), "one of the two may be a copy");
+}
+
+#[test]
+fn a_translated_packet_is_known_by_its_hash_and_judged_by_where_it_goes() {
+    let asked = question(&ip("172.21.1.130", "10.96.0.1", None, 30), NOW);
+    let [near, far, outside] =
+        ["172.21.1.131", "172.22.2.2", "192.0.2.1"].map(|to| ip("172.21.1.130", to, None, 30));
+    assert_eq!([HASH, 1].map(|hash| asked.is_about(&read(&far), hash)), [true, false]);
+    let is_repeated = |bytes: &[u8], to_port| asked.is_as_expected(&read(bytes), to_port, &settings());
+    assert!(
+        is_repeated(&near, true)
+            && is_repeated(&forwarded(&near), true)
+            && is_repeated(&forwarded(&far), false)
+    );
+    assert!(!is_repeated(&far, false) && !is_repeated(&forwarded(&outside), false));
 }
 
 #[test]
@@ -271,23 +360,25 @@ fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
     assert_eq!((packet.longest, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
 }
 
-/// Every bit of the headers, but for lengths, checksums and flags that change when segments are joined.
+/// Every bit of the headers, but for checksums, and flags that change when segments are joined. The hash is lost here.
 #[test]
 fn a_packet_that_the_host_has_changed_is_no_answer() {
     for (bytes, ip_bytes) in outgoing(30) {
         let (question, passed) = (question(&bytes, NOW), forwarded(&bytes));
-        let answers = |question: &Question, bytes: &[u8], direction| {
-            read_with(bytes, 0, 0).is_some_and(|packet| question.is_about(&packet, direction, 1))
+        let answers = |bytes: &[u8]| {
+            let is_answer = |packet| {
+                question.is_about(&packet, 0) && question.is_as_expected(&packet, false, &settings())
+            };
+            read_with(bytes, 0, 0).is_some_and(is_answer)
         };
-        assert!(answers(&question, &passed, Direction::Out));
-        assert!(!answers(&question, &passed, Direction::In) && !answers(&question, &bytes, Direction::Out));
-        let transport = if read(&bytes).flow.protocol == 6 { 16 } else { 4 };
+        assert!(answers(&passed) && !answers(&bytes));
+        let transport = if read(&bytes).flow.protocol == 6 { 16 } else { 6 };
         for (place, bit) in (0..ip_bytes + transport).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
             let is_checksum = ip_bytes == 20 && (place == 10 || place == 11);
             let is_psh_or_cwr = place == ip_bytes + 13 && (bit == 3 || bit == 7);
             let mut changed = passed.clone();
             changed[place] ^= 1 << bit;
-            let is_answer = answers(&question, &changed, Direction::Out);
+            let is_answer = answers(&changed);
             assert_eq!(is_answer, is_checksum || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
         }
     }
@@ -352,12 +443,34 @@ fn congestion_bits_go_out_as_rfc_6040_says_and_marks_are_left_to_the_host() {
 
 proptest! {
     #[test]
-    fn a_hop_keeps_the_checksum_right(id: u16, hops in 2_u8.., source: [u8; 4], payload in 0_u16..9000) {
-        let mut header = Ipv4Header::new(payload, hops, etherparse::IpNumber::UDP, source, [10, 0, 0, 1]).unwrap();
-        header.identification = id;
-        header.header_checksum = header.calc_header_checksum();
-        let after = Ipv4Header::from_slice(&forwarded(&header.to_bytes())).unwrap().0;
-        prop_assert_eq!((after.time_to_live, after.header_checksum), (hops - 1, after.calc_header_checksum()));
+    fn a_rewritten_packet_has_right_checksums(which in 0_usize..4, mut ends: [[u32; 4]; 2], ports: [u8; 4], hops in 2_u8..) {
+        let (bytes, ip_bytes) = outgoing(31).nth(which).unwrap();
+        if ip_bytes == 20 {
+            ends = ends.map(|end| [end[0], 0, 0, 0]);
+        }
+        let to = Flow { source: ends[0], destination: ends[1], ports, hops, ..read(&bytes).flow };
+        let after = rewritten(&bytes, &to);
+        prop_assert_eq!(read(&after).flow, to);
+        let sum = |bytes: &[u8]| etherparse::checksum::Sum16BitWords::new().add_slice(bytes).ones_complement();
+        // From the addresses on, that is the pseudo-header's changing part and all behind it.
+        let addresses = if ip_bytes == 20 { 12 } else { 8 };
+        prop_assert_eq!(sum(&after[addresses..]), sum(&bytes[addresses..]));
+        prop_assert!(ip_bytes == 40 || sum(&after[..20]) == 0);
+    }
+
+    #[test]
+    fn helpers_ports_are_found_in_any_place(listed in prop::collection::vec(250_u16..300, 0..=24), ports in [250_u16..300, 1..300, 1..u16::MAX, 250..300]) {
+        let flow = |from: u16, to: u16| Flow { ports: (u32::from(from) << 16 | u32::from(to)).to_be_bytes(), ..Flow::default() };
+        let found = HelperPorts::new(listed.clone()).concern(&flow(ports[0], ports[1]), &flow(ports[2], ports[3]));
+        prop_assert_eq!(found, ports.iter().any(|port| listed.contains(port)));
+    }
+
+    #[test]
+    fn a_source_port_is_in_the_hosts_range(hash: u32) {
+        let (ports, mut headers) = (SourcePorts { first: 32_768, last: 40_000 }, envelope(&[]));
+        prop_assert!(!ports.is_chosen(&headers, hash));
+        ports.choose(&mut headers, hash);
+        prop_assert!(ports.is_chosen(&headers, hash) && (32_768..40_000).contains(&u16::from_be_bytes(at(&headers, 34))));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use core::marker::PhantomData;
 use core::ptr;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::way::Ticket;
+use crate::question::Ticket;
 
 /// Calls the helper of this number, which `linux/bpf.h` lists. To the compiler the number is its address.
 macro_rules! helper {
@@ -29,6 +29,8 @@ impl Verdict {
     /// To the next filter, and then on as ever.
     pub const GO_ON: Self = Self(-1);
     pub const DROP: Self = Self(2);
+    /// It is done with, and does not count as dropped.
+    const CONSUMED: Self = Self(4);
 }
 
 /// The kernel has refused, and left the packet as it was.
@@ -98,6 +100,8 @@ impl Skb {
         priority at 32;
         device at 40;
         index at 44;
+        /// Of its flow; 0 if nobody has needed it yet.
+        hash at 68;
         /// Of all segments, at a device that it leaves by.
         wire_bytes at 160;
         segments at 164;
@@ -121,6 +125,41 @@ impl Skb {
 
     pub fn set_ticket(&mut self, ticket: Ticket) {
         self.set_field::<44>(ticket.into());
+    }
+
+    /// The hash of its flow, which the kernel works out now if it has not yet.
+    pub fn make_hash(&mut self) -> u32 {
+        helper!(34, fn(self => *mut Self) -> u32)
+    }
+
+    pub fn set_hash(&mut self, hash: u32) {
+        helper!(48, fn(self => *mut Self, hash => u32) -> i64);
+    }
+
+    /// Has it count as addressed to whoever receives it.
+    pub fn address_to_receiver(&mut self) {
+        helper!(32, fn(self => *mut Self, 0 => u32) -> i64);
+    }
+
+    /// Corrects the checksum of TCP or UDP at this place for a change in the sum of the ports, or of the addresses.
+    pub fn correct_checksum(
+        &mut self,
+        place: usize,
+        change: u16,
+        is_udp: bool,
+        of_addresses: bool,
+    ) -> Result<(), Refused> {
+        // A change of 4 bytes, `BPF_F_PSEUDO_HDR`, and `BPF_F_MARK_MANGLED_0`.
+        let flags = 4 | u64::from(of_addresses) << 4 | u64::from(is_udp) << 5;
+        done(
+            helper!(11, fn(self => *mut Self, place => usize, 0 => u64, change.into() => u64, flags => u64) -> i64),
+        )
+    }
+
+    /// As [`send_by`], with a clone in its place, which belongs to no socket.
+    pub fn send_clone_by(&mut self, device: u32) -> Verdict {
+        helper!(13, fn(self => *mut Self, device => u32, 0 => u64) -> i64);
+        Verdict::CONSUMED
     }
 
     /// Copies bytes from this place on; `to` is not empty.

@@ -4,9 +4,11 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`packet`] | reads a packet's flow, and changes its header as a router does |
+//! | [`packet`] | reads a packet's flow |
+//! | [`rewrite`] | changes a packet's headers as the host has changed an earlier one's |
 //! | [`vxlan`] | reads and writes the outer headers |
-//! | [`way`] | what the shortcut asks of the host, what it learns, and when it uses that |
+//! | [`question`] | what the shortcut asks of the host, and which answers it can repeat |
+//! | [`way`] | what it learns, and when it uses that |
 //! | [`resident`] | which port may answer |
 //! | [`shortcut`] | what overlayd tells the shortcut, and what that counts |
 //! | [`tunnel`] | what is counted for each peer |
@@ -23,7 +25,9 @@ pub mod kernel;
 pub mod packet;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod programs;
+pub mod question;
 pub mod resident;
+pub mod rewrite;
 pub mod shortcut;
 pub mod tunnel;
 pub mod vxlan;
@@ -56,8 +60,8 @@ mod plain {
         u32: 4,
         packet::Flow: 40,
         resident::Resident: 28,
-        shortcut::Settings: 192,
-        shortcut::ProcessorBytes: 576,
+        shortcut::Settings: 400,
+        shortcut::ProcessorBytes: 768,
         tunnel::PeerKey: 8,
         tunnel::KnownPeer: 48,
     }
@@ -87,6 +91,15 @@ fn at<const N: usize>(bytes: &[u8], place: usize) -> [u8; N] {
 /// Writes bytes to this place, which is a constant as well.
 fn put<const N: usize>(bytes: &mut [u8], place: usize, part: [u8; N]) {
     bytes[place..place + N].copy_from_slice(&part);
+}
+
+/// The internet checksum's sum of words that add up to this (RFC 1071). It is the same in either byte order, and with
+/// words of any length.
+fn fold(mut sum: u64) -> u16 {
+    for _ in 0..3 {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    u16::from_le_bytes(at(&sum.to_le_bytes(), 0))
 }
 
 #[cfg(test)]

@@ -1,18 +1,19 @@
-//! Reads the flow of an IP packet, and changes its header as a router does.
+//! Reads the flow of an IP packet.
 
 use core::net::IpAddr;
 
-use crate::{at, put, settle};
+use crate::{at, settle};
 
 pub const ETHERNET_BYTES: usize = 14;
 pub const IPV4_BYTES: usize = 20;
-const IPV6_BYTES: usize = 40;
+pub const IPV6_BYTES: usize = 40;
 const UDP_BYTES: u32 = 8;
 /// What is read of a packet: enough for IPv6 and TCP.
 pub const HEAD_BYTES: usize = IPV6_BYTES + 16;
 
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
+const IPV6_FRAGMENT: u8 = 44;
 pub const ETHER_IPV4: u16 = 0x0800;
 pub const ETHER_IPV6: u16 = 0x86dd;
 
@@ -42,15 +43,22 @@ pub struct Flow {
     pub version: u8,
 }
 
-/// The headers' other fields that a host may change, but a router does not.
+impl Flow {
+    /// Whether both have the same addresses and ports.
+    pub fn has_ends_of(&self, other: &Self) -> bool {
+        self.source == other.source && self.destination == other.destination && self.ports == other.ports
+    }
+}
+
+/// The headers' other fields that a host may change, but neither routing nor NAT does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub struct Details {
     /// Identification and flags of IPv4; the flow label of IPv6.
     ip: [u8; 4],
     ecn: u32,
-    /// TCP's numbers of sequence and acknowledgement, header length, flags and window.
-    tcp: [u32; 4],
+    /// TCP's numbers of sequence and acknowledgement, header length, flags and window; or UDP's length.
+    transport: [u32; 4],
 }
 
 /// How long the kernel says that a packet is.
@@ -72,8 +80,9 @@ pub struct Packet {
     pub longest: u32,
     pub segments: u32,
     pub wire_bytes: u32,
-    /// Whether it is TCP or UDP in the midst of a flow, with nothing that the host has to see.
+    /// Whether it is whole TCP or UDP with a checksum, and with nothing in its IP header that the host has to see.
     pub is_plain: bool,
+    pub is_fragment: bool,
     pub signal: Signal,
 }
 
@@ -84,7 +93,7 @@ pub enum Signal {
     #[default]
     None,
     Opens,
-    /// The host has to see that, but does with it what it will do with the data that follow. So it counts as plain.
+    /// The host has to see that, but does with it what it will do with the data that follow.
     Accepts,
     Closes,
     /// Not the refusal of a new connection, which has no sequence number.
@@ -130,7 +139,8 @@ impl Packet {
                 flow.destination = [word(16), 0, 0, 0];
                 flow.ports = at(head, IPV4_BYTES);
                 (flow.protocol, flow.class, flow.hops, flow.version) = (head[9], head[1] & !ECN, head[8], 4);
-                if head[0] == 0x45 && number(6) & FRAGMENT == 0 {
+                self.is_fragment = number(6) & FRAGMENT != 0;
+                if head[0] == 0x45 && !self.is_fragment {
                     self.read_transport(&head[IPV4_BYTES..], 20, number(2).into(), size);
                 }
             }
@@ -140,6 +150,7 @@ impl Packet {
                 flow.ports = at(head, IPV6_BYTES);
                 (flow.protocol, flow.class, flow.hops, flow.version) =
                     (head[6], ipv6_class(head) & !ECN, head[7], 6);
+                self.is_fragment = head[6] == IPV6_FRAGMENT;
                 self.read_transport(&head[IPV6_BYTES..], 40, 40 + u32::from(number(4)), size);
             }
             _ => return false,
@@ -159,9 +170,7 @@ impl Packet {
             self.signal = Signal::of(head);
         }
         let headers = match self.flow.protocol {
-            TCP if head[12] >= 5 << 4 && matches!(self.signal, Signal::None | Signal::Accepts) => {
-                ip + u32::from(head[12] >> 4) * 4
-            }
+            TCP if head[12] >= 5 << 4 => ip + u32::from(head[12] >> 4) * 4,
             // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.
             UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
             _ => return,
@@ -184,10 +193,10 @@ impl Packet {
     }
 
     fn set_details(&mut self, ip: [u8; 4], class: u8, transport: &[u8]) {
-        self.details = Details { ip, ecn: (class & ECN).into(), tcp: [0; 4] };
+        let word = |place| u32::from_be_bytes(at(transport, place));
+        self.details = Details { ip, ecn: (class & ECN).into(), transport: [word(4) >> 16, 0, 0, 0] };
         if self.flow.protocol == TCP {
-            let word = |place| u32::from_be_bytes(at(transport, place));
-            self.details.tcp = [word(4), word(8), word(12) & !JOINED_FLAGS, 0];
+            self.details.transport = [word(4), word(8), word(12) & !JOINED_FLAGS, 0];
         }
         settle(self);
     }
@@ -196,22 +205,3 @@ impl Packet {
 fn ipv6_class(head: &[u8; HEAD_BYTES]) -> u8 {
     head[0] << 4 | head[1] >> 4
 }
-
-/// The bytes of an IP header that [`one_hop_on`] needs.
-pub const HOP_BYTES: usize = 12;
-
-/// Changes the beginning of a plain packet as a router does.
-pub fn one_hop_on(head: &mut [u8; HOP_BYTES]) {
-    if head[0] >> 4 == 4 {
-        head[8] = head[8].wrapping_sub(1);
-        // RFC 1624. A wrong checksum stays wrong.
-        let sum = u32::from(u16::from_be_bytes(at(head, 10))) + 0x100;
-        let [.., high, low] = (sum + u32::from(sum >= 0xffff)).to_be_bytes();
-        put(head, 10, [high, low]);
-    } else {
-        head[7] = head[7].wrapping_sub(1);
-    }
-}
-
-/// What that adds to the sum of all words of an IPv6 packet, which a network card may have worked out. IPv4's checksum makes up for it.
-pub const IPV6_HOP_IN_SUM: u32 = !(u16::from_ne_bytes([0, 1]) as u32);

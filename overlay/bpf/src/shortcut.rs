@@ -2,7 +2,7 @@
 
 use core::net::IpAddr;
 
-use crate::packet::{Address, Flow};
+use crate::packet::{Address, Flow, Packet, TCP};
 use crate::{at, vxlan};
 
 /// Flows that the shortcut knows at once, each direction by itself. The one that was idle longest makes room.
@@ -55,14 +55,30 @@ impl Addresses {
     }
 }
 
-/// Where a packet goes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u32)]
-pub enum Direction {
-    /// From a container to another host's subnet.
-    Out = 1,
-    /// From another host's subnet to this host's.
-    In = 2,
+/// Ports of TCP and UDP whose packets a helper of connection tracking may read. Each stands four times in its number, so
+/// that four ports are compared at once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct HelperPorts([u64; Self::MOST]);
+
+impl HelperPorts {
+    pub const MOST: usize = 24;
+    const EACH: u64 = 0x0001_0001_0001_0001;
+
+    /// The first [`Self::MOST`] of these.
+    pub fn new(ports: impl IntoIterator<Item = u16>) -> Self {
+        let mut ports = ports.into_iter().map(|port| u64::from(port.to_be()) * Self::EACH);
+        Self(core::array::from_fn(|_| ports.next().unwrap_or(0)))
+    }
+
+    /// Whether either flow has one of them.
+    pub fn concern(&self, one: &Flow, other: &Flow) -> bool {
+        let ports =
+            u64::from(u32::from_ne_bytes(one.ports)) << 32 | u64::from(u32::from_ne_bytes(other.ports));
+        // Subtracting 1 sets a highest bit that was clear only in a part that is 0.
+        let zeros = |parts: u64| parts.wrapping_sub(Self::EACH) & !parts;
+        self.0.iter().fold(0, |found, port| found | zeros(ports ^ port)) & Self::EACH << 15 != 0
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,13 +93,21 @@ pub struct Settings {
     pub ipv4: Addresses,
     pub ipv6: Addresses,
     pub tunnel: vxlan::End,
+    /// The index of that tunnel's device, if new connections may skip the way between it and the uplink; else 0.
+    pub tunnel_device: u32,
+    pub source_ports: vxlan::SourcePorts,
     /// The flags of `bpf_skb_adjust_room` that this kernel takes, for putting the tunnel's headers on and for taking them off.
     pub wrap_flags: u64,
     pub unwrap_flags: u64,
     /// Not 0 if TCP may take the shortcut.
     pub has_tcp: u64,
+    /// Not 0 if packets from and to addresses outside the overlay may take it.
+    pub has_outside: u64,
     /// Not 0 if a device without Ethernet headers needs a route with each packet, as `ipip` does.
-    pub needs_route: u64,
+    pub needs_route: u32,
+    /// Not 0 if a queue tells flows apart by their sockets, as `fq` does. On the ordinary way a packet loses its socket.
+    pub hides_socket: u32,
+    pub helper_ports: HelperPorts,
 }
 
 /// `BPF_F_ADJ_ROOM_FIXED_GSO`: segments keep their length. The containers' MTU leaves room for the headers.
@@ -115,15 +139,21 @@ impl Settings {
         if version == 4 { self.ipv4.own.contains(address) } else { self.ipv6.own.contains(address) }
     }
 
-    /// Whether the packets of a flow go this way.
-    pub fn goes(&self, flow: &Flow, direction: Direction) -> bool {
-        let goes = |addresses: &Addresses| match direction {
-            Direction::Out => addresses.is_elsewhere(&flow.destination),
-            Direction::In => {
-                addresses.own.contains(&flow.destination) && addresses.is_elsewhere(&flow.source)
-            }
-        };
-        if flow.version == 4 { goes(&self.ipv4) } else { goes(&self.ipv6) }
+    /// Whether a flow that arrives from the network may take the shortcut to a container.
+    pub fn may_come_in(&self, flow: &Flow) -> bool {
+        let is_inside = |of: &Addresses| of.own.contains(&flow.destination) && of.is_elsewhere(&flow.source);
+        self.has_outside != 0 || if flow.version == 4 { is_inside(&self.ipv4) } else { is_inside(&self.ipv6) }
+    }
+
+    /// Whether a container's flow, as the host has translated it, may take the shortcut to the network.
+    pub fn may_go_out(&self, flow: &Flow) -> bool {
+        let is_inside = |of: &Addresses| of.is_elsewhere(&flow.destination);
+        self.has_outside != 0 || if flow.version == 4 { is_inside(&self.ipv4) } else { is_inside(&self.ipv6) }
+    }
+
+    /// Whether a packet can have to do with the shortcut at all.
+    pub fn takes(&self, packet: &Packet) -> bool {
+        packet.is_plain && (packet.flow.protocol != TCP || self.has_tcp != 0)
     }
 }
 
@@ -148,5 +178,5 @@ pub struct Tally {
 #[repr(C)]
 pub struct ProcessorBytes {
     pub tally: Tally,
-    workspace: [[u64; 17]; 4],
+    workspace: [[u64; 23]; 4],
 }

@@ -5,7 +5,7 @@
 //! ```
 
 use crate::packet::{ECN, ETHER_IPV4, FRAGMENT, UDP};
-use crate::{at, put, settle};
+use crate::{at, fold, put, settle};
 
 pub const ENVELOPE_BYTES: usize = 64;
 /// What it has more than the Ethernet header of a plain frame.
@@ -61,6 +61,31 @@ impl End {
     }
 }
 
+/// The UDP source ports of the host's VXLAN device. Each flow gets one by its hash, so that cards and routers can spread
+/// the flows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct SourcePorts {
+    pub first: u16,
+    pub last: u16,
+}
+
+impl SourcePorts {
+    fn of(self, hash: u32) -> u16 {
+        let scaled = u64::from(hash ^ hash << 16) * u64::from(self.last.wrapping_sub(self.first));
+        self.first.wrapping_add(u16::from_le_bytes(at(&scaled.to_le_bytes(), 4)))
+    }
+
+    /// Whether the host has chosen the port as [`Self::choose`] does. Kernels differ in whether they use the last one.
+    pub fn is_chosen(self, envelope: &Envelope, hash: u32) -> bool {
+        u16::from_be_bytes(at(envelope, UDP_AT)).wrapping_sub(self.of(hash)) <= 1
+    }
+
+    pub fn choose(self, envelope: &mut Envelope, hash: u32) {
+        put(envelope, UDP_AT, self.of(hash).to_be_bytes());
+    }
+}
+
 /// The address of the host that has sent it.
 pub fn sender(envelope: &Envelope) -> [u8; 4] {
     at(envelope, IP + 12)
@@ -93,12 +118,7 @@ pub fn fill_in(envelope: &mut Envelope, bytes: u32, inner_class: u8, id: u16) {
     put(envelope, UDP_AT + 6, [0; 2]);
     put(envelope, IP + 10, [0; 2]);
     settle(envelope);
-    // RFC 1071: the sum is the same in either byte order, and with words of any length.
     let word = |place| u64::from(u32::from_ne_bytes(at(envelope, IP + place)));
-    let mut sum = word(0) + word(4) + word(8) + word(12) + word(16);
-    for _ in 0..3 {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    let sum = u16::from_le_bytes(at(&sum.to_le_bytes(), 0));
+    let sum = fold(word(0) + word(4) + word(8) + word(12) + word(16));
     put(envelope, IP + 10, (!sum).to_ne_bytes());
 }

@@ -1,105 +1,84 @@
-//! What the shortcut asks of the host, what it learns from the answer, and when it uses that.
+//! What the shortcut learns from the host's answers, and when it uses that.
 //!
-//! A packet whose flow has no [`Way`] goes through the host as ever, and carries the number of a [`Question`]. If it comes out at the other
-//! end as a router passes it on, the host has answered: the flow's next packets get the same headers and go to the same device.
+//! The ordinary way has queues that the shortcut lacks. So that no packet overtakes another, a flow's way is *held* from
+//! the moment that a packet goes the ordinary way until the last such packet has come out.
 //!
-//! The ordinary way has queues that the shortcut lacks. So that no packet overtakes another, a flow's way is *held* from the moment that a
-//! packet goes the ordinary way until the last such packet has come out.
+//! A *peer* has a way too, in each direction: what the host does with the tunnel's outer packets. Packets of a *young*
+//! TCP connection take that one when they cannot take their own. The host's rules then see them as inner packets only.
 
-use crate::packet::{Details, Flow, Packet, Signal, TCP};
-use crate::shortcut::{Direction, Settings};
-use crate::vxlan::{self, Envelope};
-
-/// Every path carries packets of this length, so the host need not be asked for each length up to it.
-const ALWAYS_FITS: u32 = 512;
+use crate::packet::{Flow, Packet, Signal, TCP};
+use crate::question::{NO_TICKET, Question, Term, Ticket};
+use crate::rewrite::Rewrite;
+use crate::shortcut::Settings;
+use crate::vxlan::Envelope;
+use crate::{at, settle};
 
 /// A stream of TCP has no shorter packets than this.
 const FULL_SEGMENT: u32 = 1200;
-/// A flow stays held for so many answers to other packets than its last. A host that cannot keep up never sees the last one come out.
+/// A flow stays held for so many answers to other packets than its last. A host that cannot keep up never sees the last
+/// one come out.
 const MOST_IN_QUEUES: u16 = 4096;
-
-/// The number of a question, which its packet carries.
-pub type Ticket = u16;
-pub const NO_TICKET: Ticket = 0;
-
-/// Where a packet comes from. Whoever sends another's flow from elsewhere has to ask for himself.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[repr(C, align(8))]
-pub struct Origin {
-    /// The frame's two hardware addresses; in a tunnel, the inner ones.
-    pub addresses: [u8; 12],
-    /// The index of the device.
-    pub device: u32,
-    /// Who has sent it through the tunnel, if it is still in there.
-    pub host: [u8; 4],
-    /// 1 if it is.
-    pub is_wrapped: u32,
-}
-
-/// What a way is found by.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[repr(C)]
-pub struct Key {
-    pub flow: Flow,
-    pub origin: Origin,
-}
 
 /// How a packet is handed over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u16)]
+#[repr(u8)]
 pub enum Exit {
-    /// Not at all: the flow is left to the programs at the overlay's device.
+    /// Not at all: the flow is left to the host, and to the programs at later devices.
     Later,
-    /// It leaves by the device, with an Ethernet header.
+    /// It leaves by the uplink or the overlay's device, with an Ethernet header.
     Frame,
-    /// The same, and the device is a container's port, at whose other end it may [arrive at once](Way::arrives_at_once).
-    Container,
-    /// It leaves by the device in VXLAN.
-    Tunnel,
-    /// It leaves by a device that has no Ethernet headers.
+    /// The same by a device that has no Ethernet headers.
     Bare,
+    /// It leaves by a container's port.
+    Port,
+    /// The same, or it [arrives at once](Way::arrives_at_once) at the port's other end.
+    Container,
+}
+
+impl Exit {
+    pub fn is_port(self) -> bool {
+        matches!(self, Self::Port | Self::Container)
+    }
+}
+
+/// Where and how a question's packet has come out.
+#[derive(Debug, Clone, Copy)]
+pub struct Answer<'a> {
+    pub exit: Exit,
+    pub device: u32,
+    /// The frame's two hardware addresses; 0 at a bare device.
+    pub addresses: &'a [u8; 12],
+    pub flow: &'a Flow,
 }
 
 /// What the host did with a packet of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct Way {
-    /// The headers and the device of [`Exit::Tunnel`], and those of the other exits. A packet answers first with one and then with the other,
-    /// while another processor may be using the way: it must not get a part of each.
-    pub envelope: Envelope,
-    pub uplink: u32,
-    pub device: u32,
-    pub ethernet: [u8; 16],
-    /// The tick from which it no longer counts.
-    until: u64,
+    pub term: Term,
     /// The tick of the last answer.
     answered: u64,
-    epoch: u32,
-    /// The longest packet that is known to fit.
-    longest: u32,
-    /// For the device's queue.
+    pub rewrite: Rewrite,
+    pub addresses: [u8; 12],
+    /// 0 until the first answer.
+    pub device: u32,
+    /// What the device's queues go by.
     pub priority: u32,
-    pub exit: Exit,
-    /// The identification of the next outer packet.
-    pub id: u16,
+    pub hash: u32,
     /// The ticket of the last packet that went the ordinary way.
     last: Ticket,
     /// 0 unless it is held; then 1, and one more for each answer.
     held: u16,
-}
-
-/// A packet that is on the ordinary way.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[repr(C)]
-pub struct Question {
-    pub key: Key,
-    details: Details,
-    /// Counted from now, so that a rule which is added while the packet is under way holds in time as well.
-    until: u64,
-    epoch: u32,
-    longest: u32,
-    /// A [`Direction`].
-    direction: u32,
+    /// The identification of the next outer packet.
+    pub id: u16,
+    pub exit: Exit,
+    /// Whether it is TCP in its first term, and no packet has gone the whole ordinary way. The peer's way would overtake
+    /// that one.
+    pub is_young: bool,
+    /// If `device` is the tunnel's: the longest packet that has then left by `uplink`, in `envelope`.
+    pub wrapped: u32,
+    pub uplink: u32,
+    pub envelope: Envelope,
 }
 
 /// What becomes of a packet.
@@ -109,40 +88,75 @@ pub enum Step {
     /// The ordinary way, with a question.
     Ask,
     /// The ordinary way, without.
-    Show,
-    /// The way says [`Exit::Later`].
     Pass,
 }
 
-impl Way {
-    /// That of a flow of which nothing is known.
-    pub const UNKNOWN: Self = Self {
-        envelope: [0; 64],
-        uplink: 0,
-        ethernet: [0; 16],
-        until: 0,
-        answered: 0,
-        epoch: 0,
-        longest: 0,
-        device: 0,
-        priority: 0,
-        exit: Exit::Later,
-        id: 0,
-        last: NO_TICKET,
-        held: 0,
-    };
+/// That of a flow of which nothing is known.
+impl Default for Way {
+    fn default() -> Self {
+        Self {
+            term: Term::default(),
+            answered: 0,
+            rewrite: Rewrite::default(),
+            addresses: [0; 12],
+            device: 0,
+            priority: 0,
+            hash: 0,
+            last: NO_TICKET,
+            held: 0,
+            id: 0,
+            exit: Exit::Later,
+            is_young: true,
+            wrapped: 0,
+            uplink: 0,
+            envelope: [0; 64],
+        }
+    }
+}
 
-    fn counts(&self, settings: &Settings, now: u64) -> bool {
-        now < self.until && self.epoch == settings.epoch
+impl Way {
+    /// Decides about a packet of its flow at the tick `now`.
+    pub fn step(&mut self, packet: &Packet, settings: &Settings, now: u64) -> Step {
+        if matches!(packet.signal, Signal::Opens | Signal::Accepts) {
+            self.forget();
+        }
+        let counts = self.term.counts(settings, now);
+        if !counts {
+            self.is_young &= self.term.until == 0 && packet.flow.protocol == TCP;
+        }
+        if !settings.takes(packet) {
+            self.is_young = false;
+            self.hold(NO_TICKET);
+            return Step::Pass;
+        }
+        match packet.signal {
+            // Its answer would say little: rules treat a connection's first packet in their own way.
+            Signal::Opens => Step::Pass,
+            // Connection tracking is to see the last acknowledgement too.
+            Signal::Closes | Signal::Resets => {
+                self.leave(settings, now);
+                Step::Pass
+            }
+            _ if !counts => Step::Ask,
+            _ if self.exit == Exit::Later => Step::Pass,
+            _ if self.held == 0 && packet.longest <= self.term.longest => Step::Shortcut,
+            _ => Step::Ask,
+        }
     }
 
-    /// Whether a packet may skip the queue behind the container's port as well. Nothing says when that is empty, so the first packet to
-    /// do so may overtake those that came together with it. That is left to TCP, which puts them in order, and to flows that send a
-    /// short packet at a time and gain most.
-    pub fn arrives_at_once(&self, protocol: u8, now: u64) -> bool {
+    /// Addresses and ports are in use for a new connection, which the host may lead elsewhere.
+    pub fn forget(&mut self) {
+        (self.term.until, self.device, self.uplink, self.is_young) = (0, 0, 0, true);
+        self.hold(NO_TICKET);
+    }
+
+    /// Whether a packet may skip the queue behind the container's port as well. Nothing says when that is empty, so the
+    /// first packet to do so may overtake those that came together with it. That is left to TCP, which puts them in
+    /// order, and to flows that send a short packet at a time and gain most.
+    pub fn arrives_at_once(&self, now: u64) -> bool {
         self.exit == Exit::Container
-            && protocol == TCP
-            && self.longest < FULL_SEGMENT
+            && self.rewrite.to.protocol == TCP
+            && self.term.longest < FULL_SEGMENT
             && now > self.answered + 1
     }
 
@@ -151,63 +165,62 @@ impl Way {
         (self.last, self.held) = (ticket, self.held.max(1));
     }
 
-    /// Leaves the flow to later programs for the usual time.
+    /// Leaves the flow to the host for a term, whatever that answers meanwhile.
     pub fn leave(&mut self, settings: &Settings, now: u64) {
-        (self.exit, self.until, self.epoch) = (Exit::Later, now + u64::from(settings.ticks), settings.epoch);
+        (self.exit, self.term) = (Exit::Later, Term::new(0, settings, now));
         self.hold(NO_TICKET);
     }
 
-    /// The packet of a question has come out, perhaps not for the last time: it passes a tunnel's device before the uplink, and a copy
-    /// that a rule makes leaves before it. Where and with which headers, the caller has noted.
-    pub fn learn(&mut self, question: &Question, ticket: Ticket, exit: Exit, settings: &Settings, now: u64) {
-        if self.exit != Exit::Later && self.counts(settings, now) {
-            // Not for longer, or what was seen to fit before would never be asked for again.
-            self.longest = self.longest.max(question.longest);
-        } else {
-            (self.until, self.epoch, self.longest) = (question.until, question.epoch, question.longest);
+    /// The same after an answer that cannot be repeated.
+    pub fn refuse(&mut self, settings: &Settings, now: u64) {
+        self.is_young = false;
+        self.leave(settings, now);
+    }
+
+    /// Notes an answer. One that differs from the last counts only when it is given again in the next term: it may be a
+    /// rule's copy, or a packet that was not translated because it is damaged.
+    pub fn learn(&mut self, question: &Question, answer: Answer<'_>, settings: &Settings, now: u64) {
+        if self.device != answer.device
+            || self.addresses != *answer.addresses
+            || self.rewrite.to != *answer.flow
+        {
+            if self.device != 0 {
+                self.refuse(settings, now);
+            }
+            (self.device, self.addresses) = (answer.device, *answer.addresses);
+            self.rewrite.learn(&question.key.flow, answer.flow);
         }
-        (self.exit, self.answered) = (exit, now);
+        settle(self);
+        self.renew(&question.term, answer.exit, settings, now);
+    }
+
+    /// Begins a term unless one is running. That one is not prolonged, or what was seen to fit before would never be
+    /// asked for again.
+    pub fn renew(&mut self, term: &Term, exit: Exit, settings: &Settings, now: u64) {
+        if self.term.counts(settings, now) {
+            self.term.longest = self.term.longest.max(term.longest);
+        } else {
+            (self.exit, self.wrapped, self.term) = (exit, 0, *term);
+        }
+        self.answered = now;
+    }
+
+    /// The packet with this ticket has come out.
+    pub fn release(&mut self, ticket: Ticket) {
         let is_free = ticket == self.last || self.held == 0 || self.held >= MOST_IN_QUEUES;
         self.held = if is_free { 0 } else { self.held + 1 };
     }
-}
 
-/// Decides about a packet at the tick `now`, by what is known of its flow.
-pub fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
-    if !packet.is_plain || (packet.flow.protocol == TCP && settings.has_tcp == 0) {
-        return Step::Show;
-    }
-    if !way.counts(settings, now) {
-        Step::Ask
-    } else if way.exit == Exit::Later {
-        Step::Pass
-    } else if way.held == 0 && packet.longest <= way.longest && packet.signal == Signal::None {
-        Step::Shortcut
-    } else {
-        Step::Ask
-    }
-}
-
-/// Whether a packet of this length can take an exit at all.
-pub fn fits(exit: Exit, bytes: u32) -> bool {
-    exit != Exit::Tunnel || bytes <= vxlan::LONGEST
-}
-
-impl Question {
-    /// Makes it one about this packet.
-    pub fn ask(&mut self, key: &Key, packet: &Packet, direction: Direction, settings: &Settings, now: u64) {
-        self.key = *key;
-        self.details = packet.details;
-        (self.until, self.epoch) = (now + u64::from(settings.ticks), settings.epoch);
-        (self.longest, self.direction) = (packet.longest.max(ALWAYS_FITS), direction as u32);
+    /// Notes how a packet of this length has left the host behind the tunnel's device. As in [`Self::learn`], a new
+    /// next hop has to be seen twice.
+    pub fn learn_envelope(&mut self, envelope: &Envelope, uplink: u32, longest: u32) {
+        let is_same = self.uplink == uplink && at::<8>(&self.envelope, 0) == at(envelope, 0);
+        self.wrapped = if is_same || self.uplink == 0 { self.wrapped.max(longest) } else { 0 };
+        (self.envelope, self.uplink) = (*envelope, uplink);
     }
 
-    /// Whether this is its packet, unchanged but for having passed so many routers.
-    pub fn is_about(&self, packet: &Packet, direction: Direction, routers: u8) -> bool {
-        let flow = Flow { hops: packet.flow.hops.wrapping_add(routers), ..packet.flow };
-        self.direction == direction as u32
-            && packet.is_plain
-            && self.details == packet.details
-            && self.key.flow == flow
+    /// Whether this way of a peer takes the packet.
+    pub fn carries(&self, packet: &Packet, settings: &Settings, now: u64) -> bool {
+        packet.is_plain && packet.longest <= self.wrapped && self.term.counts(settings, now)
     }
 }

@@ -67,11 +67,11 @@ pub struct ShortcutReport {
     pub reason: String,
     /// The names of the containers' ports that have it.
     pub ports: Vec<String>,
-    /// Those that do not, because they have a queue or a filter of traffic control.
+    /// Those that do not, because they have another program's queue, filter or chain.
     pub shaped_ports: Vec<String>,
-    /// From `ports` to other hosts' containers.
+    /// All IP packets from the containers at `ports`.
     pub sent: Share,
-    /// The other way.
+    /// All to them.
     pub received: Share,
 }
 

@@ -28,6 +28,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
         shortcut: parsed.bool("datapath-shortcut"),
+        shortcut_outside: parsed.bool("datapath-shortcut-outside"),
         without_effect: WITHOUT_EFFECT.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
     })
 }
@@ -69,6 +70,8 @@ pub struct DatapathOptions {
     pub source_check: bool,
     /// `-datapath-shortcut`: whether packets of running flows may skip the host's bridge, packet filter and routing.
     pub shortcut: bool,
+    /// `-datapath-shortcut-outside`: whether that holds for packets from and to addresses outside the overlay too.
+    pub shortcut_outside: bool,
     /// Flags that were given and have no effect any more.
     pub without_effect: Vec<&'static str>,
 }
@@ -82,6 +85,7 @@ impl Default for DatapathOptions {
             cpus: Vec::new(),
             source_check: true,
             shortcut: true,
+            shortcut_outside: false,
             without_effect: Vec::new(),
         }
     }

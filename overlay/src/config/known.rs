@@ -198,6 +198,12 @@ pub(crate) const FLAGS: &[Flag] = &[
         "true",
         "rust data path: let packets of running flows skip the host's bridge, packet filter and routing",
     ),
+    flag(
+        "datapath-shortcut-outside",
+        Kind::Bool,
+        "false",
+        "rust data path: also for published ports and connections to the outside; rules then see only one of their packets a second",
+    ),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
     flag(

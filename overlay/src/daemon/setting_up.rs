@@ -124,7 +124,8 @@ impl StackSetup<'_> {
         };
         let halves = stacks.iter().zip(self.network.networks()).map(half).collect();
         let reach = stacks.first().map_or(Reach::Device, |stack| stack.datapath.reach());
-        let (source, keeping) = shortcut::start(netlink, vni, halves, reach, source);
+        let (source, keeping) =
+            shortcut::start(netlink, vni, halves, reach, options.shortcut_outside, source);
         tasks.spawn(keeping);
         Ok(source)
     }

@@ -68,6 +68,21 @@ fn give(asking: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
     sendmsg::<()>(asking.as_raw_fd(), &[IoSlice::new(&[0])], &with, MsgFlags::MSG_NOSIGNAL, None)
 }
 
+/// Has the kernel close files that are slow to close, while this process goes on or ends. They are put into a socket that
+/// holds only itself, which the kernel's garbage collector frees. Before Linux 6.9 that runs in the caller, who then
+/// waits as ever.
+pub fn close_later(mut files: Vec<OwnedFd>) {
+    /// `SCM_MAX_FD`.
+    const AT_ONCE: usize = 253;
+    let Ok((sender, holder)) = UnixStream::pair() else { return };
+    files.push(holder.into());
+    // What cannot be sent is closed here.
+    let _ = files.chunks(AT_ONCE).try_for_each(|some| give(&sender, some).map(drop));
+    drop(files);
+    // This starts the collector.
+    drop(sender);
+}
+
 /// The files that the process behind the socket `name` offers.
 ///
 /// # Errors

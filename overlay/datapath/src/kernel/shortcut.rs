@@ -7,9 +7,10 @@ use std::{fs, io};
 
 use nix::time::{ClockId, clock_getres};
 use overlay_bpf::packet::{Address, Flow, address};
+use overlay_bpf::question::{Key, Question};
 use overlay_bpf::resident::Resident;
 use overlay_bpf::shortcut::{PROCESSORS, ProcessorBytes, QUESTIONS_EACH, RESETS, RESIDENTS, Settings, WAYS};
-use overlay_bpf::way::{Key, Question, Way};
+use overlay_bpf::way::Way;
 
 use super::programs;
 use super::sys::bpf::{self, Map, MapKind, MapSpec, Purpose};
@@ -140,9 +141,9 @@ impl Programs {
     }
 }
 
-/// How many programs, ours and others', see what leaves by a device as by [`Programs::link`]. `None` if the kernel has no such links.
-pub fn linked(device: u32) -> Option<u32> {
-    bpf::linked(device, true).ok()
+/// How many programs, ours and others', a side of a device has as by [`Programs::link`]. `None` if the kernel has no such links.
+pub fn linked(device: u32, is_leaving: bool) -> Option<u32> {
+    bpf::linked(device, is_leaving).ok()
 }
 
 /// Asks the kernel for the length of its tick, and for the flags that it knows.

@@ -1,26 +1,30 @@
 //! Attaches and detaches the shortcut's programs as containers come and go.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_bpf::shortcut::{Addresses, Prefix, Settings};
-use overlay_bpf::vxlan::End;
+use overlay_bpf::vxlan::{End, SourcePorts};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::Half;
+use super::expected::Others;
 use super::places::{Facts, Hook, Places};
 use super::switch::{Findings, Switch};
+use crate::datapath::kernel::shared_files::close_later;
 use crate::datapath::kernel::shortcut::{Program, Programs, linked};
 use crate::datapath::status::ShortcutReport;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::WiringChanges;
+use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
-use crate::host::kernel::{conntrack, sysctl};
+use crate::host::kernel::{conntrack, offloads, sysctl};
 use crate::problem::repeated_warning::{log_info, log_warn};
 use crate::types::{Family, Subnet};
 
@@ -32,17 +36,34 @@ const RECONCILE_SOON: Duration = Duration::from_secs(1);
 const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
+/// After reading the packet filter's rules, the keeper waits this many times as long before it does so again.
+const RULES_PAUSE: u32 = 20;
+/// The most links at ports that overlayd waits for when it ends. The kernel takes some 15 ms for each.
+const CLOSED_AT_ONCE: usize = 16;
 /// The index of `lo`, which every network namespace has.
 const LOOPBACK: u32 = 1;
 
 /// An attached program, with its BPF link unless it is a tc filter.
 type Placed = (Program, Option<OwnedFd>);
 
+/// What the keeper polls, because the kernel does not report it.
+#[derive(Default)]
+pub(super) struct Seen {
+    others: Others,
+    /// The devices that are asked for others' links.
+    devices: Vec<u32>,
+    /// The generation of the rules that were read last, and when they may be read again.
+    generation: Option<u32>,
+    rules_due: Option<Instant>,
+}
+
 pub(super) struct Keeper {
     pub(super) netlink: Netlink,
     pub(super) slot: Slot,
     pub(super) halves: Vec<Half>,
     pub(super) tunnel: Option<End>,
+    pub(super) has_outside: bool,
+    pub(super) seen: Seen,
     pub(super) programs: Arc<Programs>,
     pub(super) switch: Arc<Switch>,
     pub(super) places: Places,
@@ -54,6 +75,13 @@ pub(super) struct Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         self.switch.turn_off("overlayd is ending");
+        let at_ports =
+            self.placed.iter_mut().filter(|((device, _), _)| self.places.ports.contains_key(device));
+        let links: Vec<OwnedFd> = at_ports.filter_map(|(_, (_, link))| link.take()).collect();
+        self.placed.clear();
+        if links.len() > CLOSED_AT_ONCE {
+            close_later(links);
+        }
     }
 }
 
@@ -73,28 +101,54 @@ impl Keeper {
                     sleep(CHANGE_DELAY).await;
                     break;
                 }
-                if due <= Instant::now() || self.places.ports.keys().any(|port| self.is_watched(*port)) {
+                if due <= Instant::now() || self.poll().await.unwrap_or(true) {
                     break;
                 }
             }
         }
     }
 
-    /// Whether a foreign BPF link is attached to the device's egress. It may run after ours, and drop a packet that ours saw
-    /// pass.
-    fn is_watched(&self, device: u32) -> bool {
-        let is_ours = matches!(self.placed.get(&(device, Side::Leaving)), Some((_, Some(_))));
-        linked(device).is_some_and(|count| count > u32::from(is_ours))
+    /// Looks for others' links and rules. Returns whether they have changed.
+    async fn poll(&mut self) -> io::Result<bool> {
+        let places = self.seen.devices.iter().flat_map(|device| Side::BOTH.map(|side| (*device, side)));
+        let is_ours = |place| matches!(self.placed.get(&place), Some((_, Some(_))));
+        let ours: Vec<_> = places.map(|place| (place, u32::from(is_ours(place)))).collect();
+        // The kernel answers only while nobody changes a device.
+        let asking = spawn_blocking(move || {
+            let has_more = |((device, side), ours): &((u32, Side), u32)| {
+                linked(*device, *side == Side::Leaving) > Some(*ours)
+            };
+            (ours.into_iter().filter(has_more).map(|(place, _)| place).collect(), rule_effects::generation())
+        });
+        let (linked, generation): (BTreeSet<_>, _) = asking.await?;
+        let (seen, begin) = (&mut self.seen, Instant::now());
+        let mut has_changed = seen.others.linked != linked;
+        seen.others.linked = linked;
+        if generation != seen.generation && seen.rules_due.is_none_or(|due| due <= begin) {
+            let rules = spawn_blocking(RuleEffects::read).await??;
+            has_changed |= seen.others.rules != rules;
+            (seen.others.rules, seen.generation) = (rules, generation);
+            seen.rules_due = Some(begin + begin.elapsed() * RULES_PAUSE);
+        }
+        Ok(has_changed)
     }
 
     /// Attaches the programs where they belong now. Returns whether nothing is left to do.
     async fn reconcile(&mut self) -> Result<bool, NetlinkError> {
         let devices = self.netlink.wiring().await?;
-        let ports = devices.iter().filter(|device| device.master.is_some()).map(|device| device.index);
-        let watched: BTreeSet<u32> = ports.filter(|port| self.is_watched(*port)).collect();
-        let (has_links, has_tunnel) = (linked(LOOPBACK).is_some(), self.tunnel.is_some());
-        self.places =
-            Places::of(&devices, &Facts { halves: &self.halves, has_links, has_tunnel, watched: &watched });
+        let is_on_the_way = |device: &&LinkInfo| {
+            let is_end = |half: &Half| [&half.device, &half.uplink].contains(&&device.name);
+            device.master.is_some() || device.kind == "bridge" || self.halves.iter().any(is_end)
+        };
+        self.seen.devices = devices.iter().filter(is_on_the_way).map(|device| device.index).collect();
+        self.poll().await?;
+        self.seen.others.offloads_off =
+            spawn_blocking(offloads::turned_off).await.map_err(io::Error::from)??;
+        let (has_links, has_tunnel) = (linked(LOOPBACK, true).is_some(), self.tunnel.is_some());
+        self.places = Places::of(
+            &devices,
+            &Facts { halves: &self.halves, has_links, has_tunnel, others: &self.seen.others },
+        );
         self.remove_outdated(&devices).await;
         let (mut is_complete, before) = (!self.places.is_waiting, self.placed.len());
         for (place, (program, hook)) in self.places.programs.clone() {
@@ -143,7 +197,7 @@ impl Keeper {
         let filters = super::filters_in(devices, self.slot);
         let wanted = &self.places.programs;
         let stays = |(place, (program, link)): &((u32, Side), Placed)| {
-            wanted.get(place).is_some_and(|(wanted, _)| wanted == program)
+            wanted.get(place) == Some(&(*program, if link.is_some() { Hook::Link } else { Hook::Filter }))
                 && (link.is_some() || filters.contains(place))
         };
         let outdated: BTreeMap<_, _>;
@@ -206,10 +260,16 @@ impl Keeper {
             info!("the shortcut through the host is {state}{link}{}", report.reason);
             self.said = news;
         }
+        let (first, last) = sysctl::local_ports().unwrap_or_default();
         let settings = Settings {
             ipv4: self.addresses(Family::V4),
             ipv6: self.addresses(Family::V6),
             tunnel: self.tunnel.filter(|_| self.places.skips_device).unwrap_or_default(),
+            tunnel_device: self.places.tunnel_device.unwrap_or(0),
+            source_ports: SourcePorts { first, last },
+            has_outside: self.has_outside.into(),
+            hides_socket: self.places.queues_by_socket.into(),
+            helper_ports: self.places.helper_ports,
             has_tcp: tracking.is_ok().into(),
             needs_route: self.places.needs_route.into(),
             ..self.programs.basis

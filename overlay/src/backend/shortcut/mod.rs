@@ -3,10 +3,12 @@
 //!
 //! | file | holds |
 //! |---|---|
+//! | `expected` | says what must not be skipped |
 //! | `places` | decides at which devices the programs belong |
 //! | `keeper` | puts them there while containers come and go, and passes on the resets that they have seen |
 //! | `switch` | turns them on and off, and reports |
 
+mod expected;
 mod keeper;
 mod places;
 mod switch;
@@ -17,7 +19,7 @@ use std::sync::Arc;
 
 use overlay_bpf::vxlan::End;
 
-use self::keeper::Keeper;
+use self::keeper::{Keeper, Seen};
 use self::places::Places;
 use self::switch::Switch;
 use crate::datapath::kernel::shortcut::Programs;
@@ -52,11 +54,13 @@ pub(crate) struct Half {
 }
 
 /// Returns the data path's status extended by the shortcut's, and the future that maintains the shortcut while it is polled.
+/// With `has_outside`, packets from and to addresses outside the overlay take it too.
 pub(crate) fn start(
     netlink: Netlink,
     vni: Vni,
     halves: Vec<Half>,
     reach: Reach,
+    has_outside: bool,
     source: Arc<dyn Source>,
 ) -> (Arc<dyn Source>, impl Future<Output = ()> + Send + 'static) {
     let switch = Arc::new(Switch::new(source, "overlayd is starting"));
@@ -65,8 +69,20 @@ pub(crate) fn start(
         match prepare(reach).await {
             Ok((programs, tunnel, changes)) => {
                 let (slot, places, placed) = (Slot::shortcut(vni), Places::default(), BTreeMap::new());
-                let keeper =
-                    Keeper { netlink, slot, halves, tunnel, programs, switch, places, placed, said: None };
+                let seen = Seen::default();
+                let keeper = Keeper {
+                    netlink,
+                    slot,
+                    halves,
+                    tunnel,
+                    has_outside,
+                    programs,
+                    switch,
+                    seen,
+                    places,
+                    placed,
+                    said: None,
+                };
                 keeper.run(changes).await;
             }
             Err(why) => {

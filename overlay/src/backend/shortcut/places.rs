@@ -1,11 +1,14 @@
 //! Decides where the shortcut's programs belong. Pure.
 //!
-//! The shortcut passes over a container's port, the bridge, the VXLAN device, and what the uplink does with arriving packets. A queue or a
-//! filter there may delay or drop some of a flow's packets and let the others through, which the programs cannot learn from one packet.
+//! The shortcut passes over a container's port, the bridge, the VXLAN device, and what the uplink does with arriving
+//! packets, but only where these are as [expected](super::expected).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_bpf::shortcut::HelperPorts;
+
 use super::Half;
+use super::expected::{Extra, Others};
 use crate::datapath::kernel::shortcut::Program;
 use crate::host::kernel::traffic_control::Side;
 use crate::host::kernel::wiring::LinkInfo;
@@ -30,11 +33,11 @@ pub(super) struct Facts<'a> {
     pub(super) has_links: bool,
     /// Whether the first half's device is one of VXLAN that the shortcut can pass over.
     pub(super) has_tunnel: bool,
-    /// The devices at which another's linked program sees what leaves.
-    pub(super) watched: &'a BTreeSet<u32>,
+    pub(super) others: &'a Others,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(super) struct Places {
     /// By the index of the device.
     pub(super) programs: BTreeMap<(u32, Side), (Program, Hook)>,
@@ -46,25 +49,17 @@ pub(super) struct Places {
     pub(super) is_waiting: bool,
     /// Whether packets may pass over the VXLAN device.
     pub(super) skips_device: bool,
+    /// Its index if packets that have reached it may still skip the way to the uplink, and back.
+    pub(super) tunnel_device: Option<u32>,
+    /// Whether a queue on the way out tells flows apart by their sockets.
+    pub(super) queues_by_socket: bool,
+    pub(super) helper_ports: HelperPorts,
     /// Whether the overlay's device needs a route with each packet.
     pub(super) needs_route: bool,
     /// Why there can be no shortcut at all.
     pub(super) obstacle: Option<String>,
     /// Why a part of it is missing.
     pub(super) remarks: BTreeSet<String>,
-}
-
-fn filters_arriving(device: &LinkInfo) -> bool {
-    device.has_ingress_queue
-        || device.filters.iter().any(|(side, slot)| *side == Side::Arriving && !slot.is_ours())
-}
-
-fn has_filters(device: &LinkInfo) -> bool {
-    device.has_ingress_queue || device.filters.iter().any(|(_, slot)| !slot.is_ours())
-}
-
-fn is_shaped(device: &LinkInfo) -> bool {
-    device.has_queue || has_filters(device)
 }
 
 impl Places {
@@ -78,15 +73,17 @@ impl Places {
             };
             bridge.kind == "bridge" && facts.halves.iter().any(has_containers_of)
         };
+        match facts.others.helper_ports() {
+            Ok(ports) => places.helper_ports = ports,
+            Err(why) => places.obstacle = Some(why),
+        }
         for bridge in devices.iter().filter(is_ours) {
             places.bridges.push(bridge.index);
-            if is_shaped(bridge) {
-                let name = &bridge.name;
-                places.obstacle = Some(format!(
-                    "{name} has a queue or a filter of traffic control: see `tc qdisc show dev {name}`"
-                ));
+            let ports: Vec<_> = devices.iter().filter(|port| port.master == Some(bridge.index)).collect();
+            if let Some(extra) = facts.others.extras(bridge, &ports).first() {
+                places.obstacle = Some(format!("{} has {}", bridge.name, extra.words(&bridge.name)));
             }
-            for port in devices.iter().filter(|port| port.master == Some(bridge.index)) {
+            for port in ports {
                 places.add_port(port, facts);
             }
         }
@@ -94,16 +91,10 @@ impl Places {
             places.needs_route |= device.kind == "ipip";
             places.add_end(device, facts);
         }
-        if let Some(device) =
-            facts.halves.first().and_then(|half| named(&half.device)).filter(|_| facts.has_tunnel)
+        if let Some(half) = facts.halves.first().filter(|_| facts.has_tunnel)
+            && let (Some(device), Some(uplink)) = (named(&half.device), named(&half.uplink))
         {
-            places.skips_device = !is_shaped(device);
-            if !places.skips_device {
-                let name = &device.name;
-                places.remarks.insert(format!(
-                    "packets pass {name}, because it has a queue or a filter of traffic control"
-                ));
-            }
+            places.add_tunnel(device, uplink, facts.others);
         }
         // Others than these have no packets that the programs can read.
         for uplink in
@@ -114,11 +105,30 @@ impl Places {
         places
     }
 
+    fn add_tunnel(&mut self, device: &LinkInfo, uplink: &LinkInfo, others: &Others) {
+        if let Some(extra) = others.extras(device, &[uplink]).first() {
+            self.remarks.insert(format!(
+                "packets pass {}, because it has {}",
+                device.name,
+                extra.words(&device.name)
+            ));
+            return;
+        }
+        self.skips_device = true;
+        // The kernel does not show the uplink's chain a packet that was about to leave by another device.
+        self.tunnel_device = (!others.extras(uplink, &[]).contains(&Extra::Chain)).then_some(device.index);
+    }
+
     fn add_port(&mut self, port: &LinkInfo, facts: &Facts<'_>) {
         let is_container = port.kind == "veth" && port.leads_elsewhere;
-        // Packets wait in the queue of any other port as ever, and a TAP always has one.
-        let is_passed_over = is_container && (port.has_queue || facts.watched.contains(&port.index));
-        if is_passed_over || has_filters(port) {
+        let extras = facts.others.extras(port, &[]);
+        let is_passed_over = |extra: &Extra| match extra {
+            Extra::Filter(_) | Extra::Program(_) | Extra::Chain => true,
+            // Packets wait in the queue of any other port as ever, and a TAP always has one.
+            Extra::Queue => is_container,
+            Extra::Xdp | Extra::OffloadOff(_) | Extra::Limit => false,
+        };
+        if extras.iter().any(is_passed_over) {
             return self.shaped_ports.push(port.name.clone());
         }
         // CNI's plugin `bandwidth` fails at a port that has our filters. It is done before the container runs.
@@ -132,7 +142,8 @@ impl Places {
         }
         let hook = if facts.has_links { Hook::Link } else { Hook::Filter };
         // Older kernels leave packets that arrive at once out of the container's counters, which `docker stats` shows.
-        let leaving = if is_container && facts.has_links { Program::ToContainer } else { Program::ToPort };
+        let may_skip_port = is_container && facts.has_links && extras.is_empty();
+        let leaving = if may_skip_port { Program::ToContainer } else { Program::ToPort };
         self.programs.insert((port.index, Side::Arriving), (Program::FromContainer, hook));
         self.programs.insert((port.index, Side::Leaving), (leaving, hook));
         self.ports.insert(port.index, port.name.clone());
@@ -140,8 +151,14 @@ impl Places {
 
     /// The overlay's device, or the uplink.
     fn add_end(&mut self, device: &LinkInfo, facts: &Facts<'_>) {
-        // A link would come before the source check.
-        let hook = if facts.has_links && device.kind != "vxlan" { Hook::Link } else { Hook::Filter };
+        self.queues_by_socket |= device.queues_by_socket;
+        let extras = facts.others.extras(device, &[]);
+        // A filter comes after others' links, and after the counting. It stays one when those go: they may be another
+        // network's, which has changed to filters too.
+        let comes_last = device.kind == "vxlan"
+            || extras.contains(&Extra::Program(Side::Arriving))
+            || device.filters.iter().any(|(_, slot)| slot.is_ours());
+        let hook = if facts.has_links && !comes_last { Hook::Link } else { Hook::Filter };
         let [leaving, arriving] = if device.is_ethernet {
             [Program::Leaving, Program::Arriving]
         } else {
@@ -155,11 +172,14 @@ impl Places {
             return;
         }
         self.programs.insert((device.index, Side::Leaving), (leaving, hook));
-        // Our filter comes after the others.
-        if hook == Hook::Link && filters_arriving(device) {
-            self.remarks.insert(format!(
-                "it does not begin at {name}, which has filters of traffic control for arriving packets"
-            ));
+        let is_behind_us = |extra: &&Extra| match extra {
+            Extra::Filter(Side::Arriving) => {
+                hook == Hook::Link || device.filters.iter().any(|(_, slot)| slot.is_after_ours())
+            }
+            _ => **extra == Extra::Chain,
+        };
+        if let Some(extra) = extras.iter().find(is_behind_us) {
+            self.remarks.insert(format!("it does not begin at {name}, which has {}", extra.words(name)));
         } else {
             self.programs.insert((device.index, Side::Arriving), (arriving, hook));
         }

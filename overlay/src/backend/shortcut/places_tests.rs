@@ -1,6 +1,7 @@
 //! Where the programs belong, for hosts with made-up devices.
 
 use super::*;
+use crate::host::kernel::rule_effects::Effect;
 use crate::host::kernel::traffic_control::Slot;
 use crate::types::Vni;
 
@@ -30,6 +31,7 @@ fn host() -> Vec<LinkInfo> {
         master,
         leads_elsewhere: kind == "veth",
         has_queue: kind == "device" || kind == "tap",
+        largest: [65_536, 65_535],
         ..LinkInfo::default()
     };
     let mut devices: Vec<LinkInfo> = (0..).zip(kinds).map(wired).collect();
@@ -38,16 +40,13 @@ fn host() -> Vec<LinkInfo> {
     devices
 }
 
-fn places(has_links: bool, watched: &[u32], change: impl FnOnce(&mut [LinkInfo])) -> Places {
+fn places(has_links: bool, others: &Others, change: impl FnOnce(&mut [LinkInfo])) -> Places {
     let mut devices = host();
     change(&mut devices);
     let (network, own) = ("172.20.0.0/16".parse().unwrap(), "172.20.1.0/24".parse().unwrap());
     let halves = &[Half { network, own, device: "flannel.1".to_owned(), uplink: "eth0".to_owned() }];
     let has_tunnel = devices[DEVICE].kind == "vxlan";
-    Places::of(
-        &devices,
-        &Facts { halves, has_links, has_tunnel, watched: &watched.iter().copied().collect() },
-    )
+    Places::of(&devices, &Facts { halves, has_links, has_tunnel, others })
 }
 
 fn at(places: &Places, device: usize) -> [Option<(Program, Hook)>; 2] {
@@ -57,7 +56,7 @@ fn at(places: &Places, device: usize) -> [Option<(Program, Hook)>; 2] {
 #[test]
 fn each_device_of_this_network_gets_its_programs() {
     use {Hook::*, Program::*};
-    let found = places(true, &[], |devices| {
+    let found = places(true, &Others::default(), |devices| {
         devices[PORT].filters.push((Side::Leaving, Slot::shortcut(Vni::DEFAULT)));
     });
     let wanted = [
@@ -74,15 +73,18 @@ fn each_device_of_this_network_gets_its_programs() {
 
     // The kernel drops what is handed to the other end of a veth in the same namespace.
     assert_eq!(
-        at(&places(true, &[], |devices| devices[PORT].leads_elsewhere = false), PORT)[1],
+        at(&places(true, &Others::default(), |devices| devices[PORT].leads_elsewhere = false), PORT)[1],
         Some((ToPort, Link))
     );
-    let ipip = places(true, &[], |devices| {
+    let ipip = places(true, &Others::default(), |devices| {
         (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false);
     });
     assert_eq!(at(&ipip, DEVICE), [Some((ArrivingBare, Link)), Some((LeavingBare, Link))]);
     assert!(ipip.needs_route && !found.needs_route);
-    assert_eq!(at(&places(true, &[], |devices| devices[UPLINK].is_ethernet = false), UPLINK), [None, None]);
+    assert_eq!(
+        at(&places(true, &Others::default(), |devices| devices[UPLINK].is_ethernet = false), UPLINK),
+        [None, None]
+    );
 }
 
 #[test]
@@ -94,7 +96,7 @@ fn no_queue_and_no_filter_of_another_is_passed_over() {
         |device| device.filters.push((Side::Leaving, FOREIGN)),
     ];
     for (shape, is_on_arrival) in shapes.into_iter().zip([false, true, true, false]) {
-        let shaped = |device: usize| places(true, &[], |devices| shape(&mut devices[device]));
+        let shaped = |device: usize| places(true, &Others::default(), |devices| shape(&mut devices[device]));
         assert_eq!(
             (at(&shaped(PORT), PORT), shaped(PORT).shaped_ports),
             ([None, None], vec!["veth1".to_owned()])
@@ -104,14 +106,64 @@ fn no_queue_and_no_filter_of_another_is_passed_over() {
         // What leaves passes the uplink's queue and filters on the shortcut, too.
         assert_eq!(at(&shaped(UPLINK), UPLINK).map(|program| program.is_some()), [!is_on_arrival, true]);
     }
-    assert_eq!(places(true, &[3], |_| {}).shaped_ports, ["veth1"]);
+}
+
+fn beside(change: impl FnOnce(&mut Others)) -> Places {
+    let mut others = Others::default();
+    change(&mut others);
+    places(true, &others, |_| {})
+}
+
+#[test]
+fn no_program_and_no_chain_of_another_is_passed_over() {
+    let linked = |device: usize, side| beside(|it| it.linked.extend([(device.try_into().unwrap(), side)]));
+    let hooked = |device: usize| beside(|it| it.rules.hooked.extend([host()[device].name.clone()]));
+    let each = |device| [linked(device, Side::Arriving), linked(device, Side::Leaving), hooked(device)];
+    assert!(each(PORT).iter().all(|found| found.shaped_ports == ["veth1"]));
+    assert!(each(BRIDGE).iter().all(|found| found.obstacle.is_some()));
+    assert!(each(DEVICE).iter().all(|found| !found.skips_device && found.tunnel_device.is_none()));
+    let hooks = each(UPLINK).map(|found| at(&found, UPLINK)[0].map(|(_, hook)| hook));
+    assert_eq!(hooks, [Some(Hook::Filter), Some(Hook::Link), None]);
+    assert_eq!((at(&hooked(DEVICE), DEVICE)[0], hooked(UPLINK).tunnel_device), (None, None));
+}
+
+#[test]
+fn a_device_with_other_offloads_or_limits_gets_its_packets() {
+    let without = |device: usize| beside(|it| it.offloads_off.extend([(device.try_into().unwrap(), "tso")]));
+    assert!(
+        without(DEVICE)
+            .remarks
+            .contains("packets pass flannel.1, because it has tso turned off: see `ethtool -k flannel.1`")
+    );
+    assert!(without(BRIDGE).obstacle.is_some());
+    assert_eq!(at(&without(PORT), PORT)[1], Some((Program::ToPort, Hook::Link)));
+    assert_eq!(without(UPLINK), beside(|_| {}));
+    let limited = |some: &[usize]| {
+        places(true, &Others::default(), |all| some.iter().for_each(|device| all[*device].largest[0] = 9000))
+    };
+    assert!(!limited(&[DEVICE]).skips_device && limited(&[BRIDGE]).obstacle.is_some());
+    assert_eq!(limited(&[UPLINK, DEVICE, BRIDGE, PORT]), limited(&[]), "these have inherited it");
+}
+
+#[test]
+fn rules_that_must_see_every_packet_keep_their_ports_or_all_flows() {
+    let with = |effects: Vec<Effect>| {
+        beside(|it| {
+            it.rules.rules.extend(effects.into_iter().map(|effect| (effect, "ip raw OUTPUT".to_owned())))
+        })
+    };
+    let helpers = |count: u16| with((0..count).map(|n| Effect::Helper(Some(2100 + n))).collect());
+    assert!(helpers(12).obstacle.is_none() && helpers(12).helper_ports != helpers(11).helper_ports);
+    for found in [helpers(13), with(vec![Effect::Helper(None)]), with(vec![Effect::Copies])] {
+        assert!(found.obstacle.is_some_and(|why| why.ends_with("`nft list chain ip raw OUTPUT`")));
+    }
 }
 
 #[test]
 fn filters_wait_until_the_container_runs_and_stay_clear_of_an_ingress_queue() {
-    let new = places(false, &[], |_| {});
+    let new = places(false, &Others::default(), |_| {});
     assert!(new.is_waiting && new.ports.values().eq(["mesh.1"]), "{new:?}");
-    let running = places(false, &[], |devices| {
+    let running = places(false, &Others::default(), |devices| {
         devices[PORT].received_packets = RUNNING;
         devices[UPLINK].has_ingress_queue = true;
     });

@@ -105,7 +105,7 @@ fn shortcut(t: &mut String, report: &ShortcutReport) {
         [("shortcut", share.shortcut), ("ordinary", share.ordinary)]
             .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
     });
-    let help = "Packets between this host's containers and other hosts', by the way that they took through the host.";
+    let help = "Packets from and to this host's containers, by the way that they took through the host.";
     add(t, "shortcut_packets_total", help, packets.into_iter().flatten());
 }
 

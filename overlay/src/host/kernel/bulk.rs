@@ -86,6 +86,36 @@ impl Bulk {
     }
 }
 
+/// `NLM_F_REQUEST` with `NLM_F_DUMP`, and with `NLM_F_ACK`.
+pub(super) const ALL: u16 = 0x301;
+pub(super) const ONE: u16 = 5;
+
+/// Sends a request of any netlink protocol on a socket of its own, and returns what `read` finds in each answer. A
+/// kernel that does not know the request has nothing to list.
+pub(super) fn ask<T>(
+    protocol: isize,
+    (request, flags): (u16, u16),
+    body: &[u8],
+    read: impl Fn(&[u8]) -> Option<T>,
+) -> std::io::Result<Vec<T>> {
+    let socket = Socket::new(protocol)?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    let length = u32::try_from(16 + body.len()).unwrap_or(0).to_ne_bytes();
+    socket.send(&[&length[..], &request.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat(), 0)?;
+    let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
+    loop {
+        answer.clear();
+        socket.recv(&mut answer, 0)?;
+        messages(&answer).next().ok_or(ErrorKind::InvalidData)?;
+        for message in messages(&answer) {
+            if matches!(message.kind, DONE | ERROR) {
+                return Ok(found);
+            }
+            found.extend(read(message.body));
+        }
+    }
+}
+
 fn read_refusals(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {
     let mut answer = Vec::with_capacity(4096);
     loop {

@@ -7,7 +7,7 @@
 //! | [`notifications`], [`hooks`] | changes that others make to devices and to the packet filter |
 //! | [`host`], [`arp`] | the host's own networks and addresses |
 //! | [`bridge`], [`cni_bridge`], [`wiring`] | the containers' bridges and ports |
-//! | [`traffic_control`], [`conntrack`] | what the BPF programs need |
+//! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | what the BPF programs need |
 //! | [`nftables`], [`probe_table`], [`trace`] | which rule drops a probe |
 
 mod advertisements;
@@ -24,9 +24,11 @@ mod host;
 pub(crate) mod netlink;
 pub(crate) mod nftables;
 pub(crate) mod notifications;
+pub(crate) mod offloads;
 pub(crate) mod own_routes;
 mod probe_table;
 mod requests;
+pub(crate) mod rule_effects;
 pub(crate) mod state;
 pub(crate) mod sysctl;
 pub(crate) mod trace;

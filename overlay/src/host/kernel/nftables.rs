@@ -7,17 +7,13 @@
 
 use std::io;
 
-use netlink_sys::{Socket, SocketAddr};
-
-use super::answers::{DONE, ERROR, attribute, messages};
+use super::answers::attribute;
+use super::bulk::{ALL, ask};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
 pub(super) const PROTOCOL: isize = 12;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
-const GET_RULE: u16 = (10 << 8) | 7;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
-const LIST: u16 = 0x301;
-const REQUEST_BYTES: u32 = 20;
+pub(super) const GET_RULE: u16 = (10 << 8) | 7;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
@@ -68,29 +64,8 @@ pub(crate) fn text(name: &[u8]) -> String {
 }
 
 /// What `read` finds in each of the answers.
-fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    let mut socket = Socket::new(PROTOCOL)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    let header = [request.to_ne_bytes(), LIST.to_ne_bytes(), [1, 0], [0; 2], [0; 2], [0; 2]].concat();
-    socket.send(&[&REQUEST_BYTES.to_ne_bytes()[..], &header, &[family, 0, 0, 0]].concat(), 0)?;
-    let mut found = Vec::new();
-    loop {
-        let mut answer = Vec::with_capacity(32 * 1024);
-        socket.recv(&mut answer, 0)?;
-        let mut is_empty = true;
-        for message in messages(&answer) {
-            // A kernel without nftables does not know the request.
-            if message.kind == DONE || message.kind == ERROR {
-                return Ok(found);
-            }
-            is_empty = false;
-            found.extend(read(message.body));
-        }
-        if is_empty {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-    }
+pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    ask(PROTOCOL, (request, ALL), &[family, 0, 0, 0], read)
 }
 
 #[cfg(test)]

@@ -128,6 +128,13 @@ pub(crate) fn track_sampled_connections() -> Result<Vec<String>, String> {
     too_low.map(raise).collect()
 }
 
+/// The first and the last of the ports that the kernel gives to clients, and to VXLAN's outer packets.
+pub(crate) fn local_ports() -> Option<(u16, u16)> {
+    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
+    let (first, last) = text.trim().split_once('\t')?;
+    Some((first.parse().ok()?, last.parse().ok()?))
+}
+
 /// This machine's host name; empty when it cannot be read.
 pub fn hostname() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).unwrap_or_default()

@@ -1,5 +1,6 @@
 //! Puts BPF programs at a device, as `tc filter` does. There they stay until the device is deleted.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use futures_util::StreamExt as _;
@@ -14,6 +15,7 @@ use rtnetlink::packet_core::{
 
 use super::answers::{attribute, number};
 use super::netlink::{Netlink, NetlinkError, failed};
+use super::nftables::text;
 use super::requests::List;
 use crate::types::Vni;
 
@@ -47,6 +49,10 @@ impl Slot {
     /// That of a network's shortcut: after the counting, and after all that others are likely to add.
     pub fn shortcut(vni: Vni) -> Self {
         Self { priority: 65_472, handle: vni.get() + 1 }
+    }
+
+    pub fn is_after_ours(self) -> bool {
+        self.priority > Self::shortcut(Vni::DEFAULT).priority
     }
 
     /// Whether an overlayd has put the filter there.
@@ -103,7 +109,7 @@ impl Netlink {
         arriving: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
         // The kernel would give it both programs, for arriving packets.
-        if self.filtering_devices().await?.contains(&(device, false)) {
+        if self.queues().await?.contains(&(device, "ingress".to_owned())) {
             return Err(NetlinkError::Other {
                 what: "add filters to the device".to_owned(),
                 why: "its queueing discipline `ingress` leaves no room: use `clsact`".to_owned(),
@@ -160,13 +166,10 @@ impl Netlink {
         Ok(self.bulk.list((list, self.family), slot).await?)
     }
 
-    /// The devices that can have filters, and for each whether that holds for both sides (`clsact`) or only for what arrives (`ingress`).
-    pub(super) async fn filtering_devices(&self) -> Result<Vec<(u32, bool)>, NetlinkError> {
-        let device = |body: &[u8]| {
-            let is_for_filters = number(body, 12)? == u32::from(TcHandle::CLSACT);
-            is_for_filters.then_some((number(body, 4)?, attribute(body, 20, 1)?.starts_with(b"clsact")))
-        };
-        Ok(self.bulk.list((List::Queues, self.family), device).await?)
+    /// The queueing disciplines of all devices: the device's index, and the kind.
+    pub(super) async fn queues(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
+        let queue = |body: &[u8]| Some((number(body, 4)?, text(attribute(body, 20, 1)?)));
+        Ok(self.bulk.list((List::Queues, self.family), queue).await?.into_iter().collect())
     }
 
     async fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {

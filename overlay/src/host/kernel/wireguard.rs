@@ -241,7 +241,7 @@ fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
 
 /// Sends a message to the kernel's WireGuard and returns what it answers.
 fn exchange(message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMessage>> {
-    let family = family()?;
+    let family = family("wireguard")?;
     let mut message = GenlMessage::from_payload(message);
     message.set_resolved_family_id(family);
     talk(message, flags)
@@ -249,12 +249,12 @@ fn exchange(message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMe
 
 /// Whether the kernel has WireGuard. Loads the module if there is one.
 pub fn is_in_kernel() -> bool {
-    family().is_ok()
+    family("wireguard").is_ok()
 }
 
-/// The number by which this kernel knows WireGuard.
-fn family() -> io::Result<u16> {
-    let attributes = vec![GenlCtrlAttrs::FamilyName("wireguard".to_owned())];
+/// The number by which this kernel knows a family of generic netlink.
+pub(super) fn family(name: &str) -> io::Result<u16> {
+    let attributes = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
     let question = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: attributes });
     let answers: Vec<GenlCtrl> = talk(question, NLM_F_ACK)?;
     let number = answers.iter().flat_map(|answer| &answer.nlas).find_map(|attribute| match attribute {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage, LinkXdp, XdpAttached};
 
 use super::answers::{any_neighbour, attribute, number};
 use super::decode::{interface, link_state, local_address};
@@ -30,6 +30,11 @@ pub struct LinkInfo {
     pub has_queue: bool,
     /// Whether it has the queueing discipline `ingress`, which leaves no room for `clsact`.
     pub has_ingress_queue: bool,
+    /// Whether it has the queueing discipline `fq`, which tells flows apart by their sockets.
+    pub queues_by_socket: bool,
+    pub has_xdp: bool,
+    /// The most bytes and segments that it takes in one piece (GSO).
+    pub largest: [u32; 2],
     pub filters: Vec<(Side, Slot)>,
     pub received_packets: u64,
 }
@@ -42,16 +47,15 @@ impl Netlink {
     pub async fn wiring(&self) -> Result<Vec<LinkInfo>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
-        let filtering = self.filtering_devices().await?;
+        let queues = self.queues().await?;
         let mut devices: Vec<LinkInfo> = links.iter().map(wired).collect();
         for device in &mut devices {
             let own = addresses.iter().filter(|address| address.header.index == device.index);
             device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
-            let Some((_, has_both)) = filtering.iter().find(|(index, _)| *index == device.index) else {
-                continue;
-            };
-            device.has_ingress_queue = !has_both;
-            for side in Side::BOTH.into_iter().filter(|side| *has_both || *side == Side::Arriving) {
+            let [ingress, clsact, fq] =
+                ["ingress", "clsact", "fq"].map(|kind| queues.contains(&(device.index, kind.to_owned())));
+            (device.has_ingress_queue, device.queues_by_socket) = (ingress, fq);
+            for side in Side::BOTH.into_iter().filter(|side| clsact || (ingress && *side == Side::Arriving)) {
                 let slots = self.filters(device.index, side).await?;
                 device.filters.extend(slots.into_iter().map(|slot| (side, slot)));
             }
@@ -92,6 +96,8 @@ fn wired(link: &LinkMessage) -> LinkInfo {
         name: interface(link).name,
         kind: link_state(link).kind.name().to_owned(),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
+        // More is only for BIG TCP, which takes no shortcut.
+        largest: [65_536, 65_535],
         ..LinkInfo::default()
     };
     for attribute in &link.attributes {
@@ -100,6 +106,11 @@ fn wired(link: &LinkMessage) -> LinkInfo {
             LinkAttribute::LinkNetNsId(_) => device.leads_elsewhere = true,
             // The second is that of a device that has never been up.
             LinkAttribute::Qdisc(name) => device.has_queue = !["noqueue", "noop"].contains(&name.as_str()),
+            LinkAttribute::Xdp(xdp) => device.has_xdp = !xdp.contains(&LinkXdp::Attached(XdpAttached::None)),
+            LinkAttribute::GsoMaxSize(bytes) | LinkAttribute::GsoIpv4MaxSize(bytes) => {
+                device.largest[0] = device.largest[0].min(*bytes);
+            }
+            LinkAttribute::GsoMaxSegs(segments) => device.largest[1] = *segments,
             LinkAttribute::Stats64(counted) => device.received_packets = counted.rx_packets,
             _ => {}
         }

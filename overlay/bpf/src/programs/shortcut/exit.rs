@@ -1,0 +1,140 @@
+//! Where packets go out of the host: learns from those that carry a question.
+
+use super::{
+    Link, ON_SHORTCUT, Processor, RESET, RESETS, RESIDENTS, SETTINGS, START, WAYS, YOUNG, inner_bytes,
+};
+use crate::kernel::{self, Skb, Verdict};
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, Signal, TCP};
+use crate::question::{Entrance, NO_TICKET, Origin};
+use crate::way::{Answer, Exit, Way};
+use crate::{put, settle, vxlan};
+
+pub(super) fn to_port(skb: &Skb, exit: Exit) -> Option<()> {
+    if skb.ticket() == ON_SHORTCUT || !matches!(skb.ether_type(), ETHER_IPV4 | ETHER_IPV6) {
+        return None;
+    }
+    let here = Processor::this()?;
+    here.tally.received.ordinary += u64::from(skb.segments().max(1));
+    if matches!(skb.ticket(), NO_TICKET | YOUNG) {
+        return None;
+    }
+    here.load(skb, Link::Ethernet)?;
+    here.read(skb, Link::Ethernet)?;
+    if skb.ticket() == RESET {
+        return here.note_reset();
+    }
+    here.resident.of_receiver(&here.packet.flow, here.frame.part(START), skb.device());
+    RESIDENTS.get(&here.resident)?;
+    here.learn(skb, Link::Ethernet, exit).map(drop)
+}
+
+pub(super) fn to_network(skb: &mut Skb, link: Link) -> Option<Verdict> {
+    let is_at_tunnel = |skb: &Skb| link == Link::Ethernet && skb.device() == SETTINGS.tunnel_device;
+    if matches!(skb.ticket(), NO_TICKET | ON_SHORTCUT) || (skb.ticket() == YOUNG && !is_at_tunnel(skb)) {
+        return None;
+    }
+    let here = Processor::this()?;
+    here.load(skb, link)?;
+    if link == Link::Bare {
+        put(&mut here.frame.0, START, [0; 12]);
+    } else if SETTINGS.tunnel.wraps(here.frame.envelope(), inner_bytes(skb)) {
+        here.learn_envelope(skb);
+        return None;
+    }
+    here.read(skb, link)?;
+    if skb.ticket() == RESET {
+        SETTINGS.may_go_out(&here.packet.flow).then(|| here.note_reset());
+        return None;
+    }
+    if skb.ticket() != YOUNG {
+        let way = here.learn(skb, link, if link == Link::Bare { Exit::Bare } else { Exit::Frame })?;
+        if !way.is_young || !is_at_tunnel(skb) {
+            return None;
+        }
+        let peer = here.way_to_peer(skb)?;
+        way.term.until = way.term.until.min(peer.term.until);
+        way.learn_envelope(here.frame.part(0), peer.uplink, peer.wrapped);
+        return here.carry_out(skb, peer);
+    }
+    let peer = here.way_to_peer(skb)?;
+    here.carry_out(skb, peer)
+}
+
+impl Processor {
+    /// A reset has passed the host. Connection tracking knows its connection by the packets as they come in, and those of
+    /// the other direction come in as this one goes out, but reversed.
+    fn note_reset(&mut self) -> Option<()> {
+        let (flow, reply) = (&self.packet.flow, &mut self.key.flow);
+        reply.source = flow.destination;
+        reply.destination = flow.source;
+        reply.ports = u32::from_ne_bytes(flow.ports).rotate_left(16).to_ne_bytes();
+        (reply.protocol, reply.class, reply.hops, reply.version) = (TCP, 0, 0, flow.version);
+        (self.packet.signal == Signal::Resets).then(|| RESETS.set(&self.key.flow, &self.ticket))
+    }
+
+    /// Takes the packet as the answer to its question. Returns its way if the answer can be repeated.
+    fn learn(&mut self, skb: &Skb, link: Link, exit: Exit) -> Option<&'static mut Way> {
+        let question = self.question(skb, link)?;
+        // Also of the outer packet. The host can tell the sender of the path's MTU only if the next packets pass it.
+        let is_cut = self.packet.is_fragment && question.hash == skb.hash();
+        if !is_cut && !question.is_about(&self.packet, skb.hash()) {
+            return None;
+        }
+        let way = WAYS.get(&question.key)?;
+        if skb.has_ipsec() || !question.is_as_expected(&self.packet, exit.is_port(), &SETTINGS) {
+            way.refuse(&SETTINGS, kernel::ticks());
+            return None;
+        }
+        way.priority = skb.priority();
+        let now = kernel::ticks();
+        let answer =
+            Answer { exit, device: skb.device(), addresses: self.frame.part(START), flow: &self.packet.flow };
+        way.learn(question, answer, &SETTINGS, now);
+        way.release(skb.ticket());
+        Some(way)
+    }
+
+    /// The packet has answered at the tunnel's device, and now leaves by the uplink. That is an answer for its peer too.
+    fn learn_envelope(&mut self, skb: &Skb) -> Option<()> {
+        self.read(skb, Link::Vxlan)?;
+        let question = self.question(skb, Link::Vxlan)?;
+        question.is_about(&self.packet, skb.hash()).then_some(())?;
+        let way = WAYS.get(&question.key)?;
+        way.is_young = false;
+        if way.exit != Exit::Frame || way.rewrite.to != self.packet.flow {
+            return None;
+        }
+        way.learn_envelope(self.frame.envelope(), skb.device(), question.term.longest);
+        if !self.packet.is_plain || skb.has_ipsec() || skb.priority() != way.priority {
+            way.wrapped = 0;
+        }
+        if self.packet.flow.protocol != TCP {
+            return None;
+        }
+        self.set_peer_key(vxlan::inner_addresses(self.frame.envelope()), way.device);
+        let is_usual = way.wrapped != 0 && SETTINGS.source_ports.is_chosen(self.frame.envelope(), skb.hash());
+        let peer = self.renew_peer(question)?;
+        peer.learn_envelope(self.frame.envelope(), skb.device(), question.term.longest);
+        if !is_usual {
+            peer.wrapped = 0;
+        }
+        Some(())
+    }
+
+    fn set_peer_key(&mut self, addresses: [u8; 12], device: u32) {
+        self.peer_key.origin = Origin { addresses, device, host: [0; 4], entrance: Entrance::Network };
+        settle(self);
+    }
+
+    /// The way to the peer that the frame is for, if the packet can take it. Puts the outer headers before the frame.
+    fn way_to_peer(&mut self, skb: &mut Skb) -> Option<&'static mut Way> {
+        (self.packet.flow.version == 4).then_some(())?;
+        self.set_peer_key(*self.frame.part(START), skb.device());
+        let peer = self.peer_way()?;
+        let envelope = self.frame.0.first_chunk_mut()?;
+        *envelope = peer.envelope;
+        SETTINGS.source_ports.choose(envelope, skb.make_hash());
+        settle(self);
+        Some(peer)
+    }
+}

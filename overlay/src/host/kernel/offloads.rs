@@ -1,0 +1,44 @@
+//! Asks which offloads somebody has turned off, as `ethtool -k` does.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use netlink_sys::protocols::NETLINK_GENERIC;
+
+use super::answers::{attribute, attributes, number};
+use super::bulk::{ALL, ask};
+use super::wireguard::family;
+
+/// Virtual devices have these from the start. Without one, the kernel sums or cuts packets before the device gets them.
+const OFFLOADS: [&str; 6] = [
+    "tx-checksum-ip-generic",
+    "tx-scatter-gather",
+    "tx-generic-segmentation",
+    "tx-tcp-segmentation",
+    "tx-tcp6-segmentation",
+    "tx-udp-segmentation",
+];
+
+/// `struct genlmsghdr` for `ETHTOOL_MSG_FEATURES_GET`.
+const GET_FEATURES: [u8; 4] = [11, 1, 0, 0];
+/// `ETHTOOL_A_FEATURES_*`.
+const HEADER: u16 = 1;
+const CHANGEABLE: u16 = 2;
+const WANTED: u16 = 3;
+
+/// For the index of each device that lacks one, the first offload that is turned off.
+pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
+    let found = ask(NETLINK_GENERIC, (family("ethtool")?, ALL), &GET_FEATURES, |device| {
+        let has = |set, name: &str| attribute(device, 4, set).is_some_and(|set| is_set(set, name));
+        let off = OFFLOADS.into_iter().find(|name| !has(WANTED, name) && has(CHANGEABLE, name))?;
+        Some((number(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))
+    });
+    Ok(found?.into_iter().collect())
+}
+
+/// A set of bits (`ETHTOOL_A_BITSET_*`) either lists only those that are set, or says of each whether it is.
+fn is_set(set: &[u8], name: &str) -> bool {
+    let mut bits = attributes(attribute(set, 0, 3).unwrap_or_default(), 0).map(|(_, bit)| bit);
+    bits.find(|bit| attribute(bit, 0, 2).and_then(|it| it.strip_suffix(&[0])) == Some(name.as_bytes()))
+        .is_some_and(|bit| attribute(set, 0, 1).is_some() || attribute(bit, 0, 3).is_some())
+}

@@ -1,0 +1,157 @@
+//! Finds the rules of nftables, and of the `iptables` that is built on it, whose effect does not show in the packet that
+//! has passed them. Attributes are numbered as in `linux/netfilter/nf_tables.h`.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::answers::{attribute, attributes};
+use super::bulk::{ALL, ONE, ask};
+use super::nftables::{DEVICE, GET_RULE, INET, PROBES, PROTOCOL, TABLE, family_name, list, text};
+use super::requests::append;
+
+const GET_TABLE: u16 = (10 << 8) | 1;
+const GET_CHAIN: u16 = (10 << 8) | 4;
+const GET_GENERATION: u16 = (10 << 8) | 16;
+const GET_OBJECT: u16 = (10 << 8) | 19;
+/// `NFT_OBJECT_CT_HELPER`.
+const HELPER: u32 = 3;
+/// kube-proxy fills these with tens of thousands of rules, and they see only the first packet of a connection.
+const SKIPPED: [&str; 2] = ["nat", "kube-proxy"];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RuleEffects {
+    /// The names of the devices that have a chain of their own.
+    pub(crate) hooked: BTreeSet<String>,
+    /// Each with its family, table and chain.
+    pub(crate) rules: Vec<(Effect, String)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// `TEE` or `dup`.
+    Copies,
+    /// It gives connections a helper, which reads their packets. With the port if the rule is for a single one.
+    Helper(Option<u16>),
+}
+
+/// A number that changes whenever a rule does. `None` without nftables.
+pub(crate) fn generation() -> Option<u32> {
+    ask(PROTOCOL, (GET_GENERATION, ONE), &[0; 4], |answer| value(answer.get(4..)?, 1)).ok()?.pop()
+}
+
+impl RuleEffects {
+    pub(crate) fn read() -> io::Result<Self> {
+        let mut found = Self::default();
+        for family in [DEVICE, INET] {
+            found.hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
+        }
+        let is_helper = |object: &[u8]| (value(object.get(4..)?, 3)? == HELPER).then_some(());
+        let has_helpers = !list(GET_OBJECT, 0, is_helper)?.is_empty();
+        let tables =
+            list(GET_TABLE, 0, |table| Some((*table.first()?, attribute(table, 4, TABLE)?.to_vec())))?;
+        for (family, table) in tables {
+            if family == DEVICE || SKIPPED.contains(&text(&table).as_str()) {
+                continue;
+            }
+            let mut request = vec![family, 0, 0, 0];
+            append(&mut request, &[(TABLE, &table)]);
+            found.rules.extend(ask(PROTOCOL, (GET_RULE, ALL), &request, |rule| {
+                let (effect, chain) = (effect(attribute(rule, 4, 4)?, has_helpers)?, attribute(rule, 4, 2)?);
+                Some((effect, format!("{} {} {}", family_name(family)?, text(&table), text(chain))))
+            })?);
+        }
+        Ok(found)
+    }
+}
+
+fn value(attributes: &[u8], kind: u16) -> Option<u32> {
+    attribute(attributes, 0, kind)?.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+/// The devices at which a chain is hooked in, unless it is one that traces our probes.
+fn devices_of(chain: &[u8]) -> Option<Vec<String>> {
+    let hook = attribute(chain, 4, 4)?;
+    let several = attributes(attribute(hook, 0, 4).unwrap_or_default(), 0).map(|(_, name)| name);
+    let is_ours = attribute(chain, 4, TABLE)?.starts_with(PROBES.as_bytes());
+    (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(text).collect())
+}
+
+fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
+    let (mut port, mut reads_port) = (None, false);
+    for (_, expression) in attributes(expressions, 0) {
+        let (name, data) = (attribute(expression, 0, 1)?, attribute(expression, 0, 2).unwrap_or_default());
+        // Of an extension of iptables: its name, and its C structure.
+        let [extension, info] = [1, 3].map(|kind| attribute(data, 0, kind).unwrap_or_default());
+        match (name, extension) {
+            (b"dup\0", _) | (b"target\0", b"TEE\0") => return Some(Effect::Copies),
+            // The helper's name in `struct xt_ct_target_info`.
+            (b"target\0", b"CT\0") if *info.get(12)? != 0 => return Some(Effect::Helper(port)),
+            // One that is looked up in a map does not say what it is.
+            (b"objref\0", _) if value(data, 1).map_or(has_helpers, |kind| kind == HELPER) => {
+                return Some(Effect::Helper(port));
+            }
+            (b"match\0", b"tcp\0" | b"udp\0") => port = destination_port(info).or(port),
+            (b"cmp\0", _) if reads_port && value(data, 2) == Some(0) => {
+                port = attribute(info, 0, 1)?.first_chunk().copied().map(u16::from_be_bytes);
+            }
+            _ => {}
+        }
+        // Two bytes, from the second on, of the transport header.
+        reads_port = name == b"payload\0" && [2, 3, 4].map(|kind| value(data, kind)) == [Some(2); 3];
+    }
+    None
+}
+
+/// The one destination port of a `struct xt_tcp` or `xt_udp` that negates nothing.
+fn destination_port(info: &[u8]) -> Option<u16> {
+    let [_, _, _, _, a, b, c, d, 0, _, _, 0, ..] = *info else { return None };
+    ([a, b] == [c, d]).then(|| u16::from_ne_bytes([a, b]))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn helpers_copies_and_chains_at_devices_are_found() {
+        let after = |command: &str| {
+            let before = generation();
+            let script = format!("nft flush ruleset; {command}");
+            assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success(), "{command}");
+            assert_ne!(generation(), before);
+            RuleEffects::read().unwrap()
+        };
+        let raw = |rule| format!("iptables-nft -t raw -A PREROUTING {rule}");
+        let nft = |rule| {
+            format!(
+                r#"nft 'table ip t {{ ct helper h {{ type "ftp" protocol tcp; }}; counter n {{}}; chain c {{ {rule}; }}; }}'"#
+            )
+        };
+        let in_a_namespace = move || {
+            unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
+            for (command, effect) in [
+                (raw("-p tcp --dport 2121 -j CT --helper ftp"), Some(Effect::Helper(Some(2121)))),
+                (raw("-p tcp ! --dport 2121 -j CT --helper ftp"), Some(Effect::Helper(None))),
+                (raw("-p udp --dport 60:70 -j CT --helper tftp"), Some(Effect::Helper(None))),
+                (raw("-p udp --dport 53 -j CT --notrack"), None),
+                (raw("-j TEE --gateway 192.0.2.1"), Some(Effect::Copies)),
+                (nft(r#"tcp dport 2121 ct helper set "h""#), Some(Effect::Helper(Some(2121)))),
+                (nft(r#"ct helper set tcp dport map { 2121 : "h" }"#), Some(Effect::Helper(None))),
+                (nft(r#"tcp dport 80 counter name "n""#), None),
+                (nft("dup to 192.0.2.1"), Some(Effect::Copies)),
+            ] {
+                assert_eq!(after(&command).rules.first().map(|(effect, _)| *effect), effect, "{command}");
+            }
+            let chain =
+                "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'";
+            assert_eq!(after(chain).hooked, ["lo".to_owned()].into());
+        };
+        std::thread::spawn(in_a_namespace).join().unwrap();
+    }
+}
