@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::backend::{DeviceError, remove_devices};
-use crate::filter::firewall::tunnel_only;
-use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError};
+use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, tunnel_filter};
 use crate::host::kernel::netlink::Netlink;
 use crate::types::{DeviceName, Family, Vni};
 use crate::wire::env::Previous;
@@ -51,5 +50,5 @@ pub async fn remove(
 /// # Errors
 /// When the filter exists and cannot be removed.
 pub async fn remove_filter(family: Family) -> Result<(), FirewallError> {
-    tunnel_only::remove(family, true).await
+    tunnel_filter::remove(family, true).await
 }

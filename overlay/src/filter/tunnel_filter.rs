@@ -7,15 +7,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Mutex, Notify, mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::{debug, info, warn};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::sleep;
+use tracing::{debug, warn};
 
-use super::firewall::tunnel_only::{self, Installer};
-use super::rules::tunnel_only::TunnelOnly;
+use super::reconciler::program::FirewallError;
+use super::reconciler::{self, Installer, Outcome, Record, SPACING, Subject, installer};
+use super::rules::table::Table;
+use super::rules::tunnel_only::{TunnelOnly, network_of};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::host::kernel::hooks;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::saved_config::read_config;
@@ -23,13 +24,10 @@ use crate::host::system::file;
 use crate::host::system::lookup::addresses;
 use crate::host::underlay::networks::{Reached, ReachedBy};
 use crate::problem::recent_warnings::{log_lasting, withdraw};
-use crate::problem::repeated_warning::{RepeatedWarning, log_info};
-use crate::problem::stats;
+use crate::problem::repeated_warning::{RepeatedWarning, log_warn};
 use crate::types::{Family, Subnet, Vni};
 use crate::wire::mesh::ProbeTarget;
 
-/// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
-const SPACING: Duration = Duration::from_millis(200);
 /// How often the names of the store's members are resolved.
 const LOOKUP: Duration = Duration::from_secs(30);
 
@@ -54,12 +52,27 @@ pub async fn set_saved_filter(config: &Config) -> Result<(), FilterError> {
     if state.saved.is_empty() {
         state.read_host().await;
     }
-    for Kept { filter, .. } in &state.kept {
-        if tunnel_only::filtered_network(filter.network.family()).await.is_none() {
-            Installer::default().ensure(filter).await.map_err(FilterError::Install)?;
+    for kept in &mut state.kept {
+        if filtered_network(kept.filter.network.family()).await.is_none() {
+            kept.ensure().await.map_err(FilterError::Install)?;
         }
     }
     Ok(())
+}
+
+/// A table with the filter's names, for finding that of any network.
+fn any_table(family: Family) -> Table {
+    TunnelOnly::new(Subnet::host(family.unspecified())).table()
+}
+
+/// The network whose filter the kernel has for this family, if any.
+pub(crate) async fn filtered_network(family: Family) -> Option<Subnet> {
+    installer::find_in(&any_table(family), network_of).await
+}
+
+/// Removes the filter of this family, as [`installer::remove`] does.
+pub(crate) async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallError> {
+    installer::remove(&any_table(family), is_expected).await
 }
 
 /// The filters of both families.
@@ -88,12 +101,37 @@ struct State {
 struct Kept {
     filter: TunnelOnly,
     installer: Installer,
-    failing: RepeatedWarning,
+    record: Record,
 }
 
 impl Kept {
     fn new(filter: TunnelOnly) -> Self {
-        Self { filter, installer: Installer::default(), failing: RepeatedWarning::default() }
+        Self { filter, installer: Installer::default(), record: Record::default() }
+    }
+
+    /// Sets the filter, and warns if it has dropped packets since the last call. The error is a sentence with the
+    /// cause and the cure.
+    async fn ensure(&mut self) -> Result<Outcome, String> {
+        let network = self.filter.network;
+        let before = [("postrouting", "leaving packets for"), ("prerouting", "arriving packets from")]
+            .map(|(chain, packets)| (chain, packets, self.installer.dropped(chain)));
+        let outcome = self.installer.ensure(&self.filter.table()).await.map_err(|error| {
+            let why =
+                if matches!(error, FirewallError::NoProgram) { "" } else { "its filter cannot be set: " };
+            format!("packets of {network} can leave and enter this host unencrypted, because {why}{error}")
+        })?;
+        for (chain, packets, dropped) in before {
+            // No complaint, because dropping may be just what the filter is for. Without the counts it stays one
+            // line in `cli health`.
+            if outcome == Outcome::Unchanged && self.installer.dropped(chain) > dropped {
+                log_warn(&format!(
+                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. If other machines \
+                     than containers have such addresses, give this host a route to their network through their interface, or choose a \
+                     Network that nothing else uses; otherwise look for a route that leads past the tunnel"
+                ));
+            }
+        }
+        Ok(outcome)
     }
 }
 
@@ -123,7 +161,7 @@ impl TunnelFilter {
         // An encrypted network counts as VNI 1, so with that VNI a filter without a saved record must be ours.
         if had_one || config.backend.vni() == Vni::DEFAULT {
             for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
-                if let Err(error) = tunnel_only::remove(family, had_one).await {
+                if let Err(error) = remove(family, had_one).await {
                     warn!(
                         "the filter of an encrypted network stays, and drops containers' {family} packets: {error}"
                     );
@@ -169,13 +207,8 @@ impl TunnelFilter {
         while self.state.lock().await.kept.is_empty() {
             self.changed.notified().await;
         }
-        let (rules_changed, rule_changes) = mpsc::channel(1);
-        tokio::join!(
-            hooks::watch(rules_changed),
-            self.follow_interfaces(),
-            self.follow_store(&endpoints),
-            self.check_forever(every, rule_changes),
-        );
+        let checking = reconciler::keep(self.clone(), every);
+        tokio::join!(checking, self.follow_interfaces(), self.follow_store(&endpoints));
     }
 
     async fn follow_interfaces(&self) {
@@ -197,24 +230,19 @@ impl TunnelFilter {
             sleep(LOOKUP).await;
         }
     }
+}
 
-    async fn check_forever(&self, every: Duration, mut rule_changes: mpsc::Receiver<()>) {
-        let mut due = interval(every);
-        due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let may_be_another_host = tokio::select! {
-                _ = due.tick() => true,
-                () = self.changed.notified() => true,
-                Some(()) = rule_changes.recv() => false,
-            };
-            let mut state = self.state.lock().await;
-            if may_be_another_host {
-                state.read_host().await;
-            }
-            state.check().await;
-            drop(state);
-            sleep(SPACING).await;
+impl Subject for TunnelFilter {
+    async fn changed(&mut self) {
+        self.changed.notified().await;
+    }
+
+    async fn check(&mut self, is_reported: bool) {
+        let mut state = self.state.lock().await;
+        if !is_reported {
+            state.read_host().await;
         }
+        state.check().await;
     }
 }
 
@@ -273,29 +301,15 @@ impl State {
     }
 
     async fn check(&mut self) {
-        for Kept { filter, installer, failing } in &mut self.kept {
-            let network = filter.network;
-            if !self.is_owner
-                && tunnel_only::filtered_network(network.family()).await.is_some_and(|other| other != network)
-            {
+        for kept in &mut self.kept {
+            let network = kept.filter.network;
+            if !self.is_owner && filtered_network(network.family()).await.is_some_and(|it| it != network) {
                 continue;
             }
-            match installer.ensure(filter).await {
-                Ok(true) => {
-                    stats::count_repair("rule");
-                    log_info(&format!(
-                        "another program had removed or changed the filter that keeps {network} in the tunnel: it is set again"
-                    ));
-                }
-                Ok(false) => {}
-                Err(why) => {
-                    failing.warn(&why);
-                    continue;
-                }
-            }
-            if failing.resolve() {
-                info!("the filter that keeps {network} in the tunnel is set");
-            }
+            let filter = format!("the filter that keeps {network} in the tunnel");
+            let repaired = format!("another program had removed or changed {filter}: it is set again");
+            let result = kept.ensure().await;
+            kept.record.note(result, &repaired, &format!("{filter} is set"));
         }
         if self.is_owner {
             self.save();

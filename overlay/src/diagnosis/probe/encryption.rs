@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use tracing::debug;
 
 use super::Identity;
-use crate::filter::firewall::tunnel_only::{self, FilterState};
+use crate::filter::tunnel_filter::filtered_network;
 use crate::host::kernel::wireguard::{self, PeerState};
 use crate::types::{Family, Subnet};
 use crate::wire::mesh::Encryption;
@@ -71,7 +71,7 @@ pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
         peers: ages.len(),
         oldest_handshake_s: ages.into_iter().max().unwrap_or_default(),
         keepalive_s: sessions.keepalive_s(),
-        is_tunnel_only: Some(matches!(tunnel_only::state(me.network).await, FilterState::InPlace { .. })),
+        is_tunnel_only: Some(filtered_network(me.network.family()).await == Some(me.network)),
         psk_fingerprint: sessions.psk_fingerprint(),
     })
 }

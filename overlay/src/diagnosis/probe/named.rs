@@ -17,7 +17,7 @@ use tracing::debug;
 
 use crate::diagnosis::explain::legacy;
 use crate::diagnosis::explain::rule::Rule;
-use crate::filter::firewall::program::{find, run};
+use crate::filter::reconciler::program::{find, run};
 use crate::filter::rules;
 use crate::host::kernel::nftables;
 use crate::host::kernel::traced::RuleId;

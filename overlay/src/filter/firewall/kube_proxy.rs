@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::program::run;
+use crate::filter::reconciler::program::run;
 use crate::filter::rules::nftables;
 use crate::host::kernel::sysctl;
 use crate::problem::repeated_warning::RepeatedWarning;

@@ -1,37 +1,26 @@
-//! Runs `iptables` or `nft` to keep the rules of [`super::rules`] in place. Checks them periodically, and whenever the kernel
-//! reports a change to nftables, on which today's `iptables` is built. So containers that start with dockerd need not wait
-//! for the next check.
+//! The rules that forward and masquerade containers' packets, as a subject of the [`reconciler`].
 
 mod docker;
 mod kube_proxy;
-pub(crate) mod program;
-pub(crate) mod tunnel_only;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-pub(crate) use self::program::FirewallError;
-use self::program::{find, run};
+use super::reconciler::program::{FirewallError, find, iptables_name, run};
+use super::reconciler::{self, Installer, Outcome, Record, Subject, installer};
 use super::rules::basis::{Basis, BasisChoice};
 use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, fix};
+use super::rules::table::Table;
 use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
-use crate::host::kernel::hooks;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::recent_warnings::log_lasting;
 use crate::problem::repeated_warning::{RepeatedWarning, log_info, should_log};
-use crate::problem::stats;
-use crate::types::{Family, Subnet, Vni};
-
-/// How long to wait after a change, so that a burst of changes is checked at once.
-const CHANGE_DELAY: Duration = Duration::from_millis(200);
-
-/// The minimum time between two checks, for hosts whose rules change constantly.
-const SPACING: Duration = Duration::from_secs(1);
+use crate::types::{Subnet, Vni};
 
 /// How often dockerd's table is checked without a notification.
 const DOCKER_CHECK: Duration = Duration::from_secs(60);
@@ -39,21 +28,72 @@ const DOCKER_CHECK: Duration = Duration::from_secs(60);
 /// The chains in which current flannel keeps its rules, each with its table.
 const FLANNELS_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "FLANNEL-FWD"]];
 
-/// Which program keeps the rules.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Tool {
-    Iptables(PathBuf),
-    Nft(PathBuf),
-}
-
-/// Keeps our packet filter rules in place.
+/// Our rules for one address family, and the programs that write them.
 pub(crate) struct Firewall {
-    tool: Tool,
-    /// The other mode's program, for cleaning up what an earlier run left there.
-    other: Option<Tool>,
+    iptables: Option<PathBuf>,
+    nft: Option<PathBuf>,
+    /// Which of the two keeps the rules. The other one removes what an earlier run left with it.
+    uses_nft: bool,
+    table: Installer,
+    docker_table: Installer,
     wanted: FirewallConfig,
     /// The network of an earlier run, until its rules are gone.
     previous: Option<Subnet>,
+}
+
+/// A [`Firewall`] between two checks.
+struct Kept {
+    firewall: Firewall,
+    every: Duration,
+    rule_set: watch::Receiver<BasisChoice>,
+    /// When to check dockerd's table next.
+    docker_due: Instant,
+    /// Whether all rules were in place at the last check, so that a change now counts as a repair.
+    were_right: bool,
+    has_replaced_flannel: bool,
+    record: Record,
+    bridges: RepeatedWarning,
+}
+
+impl Subject for Kept {
+    const CHANGE_DELAY: Duration = Duration::from_millis(200);
+    const CHANGE_SPACING: Duration = Duration::from_secs(1);
+
+    async fn changed(&mut self) {
+        if self.rule_set.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn check(&mut self, is_reported: bool) {
+        let firewall = &mut self.firewall;
+        let is_new = firewall.follow(&self.rule_set.borrow_and_update());
+        let mut result = firewall.check(self.were_right && !is_new).await;
+        self.were_right = result.is_ok();
+        // Only after our own rules are in place, or packets would be dropped for a moment.
+        if self.were_right && !std::mem::replace(&mut self.has_replaced_flannel, true) {
+            firewall.replace_flannel().await;
+        }
+        let is_due = is_new || is_reported || Instant::now() >= self.docker_due;
+        // Every time while the warning stands, to notice a cure at once.
+        if is_due || self.bridges.is_standing() {
+            let (iptables, nft) = (firewall.iptables.as_deref(), firewall.nft.as_deref());
+            kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
+        }
+        if is_due {
+            self.docker_due = Instant::now() + DOCKER_CHECK;
+            let passed = firewall.pass_docker_table().await;
+            result = result.and_then(|outcome| passed.map(|()| outcome));
+        }
+        if result.is_ok() {
+            firewall.previous = None;
+        }
+        let every = self.every.as_secs();
+        let warning =
+            |error| format!("the packet filter rules cannot be set, trying again every {every} s: {error}");
+        let repaired = "repairing the packet filter rules: some were missing, or not in their places";
+        self.record.note(result.map_err(warning), repaired, "packet filter rules are in place again");
+    }
 }
 
 impl Firewall {
@@ -61,35 +101,23 @@ impl Firewall {
     /// (`EnableNFTables`). `None`, with a warning that says what to install, where there is neither.
     pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
         let family = wanted.network.family();
-        let name = match family {
-            Family::V4 => "iptables",
-            Family::V6 => "ip6tables",
-        };
-        let iptables = find(name).map(Tool::Iptables);
-        let nft = find("nft").map(Tool::Nft);
-        let (tool, other) = if prefer_nft { (nft, iptables) } else { (iptables, nft) };
-        let (tool, other) = match (tool, other) {
-            (Some(tool), other) => (tool, other),
-            (None, Some(other)) => (other, None),
-            (None, None) => {
-                log_lasting(&format!(
-                    "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
-                     install one of them"
-                ));
-                return None;
-            }
-        };
-        match &tool {
-            Tool::Iptables(path) => {
-                info!(program = %path.display(), "packet filter rules are kept with {name}");
-            }
-            Tool::Nft(path) => {
-                let table = nftables::table(family, wanted.vni);
-                let family = nftables::family(family);
-                info!(program = %path.display(), "packet filter rules are kept with nftables, table {family} {table}");
-            }
+        let name = iptables_name(family);
+        let (iptables, nft) = (find(name), find("nft"));
+        let chosen_nft = nft.as_ref().filter(|_| prefer_nft || iptables.is_none());
+        if let Some(path) = chosen_nft {
+            let table = nftables::table(&wanted);
+            info!(program = %path.display(), "packet filter rules are kept with nftables, table {table}");
+        } else if let Some(path) = &iptables {
+            info!(program = %path.display(), "packet filter rules are kept with {name}");
+        } else {
+            log_lasting(&format!(
+                "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
+                 install one of them"
+            ));
+            return None;
         }
-        Some(Self { tool, other, wanted, previous })
+        let (table, docker_table) = Default::default();
+        Some(Self { uses_nft: chosen_nft.is_some(), iptables, nft, table, docker_table, wanted, previous })
     }
 
     /// Removes the rules that a previous run made with the other program, then checks our rules at this interval and after
@@ -97,66 +125,17 @@ impl Firewall {
     pub(crate) async fn keep(mut self, every: Duration, rule_set: watch::Receiver<BasisChoice>) {
         self.spare_other_networks().await;
         self.clean_other().await;
-        let (changed, changes) = mpsc::channel(1);
-        tokio::join!(hooks::watch(changed), self.check_forever(every, rule_set, changes));
-    }
-
-    async fn check_forever(
-        mut self,
-        every: Duration,
-        mut rule_set: watch::Receiver<BasisChoice>,
-        mut changes: mpsc::Receiver<()>,
-    ) {
-        // When to check dockerd's table next.
-        let mut check_at = Instant::now();
-        let mut failing = RepeatedWarning::default();
-        // Whether all rules were in place at the last check, so that a change now counts as a repair.
-        let mut were_right = false;
-        let mut has_replaced_flannel = false;
-        let mut bridges = RepeatedWarning::default();
-        loop {
-            let begin = Instant::now();
-            if self.follow(&rule_set.borrow_and_update()) {
-                (were_right, check_at) = (false, begin);
-            }
-            let checked = self.check(were_right).await;
-            // Count one repair: restoring one rule can take several changes, to keep the order.
-            if were_right && matches!(checked, Ok(1..)) {
-                stats::count_repair("rule");
-                let line = "repairing the packet filter rules: some were missing, or not in their places";
-                log_info(line);
-            }
-            were_right = checked.is_ok();
-            // Only after our own rules are in place, or packets would be dropped for a moment.
-            if were_right && !std::mem::replace(&mut has_replaced_flannel, true) {
-                self.replace_flannel().await;
-            }
-            // Check for kube-proxy as rarely as dockerd's table, but every time while the warning stands, to notice a cure
-            // at once.
-            if begin >= check_at || bridges.is_standing() {
-                kube_proxy::check(&mut bridges, self.wanted.network.family(), self.iptables(), self.nft())
-                    .await;
-            }
-            let outcome = match checked {
-                checked if begin >= check_at => {
-                    check_at = begin + DOCKER_CHECK;
-                    checked.and(self.pass_docker_table().await)
-                }
-                checked => checked.map(drop),
-            };
-            if outcome.is_ok() {
-                self.previous = None;
-            }
-            report(&mut failing, outcome, every);
-            tokio::select! {
-                () = sleep_until(begin + every) => {}
-                Ok(()) = rule_set.changed() => {}
-                Some(()) = changes.recv() => {
-                    check_at = begin;
-                    sleep_until((begin + SPACING).max(Instant::now() + CHANGE_DELAY)).await;
-                }
-            }
-        }
+        let kept = Kept {
+            firewall: self,
+            every,
+            rule_set,
+            docker_due: Instant::now(),
+            were_right: false,
+            has_replaced_flannel: false,
+            record: Record::default(),
+            bridges: RepeatedWarning::default(),
+        };
+        reconciler::keep(kept, every).await;
     }
 
     /// Switches to this set of rules. Returns whether it differs from the current one.
@@ -169,40 +148,30 @@ impl Firewall {
         before != rule_set.basis || was_divided != rule_set.is_divided
     }
 
-    /// Reconciles the rules once. Returns the number of changes. Each is logged, unless the rules `were_right` before.
+    /// Reconciles the rules once. Each change is logged, unless the rules `were_right` before.
     ///
     /// # Errors
     /// When the program cannot be run or refuses.
-    async fn check(&self, were_right: bool) -> Result<usize, FirewallError> {
-        match &self.tool {
-            Tool::Iptables(path) => check_iptables(path, &self.wanted, self.previous, !were_right).await,
-            Tool::Nft(path) => self.check_nft(path).await,
+    async fn check(&mut self, were_right: bool) -> Result<Outcome, FirewallError> {
+        if let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) {
+            return Ok(match check_iptables(path, &self.wanted, self.previous, !were_right).await? {
+                0 => Outcome::Unchanged,
+                _ if were_right => Outcome::Repaired,
+                _ => Outcome::Written,
+            });
         }
-    }
-
-    /// The family and name of our table.
-    fn table(&self) -> (&'static str, String) {
-        let family = self.wanted.network.family();
-        (nftables::family(family), nftables::table(family, self.wanted.vni))
-    }
-
-    async fn check_nft(&self, program: &Path) -> Result<usize, FirewallError> {
-        let (family, table) = self.table();
-        // A failure most likely means that the table is missing; writing it shows any other cause.
-        let listing = run(program, &["list", "table", family, &table], None).await;
-        if listing.is_ok_and(|now| nftables::is_complete(&self.wanted, &now)) {
-            return Ok(0);
+        let table = nftables::table(&self.wanted);
+        let outcome = self.table.ensure(&table).await?;
+        if outcome != Outcome::Unchanged {
+            log_info(&format!("writing nftables table {table}"));
         }
-        let line = format!("writing nftables table {family} {table}");
-        log_info(&line);
-        run(program, &["-f", "-"], Some(nftables::ruleset(&self.wanted))).await?;
-        Ok(1)
+        Ok(outcome)
     }
 
     /// Flushes the chains that flannel left for the same network, because they masquerade by the subnet that this host had
     /// then.
     async fn replace_flannel(&self) {
-        let Some(program) = self.iptables() else { return };
+        let Some(program) = &self.iptables else { return };
         let network = format!(" {} ", self.wanted.network);
         for [table, chain] in FLANNELS_CHAINS {
             // Most hosts have none.
@@ -215,18 +184,6 @@ impl Firewall {
                 Err(error) => warn!("the rules that flannel has left stay: {error}"),
             }
         }
-    }
-
-    fn iptables(&self) -> Option<&Path> {
-        self.program(|tool| if let Tool::Iptables(path) = tool { Some(path) } else { None })
-    }
-
-    fn nft(&self) -> Option<&Path> {
-        self.program(|tool| if let Tool::Nft(path) = tool { Some(path) } else { None })
-    }
-
-    fn program(&self, is_it: fn(&Tool) -> Option<&PathBuf>) -> Option<&Path> {
-        [Some(&self.tool), self.other.as_ref()].into_iter().flatten().find_map(is_it).map(PathBuf::as_path)
     }
 
     /// Keeps the previous network's rules if another overlayd on this host now serves that network.
@@ -247,63 +204,38 @@ impl Firewall {
     }
 
     async fn clean_other(&self) {
-        if let Some(nft) = self.nft() {
-            let (of, (family, _)) = (self.wanted.network.family(), self.table());
-            let outdated = nftables::table(of, Vni::DEFAULT);
-            let listing = run(nft, &["list", "table", family, &outdated], None).await.unwrap_or_default();
-            if nftables::is_outdated(&self.wanted, &listing) {
-                remove_table(nft, of, &outdated).await;
-            }
+        let shared = nftables::table(&FirewallConfig { vni: Vni::DEFAULT, ..self.nothing() });
+        let outdated =
+            installer::find_in(&shared, |it| nftables::is_outdated(&self.wanted, it).then_some(()));
+        if outdated.await.is_some() {
+            remove_table(&shared).await;
         }
-        if let Some(other) = &self.other {
-            self.clean(other).await;
+        if self.uses_nft {
+            self.clean_iptables().await;
+        } else {
+            remove_table(&nftables::table(&self.wanted)).await;
         }
     }
 
     /// Removes the rules for the earlier network, unless another one of this host has its addresses by now.
     pub(crate) async fn remove(mut self) {
         self.spare_other_networks().await;
-        if self.previous.is_none() {
-            return;
-        }
-        for tool in [Some(&self.tool), self.other.as_ref()].into_iter().flatten() {
-            self.clean(tool).await;
+        if self.previous.is_some() {
+            self.clean_iptables().await;
+            remove_table(&nftables::table(&self.wanted)).await;
         }
     }
 
-    /// Removes what this program keeps.
-    async fn clean(&self, tool: &Tool) {
-        match tool {
-            Tool::Nft(path) => {
-                let (family, table) = self.table();
-                if run(path, &["list", "table", family, &table], None).await.is_ok() {
-                    remove_table(path, self.wanted.network.family(), &table).await;
-                }
-            }
-            Tool::Iptables(path) => {
-                let nothing = FirewallConfig {
-                    ip_masq: false,
-                    forward: false,
-                    docker: false,
-                    dns: false,
-                    ..self.wanted
-                };
-                if let Err(error) = check_iptables(path, &nothing, self.previous, true).await {
-                    debug!(%error, "the rules of iptables cannot be removed");
-                }
-            }
-        }
+    /// Our network with all rules turned off.
+    fn nothing(&self) -> FirewallConfig {
+        FirewallConfig { ip_masq: false, forward: false, docker: false, dns: false, ..self.wanted }
     }
-}
 
-fn report(failing: &mut RepeatedWarning, outcome: Result<(), FirewallError>, every: Duration) {
-    match outcome {
-        Ok(()) if failing.resolve() => log_info("packet filter rules are in place again"),
-        Ok(()) => {}
-        Err(error) => failing.warn(&format!(
-            "the packet filter rules cannot be set, trying again every {} s: {error}",
-            every.as_secs()
-        )),
+    async fn clean_iptables(&self) {
+        let Some(path) = &self.iptables else { return };
+        if let Err(error) = check_iptables(path, &self.nothing(), self.previous, true).await {
+            debug!(%error, "the rules of iptables cannot be removed");
+        }
     }
 }
 
@@ -370,9 +302,9 @@ async fn check_chain(
     Ok((steps.len(), steps.iter().any(|step| !matches!(step, IptablesCall::Delete(_)))))
 }
 
-async fn remove_table(nft: &Path, family: Family, table: &str) {
-    if let Err(error) = run(nft, &["-f", "-"], Some(nftables::removal(family, table))).await {
-        debug!(%error, "nftables table {table} for {family} cannot be removed");
+async fn remove_table(table: &Table) {
+    if let Err(error) = installer::remove(table, false).await {
+        debug!(%error, "nftables table {table} cannot be removed");
     }
 }
 

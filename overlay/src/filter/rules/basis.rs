@@ -1,14 +1,16 @@
 //! The rules for POSTROUTING and FORWARD, which come in two sets, depending on whether the addresses of the overlay network are the
-//! overlay's alone. They are written as `iptables -S` prints them, without `-A CHAIN`.
+//! overlay's alone.
 
 use std::iter::once;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::FirewallConfig;
+use super::rule::Rule;
 use crate::host::underlay::networks::{HostNetworks, Reached, is_overlay_device};
 use crate::types::{Family, Subnet};
 
-/// Matches the packets that kube-proxy is going to masquerade.
-pub(super) const KUBE_PROXY_MARK: &str = "-m mark --mark 0x4000/0x4000";
+/// The mark of the packets that kube-proxy is going to masquerade.
+const KUBE_PROXY_MARK: u32 = 0x4000;
 
 /// By what the rules tell the overlay's packets from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,92 +63,91 @@ impl BasisChoice {
 
 impl FirewallConfig {
     /// The rules for POSTROUTING, whether they are turned on or not.
-    pub(super) fn masquerade(&self) -> Vec<String> {
-        let Self { network: n, subnet: s, .. } = self;
-        let d = self.device;
-        let of_tunnel = |rule: String| is_overlay_device(d.as_str()).then_some(rule);
-        let of_kube_proxy = of_tunnel(format!("-d {n} -o {d} {KUBE_PROXY_MARK} -j RETURN"));
+    pub(super) fn masquerade(&self) -> Vec<Rule> {
+        let (n, s, d) = (self.network, self.subnet, self.device.as_str());
+        let into_tunnel = |rule: Rule| is_overlay_device(d).then(|| rule.destination(n).output(d));
+        let of_kube_proxy =
+            into_tunnel(Rule::new()).map(|rule| rule.mark_bits(KUBE_PROXY_MARK).leave_chain());
         let Basis::Subnet { former } = self.basis else {
-            let mut rules = flannels_masquerade(*n, *s);
-            let last = rules.pop();
-            return rules.into_iter().chain(of_kube_proxy).chain(last).collect();
+            let [first @ .., last] = flannels_masquerade(n, s);
+            return first.into_iter().chain(of_kube_proxy).chain([last]).collect();
         };
-        let own = || once(*s).chain(former);
-        let mut rules: Vec<String> = own().map(|own| format!("-d {own} ! -o {d} -j RETURN")).collect();
-        rules.extend(of_tunnel(format!("-s {s} -d {n} -o {d} -j RETURN")));
-        let group = multicast(*n);
-        rules.extend(own().map(|own| format!("-s {own} ! -d {group} -j MASQUERADE")));
-        rules.extend(of_kube_proxy);
-        rules.extend(of_tunnel(format!("! -s {s} -d {n} -o {d} -j MASQUERADE")));
-        rules
+        let own = || once(s).chain(former);
+        own()
+            .map(|own| Rule::new().destination(own).not_output(d).leave_chain())
+            .chain(into_tunnel(Rule::new().source(s).leave_chain()))
+            .chain(own().map(|own| Rule::new().source(own).not_destination(multicast(n)).masquerade()))
+            .chain(of_kube_proxy)
+            .chain(into_tunnel(Rule::new().not_source(s).masquerade()))
+            .collect()
     }
 
     /// The rules for FORWARD, whether they are turned on or not.
-    pub(super) fn accept(&self) -> Vec<String> {
-        let Self { network: n, subnet: s, .. } = self;
-        let Basis::Subnet { former } = self.basis else { return flannels_accept(*n) };
-        let d = self.device;
-        let of_own = |own| [format!("-s {own} ! -i {d} -j ACCEPT"), format!("-d {own} ! -o {d} -j ACCEPT")];
-        let of_others = [format!("-s {n} -i {d} -j ACCEPT"), format!("-d {n} -o {d} -j ACCEPT")];
-        let of_others = of_others.into_iter().filter(|_| is_overlay_device(d.as_str()));
-        once(*s).chain(former).flat_map(of_own).chain(of_others).collect()
+    pub(super) fn accept(&self) -> Vec<Rule> {
+        let (n, s, d) = (self.network, self.subnet, self.device.as_str());
+        let Basis::Subnet { former } = self.basis else { return flannels_accept(n).into() };
+        let of_own = |own| [Rule::new().source(own).not_input(d), Rule::new().destination(own).not_output(d)];
+        let of_others = [Rule::new().source(n).input(d), Rule::new().destination(n).output(d)];
+        let of_others = of_others.into_iter().filter(|_| is_overlay_device(d));
+        once(s).chain(former).flat_map(of_own).chain(of_others).map(Rule::accept).collect()
     }
 
     /// Makes rules recognisable as ours in chains that others use as well. Those that are flannel's stay as they are.
-    pub(super) fn marked(&self, rules: Vec<String>) -> Vec<String> {
-        let is_flannels = |rule: &str| self.basis == Basis::Network && !rule.contains(KUBE_PROXY_MARK);
-        rules
-            .into_iter()
-            .map(|rule| if is_flannels(&rule) { rule } else { marked(self.network, &rule) })
-            .collect()
+    pub(super) fn marked(&self, rules: Vec<Rule>) -> Vec<Rule> {
+        let (n, s) = (self.network, self.subnet);
+        let is_flannels = |rule: &Rule| self.basis == Basis::Network && flannels(n, s).any(|it| it == *rule);
+        rules.into_iter().map(|rule| if is_flannels(&rule) { rule } else { rule.comment(mark(n)) }).collect()
     }
-}
-
-pub(super) fn marked(network: Subnet, rule: &str) -> String {
-    rule.replace(" -j ", &mark(network))
 }
 
 /// Where packets for groups of hosts go, in the family of this network.
-fn multicast(network: Subnet) -> &'static str {
-    match network.family() {
-        Family::V4 => "224.0.0.0/4",
-        Family::V6 => "ff00::/8",
-    }
+fn multicast(network: Subnet) -> Subnet {
+    let groups = match network.family() {
+        Family::V4 => Subnet::new(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
+        Family::V6 => Subnet::new(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
+    };
+    groups.expect("both are the first address of their prefix")
 }
 
-fn flannels_masquerade(n: Subnet, s: Subnet) -> Vec<String> {
-    vec![
-        format!("-s {n} -d {n} -j RETURN"),
-        format!("-s {n} ! -d {} -j MASQUERADE", multicast(n)),
-        format!("! -s {n} -d {s} -j RETURN"),
-        format!("! -s {n} -d {n} -j MASQUERADE"),
+fn flannels_masquerade(n: Subnet, s: Subnet) -> [Rule; 4] {
+    [
+        Rule::new().source(n).destination(n).leave_chain(),
+        Rule::new().source(n).not_destination(multicast(n)).masquerade(),
+        Rule::new().not_source(n).destination(s).leave_chain(),
+        Rule::new().not_source(n).destination(n).masquerade(),
     ]
 }
 
-fn flannels_accept(n: Subnet) -> Vec<String> {
-    vec![format!("-s {n} -j ACCEPT"), format!("-d {n} -j ACCEPT")]
+fn flannels_accept(n: Subnet) -> [Rule; 2] {
+    [Rule::new().source(n).accept(), Rule::new().destination(n).accept()]
 }
 
-/// A comment that names the network, and ` -j `. With a dot, a colon or a slash in it `iptables` would print it in quotes.
-fn mark(network: Subnet) -> String {
-    let network = network.to_string().replace(['.', ':', '/'], "-");
-    format!(" -m comment --comment overlayd-{network} -j ")
+fn flannels(n: Subnet, s: Subnet) -> impl Iterator<Item = Rule> {
+    flannels_masquerade(n, s).into_iter().chain(flannels_accept(n))
+}
+
+/// A comment that names the network. With a dot, a colon or a slash in it `iptables` would print it in quotes.
+pub(super) fn mark(network: Subnet) -> String {
+    format!("overlayd-{network}").replace(['.', ':', '/'], "-")
+}
+
+fn has_mark(network: Subnet, rule: &str) -> bool {
+    rule.contains(&format!(" --comment {} -j ", mark(network)))
 }
 
 /// Whether a rule is one of either set for this network, whichever subnet and device the host had when it was made.
 pub(super) fn is_made_for(network: Subnet, rule: &str) -> bool {
     let mut named = rule.split(' ').filter_map(|word| word.parse().ok());
     let is_flannels = |subnet| {
-        let rules = [flannels_masquerade(network, subnet), flannels_accept(network)];
-        network.contains_subnet(subnet) && rules.iter().flatten().any(|flannels| flannels == rule)
+        network.contains_subnet(subnet) && flannels(network, subnet).any(|it| it.for_iptables() == rule)
     };
-    rule.contains(&mark(network)) || named.any(is_flannels)
+    has_mark(network, rule) || named.any(is_flannels)
 }
 
 /// Whether a rule is one of [`FirewallConfig::entry_rules`] for this network, whichever subnet and device it names.
 pub(super) fn lets_in(network: Subnet, rule: &str) -> bool {
     let to = rule.strip_prefix(&format!("-s {network} -d ")).and_then(|rest| rest.strip_suffix(" -j ACCEPT"));
     let of_tunnel = to.and_then(|to| to.split_once(" -i "));
-    rule.contains(&mark(network))
+    has_mark(network, rule)
         || of_tunnel.is_some_and(|(to, device)| to.parse::<Subnet>().is_ok() && is_overlay_device(device))
 }

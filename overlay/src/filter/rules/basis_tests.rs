@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use super::basis::BasisChoice;
 use super::iptables::{covers, fix, is_named};
-use super::nftables;
-use super::tests::{apply, settle, wanted};
+use super::tests::{apply, is_complete, ruleset, settle, wanted};
 use super::*;
 use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy};
 use crate::types::Subnet;
@@ -81,7 +80,7 @@ fn a_lan_inside_the_network_is_treated_like_one_outside() {
 #[test]
 fn nftables_has_the_same_rules_in_its_own_words() {
     let want = beside_a_lan();
-    let text = nftables::ruleset(&want);
+    let text = ruleset(&want);
     for rule in [
         "ip daddr 172.17.71.0/24 oifname != \"flannel.1\" return",
         "ip saddr 172.17.71.0/24 ip daddr != 224.0.0.0/4 masquerade",
@@ -90,9 +89,9 @@ fn nftables_has_the_same_rules_in_its_own_words() {
     ] {
         assert!(text.contains(&format!("\t{rule}\n")), "{rule} in {text}");
     }
-    assert!(nftables::is_complete(&want, &text));
-    assert!(!nftables::is_complete(&wanted("172.17.71.0/24"), &text));
-    assert!(!nftables::is_complete(&want, &nftables::ruleset(&wanted("172.17.71.0/24"))));
+    assert!(is_complete(&want, &text));
+    assert!(!is_complete(&wanted("172.17.71.0/24"), &text));
+    assert!(!is_complete(&want, &ruleset(&wanted("172.17.71.0/24"))));
 }
 
 /// Brings both tables up to date, given the rules of POSTROUTING and of FORWARD.

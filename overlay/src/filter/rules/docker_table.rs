@@ -18,8 +18,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::FirewallConfig;
 use super::nftables::{self, rules};
+use super::rule::Rule;
+use super::table::{Chain, Table};
 use crate::host::underlay::networks::is_overlay_device;
-use crate::types::{DeviceName, Family, Subnet, Vni};
+use crate::types::{DeviceName, Family, Subnet};
 
 /// dockerd's table, in the families `ip` and `ip6`.
 pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
@@ -38,11 +40,6 @@ fn elsewhere(family: Family) -> IpAddr {
 
 /// The most bytes of a rule's comment.
 const COMMENT_BYTES: usize = 128;
-
-/// The name of our table. Each network of a host has its own.
-pub(crate) fn table(vni: Vni) -> String {
-    format!("overlayd-docker-{vni}")
-}
 
 /// A mark that dockerd accepts: a packet's has this value where the mask has ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,57 +73,38 @@ impl Mark {
     }
 }
 
-/// Our table. Each rule has a comment that says what it was made for, because `nft` prints the rest in other words, which depend on its
-/// version.
-pub(crate) fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
-    let (ip, name) = (nftables::family(wanted.network.family()), table(wanted.vni));
-    let mut text = format!("add table {ip} {name}\ndelete table {ip} {name}\ntable {ip} {name} {{\n");
-    for (chain, priority, rule) in chains(wanted, mark) {
-        let hook = format!("type filter hook prerouting priority {priority}; policy accept;");
-        let comment = purpose(wanted, mark);
-        let _ = writeln!(text, "\tchain {chain} {{\n\t\t{hook}\n\t\t{rule} comment \"{comment}\"\n\t}}");
-    }
-    text.push_str("}\n");
-    text
-}
-
-/// The chains of our table: name, priority, and the one rule.
-fn chains(wanted: &FirewallConfig, mark: Option<Mark>) -> Vec<(&'static str, i32, String)> {
-    let FirewallConfig { network, subnet, .. } = wanted;
-    let (ip, elsewhere) = (nftables::family(network.family()), elsewhere(network.family()));
-    let from =
-        |devices: &[String]| format!("iifname {{ \"{}\" }} {ip} saddr {network}", devices.join("\", \""));
+/// Our table; each network of a host has its own. Each rule has a comment that says what it was made for, because
+/// `nft` prints the rest in other words, which depend on its version.
+pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
+    let FirewallConfig { network, subnet, vni, .. } = *wanted;
+    let family = network.family();
+    let (ip, elsewhere, length) = (nftables::family(family), elsewhere(family), subnet.len());
+    let chain = |name, priority, devices: &[String], rest: String| {
+        let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
+        let rule = from.source(network).nft_only(rest).comment(purpose(wanted, mark));
+        Chain::filter(name, "prerouting", priority, vec![rule])
+    };
     let all = devices(wanted);
     let (entries, bridges) = all.split_at(wanted.entries().count());
-    let from_overlay = from(&all);
-    let host_part =
-        Subnet::containing(network.family().address(0), subnet.len()).map_or(elsewhere, Subnet::last);
-    let moved = |from: IpAddr, to: IpAddr| {
-        format!(
-            "{from_overlay} {ip} daddr {from}/{} {ip} daddr set {ip} daddr & {host_part} ^ {to}",
-            subnet.len()
-        )
-    };
+    let host_part = Subnet::containing(family.address(0), length).map_or(elsewhere, Subnet::last);
+    let moved =
+        |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
     let mut chains = vec![
         // Those of `raw` have -300.
-        ("before-raw", -301, moved(subnet.base(), elsewhere)),
-        ("after-raw", -299, moved(elsewhere, subnet.base())),
+        chain("before-raw", -301, &all, moved(subnet.base(), elsewhere)),
+        chain("after-raw", -299, &all, moved(elsewhere, subnet.base())),
     ];
     if let Some(Mark { value, mask }) = mark {
         let marked =
             if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
-        chains.push((
-            "marking",
-            -150,
-            format!("{} {ip} daddr {subnet} meta mark set {marked}", from(entries)),
-        ));
+        chains.push(chain("marking", -150, entries, format!("{ip} daddr {subnet} meta mark set {marked}")));
         if !bridges.is_empty() {
             // What stays on a bridge is left to dockerd (`--icc`).
             let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
-            chains.push(("bridges", -150, format!("{} {to_another} meta mark set {marked}", from(bridges))));
+            chains.push(chain("bridges", -150, bridges, format!("{to_another} meta mark set {marked}")));
         }
     }
-    chains
+    Table { family, name: format!("overlayd-docker-{vni}"), chains }
 }
 
 /// Those that bring the overlay's packets, and then the bridges that share the subnet.
@@ -147,30 +125,14 @@ fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
 }
 
-/// Whether our table, as `nft list table` prints it, is the one that is wanted.
-pub(crate) fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
-    let (listed, wanted_chains) = (rules(listing), chains(wanted, mark));
-    let end = format!(" comment \"{}\"", purpose(wanted, mark));
-    let is_there = |chain| {
-        listed
-            .get(chain)
-            .is_some_and(|rules| matches!(rules[..], [rule] if without_handle(rule).0.ends_with(&end)))
-    };
-    listed.len() == wanted_chains.len() && wanted_chains.iter().all(|(chain, ..)| is_there(*chain))
-}
-
 /// What is to be changed in dockerd's table, given `nft -a list table`; empty if nothing is. Earlier versions had a rule in its other
 /// chain too.
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
-    let of =
-        |device: DeviceName| format!("iifname \"{device}\" {ip} saddr {network} {ip} daddr {subnet} accept");
-    let to_another = |bridge: &&str| {
-        format!(
-            "iifname \"{bridge}\" oifname != \"{bridge}\" {ip} saddr {network} {ip} daddr {subnet} accept"
-        )
-    };
+    let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
+    let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
+    let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
     let ours: Vec<String> = wanted.entries().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
     // Whichever device and subnet it was made for.
     let is_ours = |rule: &str| {
@@ -217,6 +179,15 @@ mod tests {
     use super::*;
 
     const RULE: &str = "iifname \"flannel.1\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 accept";
+
+    fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+        table(wanted, mark).for_nft()
+    }
+
+    fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
+        let table = table(wanted, mark);
+        table.is_recognised(&table.read_nft(listing))
+    }
 
     /// dockerd's table with these rules first in the two chains, and this one where it drops.
     fn listing(first: &str, accepting: &str) -> String {

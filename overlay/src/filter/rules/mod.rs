@@ -1,9 +1,10 @@
-//! The overlay's packet filter rules, and the steps that install them. No I/O: [`super::firewall`] runs `iptables` or
+//! The overlay's packet filter rules, and the steps that install them. No I/O: [`super::reconciler`] runs `iptables` or
 //! `nft`.
 //!
 //! | file | holds |
 //! |---|---|
 //! | this one | which rules there are to be |
+//! | [`rule`], [`table`] | a rule, and a table that is ours alone, in the words of both programs |
 //! | [`basis`] | the two sets of those for POSTROUTING and FORWARD |
 //! | [`iptables`] | how to get them into chains that others use as well |
 //! | [`nftables`] | the same rules as a table of nftables |
@@ -72,13 +73,16 @@ mod basis_tests;
 pub(crate) mod docker_table;
 pub(super) mod iptables;
 pub(crate) mod nftables;
+mod rule;
+pub(super) mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
 pub(crate) mod tunnel_only;
 
-use self::basis::{Basis, lets_in, marked};
+use self::basis::{Basis, lets_in, mark};
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
+use self::rule::Rule;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each turns a set of rules on")]
@@ -117,31 +121,30 @@ impl FirewallConfig {
 
     /// Rules that accept packets from one of these bridges to another. If the packet `is_routed` already, so that its output
     /// interface is known, traffic within a bridge is left to dockerd (`--icc`).
-    fn bridge_rules(&self, is_routed: bool) -> Vec<String> {
-        let Self { network, subnet, .. } = self;
+    fn bridge_rules(&self, is_routed: bool) -> Vec<Rule> {
+        let Self { network, subnet, .. } = *self;
         let rule = |bridge: &&str| {
-            let elsewhere = if is_routed { format!(" ! -o {bridge}") } else { String::new() };
-            marked(*network, &format!("-s {subnet} -d {subnet} -i {bridge}{elsewhere} -j ACCEPT"))
+            let rule = Rule::new().source(subnet).destination(subnet).input(bridge).comment(mark(network));
+            if is_routed { rule.not_output(bridge).accept() } else { rule.accept() }
         };
         self.bridges().iter().map(rule).collect()
     }
 
     /// Rules that accept packets from the overlay to our subnet, if they arrive on one of the [`entries`](Self::entries).
-    fn entry_rules(&self) -> Vec<String> {
-        let Self { network, subnet, .. } = self;
+    fn entry_rules(&self) -> Vec<Rule> {
+        let Self { network, subnet, .. } = *self;
         let rule = |device: DeviceName| {
-            let rule = format!("-s {network} -d {subnet} -i {device} -j ACCEPT");
+            let rule = Rule::new().source(network).destination(subnet).input(device.as_str()).accept();
             // Mark the rule unless the device is ours, because another program may have the same rule.
-            if is_overlay_device(device.as_str()) { rule } else { marked(*network, &rule) }
+            if is_overlay_device(device.as_str()) { rule } else { rule.comment(mark(network)) }
         };
         self.entries().map(rule).collect()
     }
 
-    fn dns_rules(&self) -> Vec<String> {
+    fn dns_rules(&self) -> Vec<Rule> {
         let address = Subnet::host(dns::server_address(self.subnet));
-        let rule =
-            |protocol| format!("-d {address} -p {protocol} -m {protocol} --dport {} -j ACCEPT", dns::PORT);
-        ["udp", "tcp"].map(|protocol| marked(self.network, &rule(protocol))).into()
+        let rule = |protocol| Rule::new().destination(address).port(protocol, dns::PORT).accept();
+        ["udp", "tcp"].map(|protocol| rule(protocol).comment(mark(self.network))).into()
     }
 }
 
@@ -159,10 +162,10 @@ pub(crate) fn chains(
 ) -> Vec<ChainRules> {
     let FirewallConfig { network, subnet, .. } = *wanted;
     let networks: Vec<Subnet> = std::iter::once(network).chain(previous.filter(|p| *p != network)).collect();
-    let chain = |table, chain, position, rules: Option<Vec<String>>| ChainRules {
+    let chain = |table, chain, position, rules: Option<Vec<Rule>>| ChainRules {
         table,
         chain,
-        rules: rules.unwrap_or_default(),
+        rules: rules.iter().flatten().map(Rule::for_iptables).collect(),
         position,
         stale: Stale::OfNetworks(networks.clone()),
     };

@@ -36,6 +36,15 @@ pub(crate) fn wanted(subnet: &str) -> FirewallConfig {
     }
 }
 
+pub(super) fn ruleset(wanted: &FirewallConfig) -> String {
+    nftables::table(wanted).for_nft()
+}
+
+pub(super) fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
+    let table = nftables::table(wanted);
+    table.is_recognised(&table.read_nft(listing))
+}
+
 fn chains_of(wanted: &FirewallConfig, previous: Option<Subnet>) -> [ChainRules; 2] {
     chains(wanted, previous, &RuleListing::default()).try_into().unwrap()
 }
@@ -145,7 +154,7 @@ fn turned_off_means_removed() {
     let [nat, _] = chains_of(&off, None);
     run(&nat, &mut rules);
     assert_eq!(rules, Vec::<String>::new());
-    assert!(!nftables::ruleset(&off).contains("masquerade"));
+    assert!(!ruleset(&off).contains("masquerade"));
 }
 
 #[test]
@@ -234,18 +243,18 @@ fn docker_lets_in_what_comes_without_a_tunnel() {
 #[test]
 fn nftables_gets_the_same_rules() {
     let want = wanted("172.17.71.0/24");
-    let text = nftables::ruleset(&want);
+    let text = ruleset(&want);
     for rule in ["ip saddr != 172.17.0.0/16 ip daddr 172.17.71.0/24 return", "ip daddr 172.17.0.0/16 accept"]
     {
         assert!(text.contains(rule), "{text}");
     }
-    assert!(nftables::is_complete(&want, &text));
-    assert!(!nftables::is_complete(&want, ""));
+    assert!(is_complete(&want, &text));
+    assert!(!is_complete(&want, ""));
     for line in text.lines().filter(|l| l.contains("ip saddr")) {
-        assert!(!nftables::is_complete(&want, &text.replacen(line, "", 1)), "{line}");
-        assert!(!nftables::is_complete(&want, &text.replacen(line, &format!("{line}\n{line}"), 1)), "{line}");
+        assert!(!is_complete(&want, &text.replacen(line, "", 1)), "{line}");
+        assert!(!is_complete(&want, &text.replacen(line, &format!("{line}\n{line}"), 1)), "{line}");
     }
-    assert!(!nftables::is_complete(&wanted("172.17.72.0/24"), &text));
+    assert!(!is_complete(&wanted("172.17.72.0/24"), &text));
 }
 
 #[test]
@@ -253,15 +262,14 @@ fn each_network_has_a_table_and_the_default_one_the_old_name() {
     let want = wanted("172.17.71.0/24");
     let seventh =
         FirewallConfig { vni: Vni::try_from(7).unwrap(), device: DeviceName::new("flannel.7"), ..want };
-    assert!(nftables::ruleset(&want).contains("delete table ip flannel-ipv4\ntable ip flannel-ipv4 {"));
-    assert!(
-        nftables::ruleset(&seventh).contains("delete table ip flannel-ipv4-7\ntable ip flannel-ipv4-7 {")
-    );
+    assert!(ruleset(&want).contains("delete table ip flannel-ipv4\ntable ip flannel-ipv4 {"));
+    assert!(ruleset(&seventh).contains("delete table ip flannel-ipv4-7\ntable ip flannel-ipv4-7 {"));
+    let listed = |wanted| nftables::table(wanted).read_nft(&ruleset(wanted));
     // Where the seventh was before, and another network.
-    assert!(nftables::is_outdated(&seventh, &nftables::ruleset(&want)));
-    assert!(!nftables::is_outdated(&want, &nftables::ruleset(&want)));
+    assert!(nftables::is_outdated(&seventh, &listed(&want)));
+    assert!(!nftables::is_outdated(&want, &listed(&want)));
     let other = FirewallConfig { network: "10.5.0.0/16".parse().unwrap(), ..want };
-    assert!(!nftables::is_outdated(&seventh, &nftables::ruleset(&other)));
+    assert!(!nftables::is_outdated(&seventh, &listed(&other)));
 }
 
 proptest! {

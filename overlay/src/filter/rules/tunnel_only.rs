@@ -1,5 +1,4 @@
-//! The filter of an encrypted network: packets to and from its addresses pass only through the tunnel, whatever the routes say. Pure:
-//! input for `nft` and `iptables-restore` goes out, and their listings come in.
+//! The filter of an encrypted network: packets to and from its addresses pass only through the tunnel, whatever the routes say.
 //!
 //! One chain judges arriving packets by source and input interface, the other leaving ones by destination and output interface, after
 //! every routing decision and DNAT. Both have the same rules:
@@ -21,12 +20,12 @@
 //! Interfaces go by name, so the rules can be set before the interfaces exist.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::nftables;
+use super::rule::Rule;
+use super::table::{Chain, Listed, Table};
 use crate::config::network::Range;
 use crate::host::runtimes::RUNTIME_BRIDGES;
 use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
@@ -48,30 +47,33 @@ struct Direction {
     /// Arriving packets are judged before connection tracking takes them for part of a connection, and leaving ones before
     /// masquerading hides that they are a container's.
     priority: i16,
-    /// The far address, the interface, and the address on this host.
-    nft_keys: [&'static str; 3],
-    /// Our chain in the table `mangle` of iptables, and the one that jumps to it.
+    /// The chain's name in the table `mangle` of iptables.
     chain: &'static str,
-    built_in: &'static str,
-    options: [&'static str; 3],
+    /// The conditions for the far address, its opposite, the address on this host, and the interface.
+    far: fn(Rule, Subnet) -> Rule,
+    not_far: fn(Rule, Subnet) -> Rule,
+    near: fn(Rule, Subnet) -> Rule,
+    interface: fn(Rule, &str) -> Rule,
 }
 
 const DIRECTIONS: [Direction; 2] = [
     Direction {
         hook: "prerouting",
         priority: -250,
-        nft_keys: ["saddr", "iifname", "daddr"],
         chain: "OVERLAYD-TUNNEL-IN",
-        built_in: "PREROUTING",
-        options: ["-s", "-i", "-d"],
+        far: Rule::source,
+        not_far: Rule::not_source,
+        near: Rule::destination,
+        interface: Rule::input,
     },
     Direction {
         hook: "postrouting",
         priority: 90,
-        nft_keys: ["daddr", "oifname", "saddr"],
         chain: "OVERLAYD-TUNNEL-OUT",
-        built_in: "POSTROUTING",
-        options: ["-d", "-o", "-s"],
+        far: Rule::destination,
+        not_far: Rule::not_destination,
+        near: Rule::source,
+        interface: Rule::output,
     },
 ];
 
@@ -101,9 +103,9 @@ pub(crate) struct TunnelOnly {
     routed: BTreeSet<(Subnet, String)>,
 }
 
-/// A rule for addresses of the network.
+/// A rule for addresses of the network, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Rule {
+enum Step {
     /// These addresses, or all, pass on this interface.
     Pass(Option<Subnet>, String),
     /// These addresses, or all, are dropped.
@@ -158,12 +160,12 @@ impl TunnelOnly {
     }
 
     /// The rules, in their order.
-    pub(crate) fn rules(&self) -> Vec<Rule> {
+    fn rules(&self) -> Vec<Step> {
         let pass = |(network, interface): &(Subnet, String)| {
-            is_plain_name(interface).then(|| Rule::Pass(Some(*network), interface.clone()))
+            is_plain_name(interface).then(|| Step::Pass(Some(*network), interface.clone()))
         };
         let safe = SAFE.into_iter().chain(RUNTIME_BRIDGES);
-        let mut rules: Vec<Rule> = safe.map(|name| Rule::Pass(None, name.to_owned())).collect();
+        let mut rules: Vec<Step> = safe.map(|name| Step::Pass(None, name.to_owned())).collect();
         let (here, around): (Vec<_>, Vec<_>) =
             self.connected.iter().partition(|it: &&(Subnet, String)| self.is_own(it.0));
         rules.extend(self.members.iter().chain(here).filter_map(pass));
@@ -172,16 +174,16 @@ impl TunnelOnly {
         let closed: BTreeSet<Subnet> =
             self.closed_to_containers().map(|(to, _)| *to).chain(in_a_lan.copied()).collect();
         for containers in self.own.into_iter().chain(self.former) {
-            rules.extend(closed.iter().map(|to| Rule::Apart(*to, containers)));
+            rules.extend(closed.iter().map(|to| Step::Apart(*to, containers)));
         }
         rules.extend(around.into_iter().filter_map(pass));
         // Without the leases a route to another network cannot be told from an old one to another host's containers.
         if let Some(leased) = &self.leased {
             let is_routed = |subnet: &&Subnet| self.routed.iter().any(|(to, _)| to.overlaps(**subnet));
-            rules.extend(leased.iter().chain(&self.own).filter(is_routed).map(|it| Rule::Drop(Some(*it))));
+            rules.extend(leased.iter().chain(&self.own).filter(is_routed).map(|it| Step::Drop(Some(*it))));
             rules.extend(self.routed.iter().filter_map(pass));
         }
-        rules.push(Rule::Drop(None));
+        rules.push(Step::Drop(None));
         rules
     }
 
@@ -214,59 +216,19 @@ impl TunnelOnly {
         ))
     }
 
-    /// Input for `nft -f -` that replaces the table in one transaction.
-    pub(crate) fn for_nft(&self) -> String {
-        let (network, rules) = (self.network, self.rules());
-        let ip = nftables::family(network.family());
-        let mut text = nftables::removal(network.family(), TABLE);
-        let _ = writeln!(text, "table {ip} {TABLE} {{");
-        for Direction { hook, priority, nft_keys: [address, interface, near], .. } in &DIRECTIONS {
-            let _ = writeln!(
-                text,
-                "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;"
-            );
-            let _ = writeln!(text, "{ip} {address} != {network} return");
-            let of =
-                |subnet: &Option<Subnet>| subnet.map_or(String::new(), |it| format!("{ip} {address} {it} "));
-            for rule in &rules {
-                let _ = match rule {
-                    Rule::Pass(subnet, name) => writeln!(text, "{}{interface} \"{name}\" return", of(subnet)),
-                    Rule::Drop(subnet) => writeln!(text, "{}counter drop", of(subnet)),
-                    Rule::Apart(far, own) => {
-                        writeln!(text, "{ip} {address} {far} {ip} {near} {own} counter drop")
-                    }
-                };
-            }
-            text.push_str("}\n");
-        }
-        text + "}\n"
-    }
-
-    /// Input for `iptables-restore --noflush` that does the same. `saved` is the table `mangle` as it is.
-    pub(crate) fn for_iptables(&self, saved: &str) -> String {
-        let (mut text, rules) = (emptied(saved), self.rules());
-        for Direction { chain, built_in, options: [address, interface, near], .. } in &DIRECTIONS {
-            let _ = writeln!(text, "-I {built_in} 1 -j {chain}");
-            let _ = writeln!(text, "-A {chain} ! {address} {} -j RETURN", self.network);
-            let of = |subnet: &Option<Subnet>| subnet.map_or(String::new(), |it| format!("{address} {it} "));
-            for rule in &rules {
-                let _ = match rule {
-                    Rule::Pass(subnet, name) => {
-                        writeln!(
-                            text,
-                            "-A {chain} {}{interface} {} -j RETURN",
-                            of(subnet),
-                            name.replace('*', "+")
-                        )
-                    }
-                    Rule::Drop(subnet) => writeln!(text, "-A {chain} {}-j DROP", of(subnet)),
-                    Rule::Apart(far, own) => {
-                        writeln!(text, "-A {chain} {address} {far} {near} {own} -j DROP")
-                    }
-                };
-            }
-        }
-        text + "COMMIT\n"
+    pub(crate) fn table(&self) -> Table {
+        let steps = self.rules();
+        let chains = DIRECTIONS.map(|Direction { hook, priority, chain, far, not_far, near, interface }| {
+            let of = |subnet: Option<Subnet>| subnet.map_or_else(Rule::new, |it| far(Rule::new(), it));
+            let mut rules = vec![not_far(Rule::new(), self.network).leave_chain()];
+            rules.extend(steps.iter().map(|step| match step {
+                Step::Pass(subnet, name) => interface(of(*subnet), name).leave_chain(),
+                Step::Drop(subnet) => of(*subnet).count_and_drop(),
+                Step::Apart(subnet, own) => near(of(Some(*subnet)), *own).count_and_drop(),
+            }));
+            Chain { in_mangle: Some(chain), ..Chain::filter(hook, hook, priority, rules) }
+        });
+        Table { family: self.network.family(), name: TABLE.to_owned(), chains: chains.into() }
     }
 }
 
@@ -277,92 +239,16 @@ fn is_plain_name(name: &str) -> bool {
         && stem.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
 }
 
-/// The beginning of input for `iptables-restore --noflush`, after which our chains are empty and nothing jumps to them.
-fn emptied(saved: &str) -> String {
-    let mut text = "*mangle\n".to_owned();
-    for Direction { chain, .. } in &DIRECTIONS {
-        let _ = writeln!(text, ":{chain} - [0:0]");
-    }
-    for Direction { chain, built_in, .. } in &DIRECTIONS {
-        let jump = format!("-j {chain}");
-        for _ in saved_rules(saved, built_in).filter(|(_, rule)| *rule == jump) {
-            let _ = writeln!(text, "-D {built_in} {jump}");
-        }
-    }
-    text
-}
-
-/// Input for `iptables-restore --noflush` that removes the filter; `None` if the table `mangle` has nothing of it.
-pub(crate) fn removal_from_iptables(saved: &str) -> Option<String> {
-    let [first, second] = DIRECTIONS.map(|direction| direction.chain);
-    let is_there = saved.contains(first) || saved.contains(second);
-    is_there.then(|| format!("{}-X {first}\n-X {second}\nCOMMIT\n", emptied(saved)))
-}
-
-/// The rules of a chain in the output of `iptables-save -c`, each with the packets that it has counted.
-fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64, &'a str)> {
-    saved.lines().filter_map(move |line| {
-        let (counters, rule) = line.strip_prefix('[')?.split_once("] -A ")?;
-        let rule = rule.strip_prefix(chain)?.strip_prefix(' ')?;
-        Some((counters.split(':').next()?.parse().ok()?, rule.trim_end()))
-    })
-}
-
-/// A filter that the kernel has: both chains are asked, are for the same network, and end by dropping.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Installed {
-    pub network: Subnet,
-    /// The rules of both chains as they are listed, without counters.
-    pub rules: Vec<String>,
-    pub dropped_in: u64,
-    pub dropped_out: u64,
-}
-
-/// One chain: its network, its rules, and the packets that it has dropped.
-type Chain = (Subnet, Vec<String>, u64);
-
-impl Installed {
-    fn of(read: impl Fn(&Direction) -> Option<Chain>) -> Option<Self> {
-        let (network, mut rules, dropped_in) = read(&DIRECTIONS[0])?;
-        let (other, more, dropped_out) = read(&DIRECTIONS[1])?;
-        rules.extend(more);
-        (network == other).then_some(Self { network, rules, dropped_in, dropped_out })
-    }
-
-    /// Reads the output of `nft list table`.
-    pub(crate) fn of_nft(listing: &str) -> Option<Self> {
-        if listing.contains("flags dormant") {
-            return None;
-        }
-        Self::of(|Direction { hook, .. }| {
-            let (_, chain) = listing.split_once(&format!("type filter hook {hook} "))?;
-            let lines = chain.lines().skip(1).map(str::trim).take_while(|line| *line != "}");
-            let (mut rules, mut dropped) = (Vec::new(), 0);
-            for line in lines {
-                match line.split_once("counter packets ") {
-                    Some((condition, counted)) if counted.ends_with(" drop") => {
-                        dropped += counted.split(' ').next()?.parse::<u64>().ok()?;
-                        rules.push(format!("{condition}drop"));
-                    }
-                    _ => rules.push(line.to_owned()),
-                }
-            }
-            let network = rules.first()?.strip_suffix(" return")?.split_once(" != ")?.1.parse().ok()?;
-            (rules.last()? == "drop").then_some((network, rules, dropped))
-        })
-    }
-
-    /// Reads the output of `iptables-save -c -t mangle`. A rule before the jump to our chain might accept anything.
-    pub(crate) fn of_iptables(saved: &str) -> Option<Self> {
-        Self::of(|Direction { chain, built_in, .. }| {
-            let is_first = saved_rules(saved, built_in).next()?.1.strip_prefix("-j ") == Some(*chain);
-            let rules: Vec<String> = saved_rules(saved, chain).map(|(_, rule)| rule.to_owned()).collect();
-            let drops = saved_rules(saved, chain).filter(|(_, rule)| rule.ends_with("-j DROP"));
-            let dropped = drops.map(|(packets, _)| packets).sum();
-            let network = rules.first()?.strip_prefix("! ")?.split(' ').nth(1)?.parse().ok()?;
-            (is_first && rules.last()? == "-j DROP").then_some((network, rules, dropped))
-        })
-    }
+/// The network of the filter that the kernel has, if both chains are for the same one and end by dropping.
+pub(crate) fn network_of(listed: &Listed) -> Option<Subnet> {
+    let [arriving, leaving] = DIRECTIONS.map(|Direction { hook, not_far, .. }| {
+        let [first, .., last] = listed.rules.get(hook)?.as_slice() else { return None };
+        let network = first.split(' ').find_map(|word| word.parse().ok())?;
+        let others = not_far(Rule::new(), network).leave_chain();
+        let begins_right = [others.for_nft(), others.for_iptables()].contains(first);
+        (begins_right && ["drop", "-j DROP"].contains(&last.as_str())).then_some(network)
+    });
+    arriving.filter(|_| arriving == leaving)
 }
 
 #[cfg(test)]

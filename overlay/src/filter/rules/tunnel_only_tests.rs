@@ -34,9 +34,9 @@ fn passes_for(near: &str, filter: &TunnelOnly, address: &str, interface: &str) -
     let is_named =
         |name: &str| name.strip_suffix('*').map_or(name == interface, |it| interface.starts_with(it));
     let verdict = filter.rules().into_iter().find_map(|rule| match rule {
-        Rule::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
-        Rule::Drop(subnet) => has(subnet).then_some(false),
-        Rule::Apart(far, own) => {
+        Step::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
+        Step::Drop(subnet) => has(subnet).then_some(false),
+        Step::Apart(far, own) => {
             (has(Some(far)) && own.contains(near.parse::<std::net::IpAddr>().unwrap())).then_some(false)
         }
     });
@@ -155,28 +155,34 @@ fn the_name_of_an_interface_is_never_a_command_or_a_pattern() {
 
 #[test]
 fn only_a_whole_table_counts() {
-    let listing = filter(true, &[]).for_nft().replace("counter drop", "counter packets 3 bytes 99 drop");
+    let table = filter(true, &[]).table();
+    let listing = table.for_nft().replace("counter drop", "counter packets 3 bytes 99 drop");
     let listing = listing.replacen("packets 3", "packets 5", 1);
-    let Installed { network, dropped_in, dropped_out, .. } = Installed::of_nft(&listing).unwrap();
-    assert_eq!((network, dropped_in, dropped_out), (subnet("172.17.0.0/16"), 5, 3));
+    let listed = table.read_nft(&listing);
+    assert_eq!(network_of(&listed), Some(subnet("172.17.0.0/16")));
+    assert_eq!((listed.dropped["prerouting"], listed.dropped["postrouting"]), (5, 3));
     for (part, instead) in [
         ("counter packets 3 bytes 99 drop\n", ""),
         ("hook prerouting", "hook input"),
         ("ip daddr !=", "accept\nip daddr !="),
         ("chain prerouting", "flags dormant\nchain prerouting"),
     ] {
-        assert_eq!(Installed::of_nft(&listing.replace(part, instead)), None, "{part}");
+        assert_eq!(network_of(&table.read_nft(&listing.replace(part, instead))), None, "{part}");
     }
 }
 
 #[test]
 fn a_jump_behind_another_rule_does_not_count_and_is_moved() {
-    let filter = filter(true, &[]);
-    let input = filter.for_iptables("").replace("-I ", "-A ").replace("ROUTING 1", "ROUTING");
+    let table = filter(true, &[]).table();
+    let input = table.for_iptables("").replace("-I ", "-A ").replace("ROUTING 1", "ROUTING");
     let saved = input.replace("\n-A ", "\n[2:99] -A ");
-    assert_eq!(Installed::of_iptables(&saved).map(|it| (it.dropped_in, it.dropped_out)), Some((2, 2)));
+    let listed = table.read_iptables(&saved);
+    assert!(network_of(&listed).is_some() && listed.dropped.values().eq(&[2, 2]));
     let late = format!("[0:0] -A POSTROUTING -j ACCEPT\n{saved}");
-    assert_eq!(Installed::of_iptables(&late), None);
-    assert!(filter.for_iptables(&late).contains("-D POSTROUTING -j OVERLAYD-TUNNEL-OUT\n"));
-    assert!(removal_from_iptables(&late).is_some() && removal_from_iptables("*mangle\nCOMMIT\n").is_none());
+    assert_eq!(network_of(&table.read_iptables(&late)), None);
+    assert!(table.for_iptables(&late).contains("-D POSTROUTING -j OVERLAYD-TUNNEL-OUT\n"));
+    assert!(
+        table.removal_from_iptables(&late).is_some()
+            && table.removal_from_iptables("*mangle\nCOMMIT\n").is_none()
+    );
 }

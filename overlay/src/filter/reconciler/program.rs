@@ -7,6 +7,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+use crate::types::Family;
+
 /// A run of `iptables` may wait for the lock of another; past this it is given up until the next check.
 const RUN_LIMIT: Duration = Duration::from_secs(30);
 
@@ -18,6 +20,13 @@ pub enum FirewallError {
     Run { command: String, why: String },
     #[error("{command} failed ({status}): {stderr}")]
     Failed { command: String, status: std::process::ExitStatus, stderr: String },
+    #[error("neither nft nor iptables is installed: install nftables")]
+    NoProgram,
+    #[error("another program removes it at once")]
+    Removed,
+    /// `nft` has failed, and then `iptables`.
+    #[error("{0}; {1}")]
+    Both(Box<Self>, Box<Self>),
 }
 
 impl FirewallError {
@@ -25,6 +34,10 @@ impl FirewallError {
     pub(crate) fn lacks_table(&self) -> bool {
         matches!(self, Self::Failed { status, .. } if status.code() == Some(3))
     }
+}
+
+pub(crate) fn iptables_name(family: Family) -> &'static str {
+    if family == Family::V4 { "iptables" } else { "ip6tables" }
 }
 
 /// Looks in `PATH` and in the directories where these programs live even where `PATH` leaves them out.

@@ -1,0 +1,181 @@
+//! One packet filter rule, and how `iptables` and `nft` spell it.
+
+use super::nftables;
+use crate::types::Subnet;
+
+/// What a packet must be like. `iptables -S` prints conditions in the order of these variants.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Source(Subnet),
+    Destination(Subnet),
+    Input(String),
+    Output(String),
+    Port(&'static str, u16),
+    MarkBits(u32),
+    NftOnly(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Accept,
+    Drop,
+    Return,
+    Masquerade,
+}
+
+/// A rule, such as `Rule::new().source(network).not_output(device).masquerade()`. A `*` at the end of an
+/// interface's name stands for any ending.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[must_use]
+pub(crate) struct Rule {
+    /// Each with whether it must hold, or must not.
+    conditions: Vec<(Condition, bool)>,
+    verdict: Option<Verdict>,
+    pub(super) comment: Option<String>,
+}
+
+impl Rule {
+    pub(crate) fn new() -> Self {
+        Self::default()
+    }
+
+    fn with(mut self, condition: Condition, holds: bool) -> Self {
+        self.conditions.push((condition, holds));
+        self
+    }
+
+    pub(crate) fn source(self, addresses: Subnet) -> Self {
+        self.with(Condition::Source(addresses), true)
+    }
+
+    pub(crate) fn not_source(self, addresses: Subnet) -> Self {
+        self.with(Condition::Source(addresses), false)
+    }
+
+    pub(crate) fn destination(self, addresses: Subnet) -> Self {
+        self.with(Condition::Destination(addresses), true)
+    }
+
+    pub(crate) fn not_destination(self, addresses: Subnet) -> Self {
+        self.with(Condition::Destination(addresses), false)
+    }
+
+    pub(crate) fn input(self, interface: &str) -> Self {
+        self.with(Condition::Input(interface.to_owned()), true)
+    }
+
+    pub(crate) fn not_input(self, interface: &str) -> Self {
+        self.with(Condition::Input(interface.to_owned()), false)
+    }
+
+    pub(crate) fn output(self, interface: &str) -> Self {
+        self.with(Condition::Output(interface.to_owned()), true)
+    }
+
+    pub(crate) fn not_output(self, interface: &str) -> Self {
+        self.with(Condition::Output(interface.to_owned()), false)
+    }
+
+    pub(crate) fn accept(self) -> Self {
+        Self { verdict: Some(Verdict::Accept), ..self }
+    }
+
+    pub(crate) fn count_and_drop(self) -> Self {
+        Self { verdict: Some(Verdict::Drop), ..self }
+    }
+
+    pub(crate) fn leave_chain(self) -> Self {
+        Self { verdict: Some(Verdict::Return), ..self }
+    }
+
+    pub(crate) fn masquerade(self) -> Self {
+        Self { verdict: Some(Verdict::Masquerade), ..self }
+    }
+
+    /// Matches packets to this port of `udp` or `tcp`.
+    pub(crate) fn port(self, protocol: &'static str, port: u16) -> Self {
+        self.with(Condition::Port(protocol, port), true)
+    }
+
+    /// Matches packets whose mark has all of these bits.
+    pub(crate) fn mark_bits(self, bits: u32) -> Self {
+        self.with(Condition::MarkBits(bits), true)
+    }
+
+    /// Adds a condition or a statement that only `nft` has. `iptables` refuses such a rule.
+    pub(crate) fn nft_only(self, words: String) -> Self {
+        self.with(Condition::NftOnly(words), true)
+    }
+
+    /// For `iptables` the text must need no quotes: only letters, digits, `-` and `_`.
+    pub(crate) fn comment(self, text: String) -> Self {
+        Self { comment: Some(text), ..self }
+    }
+
+    /// As `iptables -S` prints it, without `-A CHAIN`.
+    pub(crate) fn for_iptables(&self) -> String {
+        let pattern = |name: &str| name.strip_suffix('*').map_or(name.to_owned(), |stem| format!("{stem}+"));
+        let mut conditions: Vec<_> = self.conditions.iter().collect();
+        conditions.sort();
+        let conditions = conditions.into_iter().map(|(condition, holds)| {
+            let not = if *holds { "" } else { "! " };
+            match condition {
+                Condition::Source(addresses) => format!("{not}-s {addresses}"),
+                Condition::Destination(addresses) => format!("{not}-d {addresses}"),
+                Condition::Input(name) => format!("{not}-i {}", pattern(name)),
+                Condition::Output(name) => format!("{not}-o {}", pattern(name)),
+                Condition::Port(protocol, port) => format!("-p {protocol} -m {protocol} --dport {port}"),
+                Condition::MarkBits(bits) => format!("-m mark --mark {bits:#x}/{bits:#x}"),
+                Condition::NftOnly(words) => words.clone(),
+            }
+        });
+        let comment = self.comment.iter().map(|text| format!("-m comment --comment {text}"));
+        let verdict = self.verdict.map(|verdict| match verdict {
+            Verdict::Accept => "-j ACCEPT",
+            Verdict::Drop => "-j DROP",
+            Verdict::Return => "-j RETURN",
+            Verdict::Masquerade => "-j MASQUERADE",
+        });
+        conditions.chain(comment).chain(verdict.map(str::to_owned)).collect::<Vec<_>>().join(" ")
+    }
+
+    /// As `nft` reads it.
+    pub(crate) fn for_nft(&self) -> String {
+        let ip = |addresses: &Subnet| nftables::family(addresses.family());
+        let conditions = self.conditions.iter().map(|(condition, holds)| {
+            let not = if *holds { "" } else { "!= " };
+            match condition {
+                Condition::Source(addresses) => format!("{} saddr {not}{addresses}", ip(addresses)),
+                Condition::Destination(addresses) => format!("{} daddr {not}{addresses}", ip(addresses)),
+                Condition::Input(name) => format!("iifname {not}\"{name}\""),
+                Condition::Output(name) => format!("oifname {not}\"{name}\""),
+                Condition::Port(protocol, port) => format!("{protocol} dport {port}"),
+                Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),
+                Condition::NftOnly(words) => words.clone(),
+            }
+        });
+        let verdict = self.verdict.map(|verdict| match verdict {
+            Verdict::Accept => "accept",
+            Verdict::Drop => "counter drop",
+            Verdict::Return => "return",
+            Verdict::Masquerade => "masquerade",
+        });
+        let comment = self.comment.iter().map(|text| format!("comment \"{text}\""));
+        conditions.chain(verdict.map(str::to_owned)).chain(comment).collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interface_may_be_named_like_an_option() {
+        let rule = Rule::new().not_output("br-data-s").input("veth*").mark_bits(0x4000).count_and_drop();
+        assert_eq!(rule.for_iptables(), "-i veth+ ! -o br-data-s -m mark --mark 0x4000/0x4000 -j DROP");
+        assert_eq!(
+            rule.for_nft(),
+            r#"oifname != "br-data-s" iifname "veth*" meta mark & 0x00004000 == 0x00004000 counter drop"#
+        );
+    }
+}

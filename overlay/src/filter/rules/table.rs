@@ -1,0 +1,175 @@
+//! Chains that only overlayd writes to, and that it replaces as a whole: a table of nftables, or chains in the
+//! table `mangle` of iptables. Input for `nft -f -` and `iptables-restore --noflush` goes out, and listings
+//! come in.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::nftables;
+use super::rule::Rule;
+use crate::types::Family;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Table {
+    pub family: Family,
+    pub name: String,
+    pub chains: Vec<Chain>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Chain {
+    pub name: &'static str,
+    /// `filter` or `nat`.
+    pub kind: &'static str,
+    pub hook: &'static str,
+    pub priority: i16,
+    /// Its name in the table `mangle`, if iptables can stand in for nftables.
+    pub in_mangle: Option<&'static str>,
+    pub rules: Vec<Rule>,
+}
+
+impl Chain {
+    pub(super) fn filter(name: &'static str, hook: &'static str, priority: i16, rules: Vec<Rule>) -> Self {
+        Self { name, kind: "filter", hook, priority, in_mangle: None, rules }
+    }
+}
+
+/// What the kernel has of a table, by the names of the chains. Chains that no packet passes are left out.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Listed {
+    /// In the program's spelling, without counters.
+    pub rules: BTreeMap<String, Vec<String>>,
+    pub dropped: BTreeMap<String, u64>,
+}
+
+impl Listed {
+    fn push(&mut self, chain: &str, rule: String, dropped: u64) {
+        self.rules.entry(chain.to_owned()).or_default().push(rule);
+        *self.dropped.entry(chain.to_owned()).or_default() += dropped;
+    }
+}
+
+impl Table {
+    /// Replaces the table in one transaction.
+    pub(crate) fn for_nft(&self) -> String {
+        let mut text = self.removal_from_nft();
+        let _ = writeln!(text, "table {self} {{");
+        for Chain { name, kind, hook, priority, rules, .. } in &self.chains {
+            let hook = format!("type {kind} hook {hook} priority {priority}; policy accept;");
+            let rules: Vec<String> = rules.iter().map(Rule::for_nft).collect();
+            let _ = writeln!(text, "\tchain {name} {{\n\t\t{hook}\n\t\t{}\n\t}}", rules.join("\n\t\t"));
+        }
+        text + "}\n"
+    }
+
+    /// Removes the table, whether it exists or not.
+    pub(crate) fn removal_from_nft(&self) -> String {
+        format!("add table {self}\ndelete table {self}\n")
+    }
+
+    /// Reads the output of `nft list table`.
+    pub(crate) fn read_nft(&self, listing: &str) -> Listed {
+        let mut listed = Listed::default();
+        let is_hooked =
+            |chain: &Chain| listing.contains(&format!("type {} hook {} ", chain.kind, chain.hook));
+        if listing.contains("flags dormant") || !self.chains.iter().all(is_hooked) {
+            return listed;
+        }
+        for (chain, rules) in nftables::rules(listing) {
+            for rule in rules {
+                match rule.split_once("counter packets ") {
+                    Some((condition, counted)) if counted.ends_with(" drop") => {
+                        let packets = counted.split(' ').next().and_then(|packets| packets.parse().ok());
+                        listed.push(chain, format!("{condition}drop"), packets.unwrap_or(0));
+                    }
+                    _ => listed.push(chain, rule.to_owned(), 0),
+                }
+            }
+        }
+        listed
+    }
+
+    /// Each chain with its name in `mangle`, and the built-in chain that jumps to it.
+    pub(crate) fn in_mangle(&self) -> impl Iterator<Item = (&Chain, &'static str, String)> {
+        self.chains.iter().filter_map(|chain| Some((chain, chain.in_mangle?, chain.hook.to_uppercase())))
+    }
+
+    /// Replaces the chains in one transaction. `saved` is the table `mangle` as it is.
+    pub(crate) fn for_iptables(&self, saved: &str) -> String {
+        let mut text = self.emptied(saved);
+        for (chain, name, built_in) in self.in_mangle() {
+            let _ = writeln!(text, "-I {built_in} 1 -j {name}");
+            text.extend(chain.rules.iter().map(|rule| format!("-A {name} {}\n", rule.for_iptables())));
+        }
+        text + "COMMIT\n"
+    }
+
+    /// Removes the chains; `None` if `saved` has none of them.
+    pub(crate) fn removal_from_iptables(&self, saved: &str) -> Option<String> {
+        let mut text = self.emptied(saved);
+        text.extend(self.in_mangle().map(|(_, name, _)| format!("-X {name}\n")));
+        self.in_mangle().any(|(_, name, _)| saved.contains(name)).then(|| text + "COMMIT\n")
+    }
+
+    /// The beginning of a transaction, after which the chains are empty and nothing jumps to them.
+    fn emptied(&self, saved: &str) -> String {
+        let mut text = "*mangle\n".to_owned();
+        text.extend(self.in_mangle().map(|(_, name, _)| format!(":{name} - [0:0]\n")));
+        for (_, name, built_in) in self.in_mangle() {
+            let jumps = saved_rules(saved, &built_in).filter(|(_, rule)| jumps_to(rule, name));
+            text.extend(jumps.map(|(_, jump)| format!("-D {built_in} {jump}\n")));
+        }
+        text
+    }
+
+    /// Reads the output of `iptables-save -c -t mangle`.
+    pub(crate) fn read_iptables(&self, saved: &str) -> Listed {
+        let mut listed = Listed::default();
+        for (chain, name, built_in) in self.in_mangle() {
+            // A rule before the jump might accept anything.
+            if saved_rules(saved, &built_in).next().is_some_and(|(_, rule)| jumps_to(rule, name)) {
+                for (packets, rule) in saved_rules(saved, name) {
+                    listed.push(chain.name, rule.to_owned(), packets * u64::from(rule.ends_with("-j DROP")));
+                }
+            }
+        }
+        listed
+    }
+
+    /// Whether the kernel has these chains and no others, with a rule that `is_alike` for each of ours.
+    pub(crate) fn matches(&self, listed: &Listed, is_alike: fn(&Rule, &str) -> bool) -> bool {
+        let is_there = |Chain { name, rules, .. }: &Chain| {
+            let lines = listed.rules.get(*name).filter(|lines| lines.len() == rules.len());
+            lines.is_some_and(|lines| rules.iter().zip(lines).all(|(rule, line)| is_alike(rule, line)))
+        };
+        listed.rules.len() == self.chains.len() && self.chains.iter().all(is_there)
+    }
+
+    /// Whether `nft` lists each rule as we spell it, or with our comment. Never so for a table that counts.
+    pub(crate) fn is_recognised(&self, listed: &Listed) -> bool {
+        self.matches(listed, |rule, line| match &rule.comment {
+            Some(comment) => line.ends_with(&format!(" comment \"{comment}\"")),
+            None => line == rule.for_nft(),
+        })
+    }
+}
+
+/// The family and the name, as `nft` takes them.
+impl std::fmt::Display for Table {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", nftables::family(self.family), self.name)
+    }
+}
+
+fn jumps_to(rule: &str, chain: &str) -> bool {
+    rule.strip_prefix("-j ") == Some(chain)
+}
+
+/// The rules of a chain in the output of `iptables-save -c`, each with the packets that it has counted.
+fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64, &'a str)> {
+    saved.lines().filter_map(move |line| {
+        let (counters, rule) = line.strip_prefix('[')?.split_once("] -A ")?;
+        let rule = rule.strip_prefix(chain)?.strip_prefix(' ')?;
+        Some((counters.split(':').next()?.parse().ok()?, rule.trim_end()))
+    })
+}
