@@ -22,6 +22,11 @@ pub mod diagnosis {
     pub use crate::diagnosis::rounds::round::ProbeRound;
 }
 
+pub mod filter {
+    pub use crate::daemon::source_check::Checked;
+    pub use crate::filter::SourceCheck;
+}
+
 pub mod host {
     pub use crate::host::underlay::iface::{External, select};
 }

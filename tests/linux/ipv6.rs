@@ -10,7 +10,7 @@ use crate::support::{Hosts, PREFIX, Ping, exit_code};
 const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
 
 /// Two hosts whose own addresses are of both families.
-fn hosts(config: &str) -> Hosts {
+pub(crate) fn hosts(config: &str) -> Hosts {
     let hosts = Hosts::new(config);
     add_ipv6(&hosts, 0);
     add_ipv6(&hosts, 1);
@@ -41,7 +41,7 @@ fn start(hosts: &Hosts, host: usize) -> Process {
 }
 
 /// Each host reaches the other's IPv6 address in the overlay, through this device.
-fn reach_each_other(hosts: &Hosts, device: &str) {
+pub(crate) fn reach_each_other(hosts: &Hosts, device: &str) {
     let bases = [0, 1].map(|host| ipv6_subnet(hosts, host));
     for (from, to) in [(0, &bases[1]), (1, &bases[0])] {
         let way = || hosts.ip(from, &["-6", "route", "get", to]);

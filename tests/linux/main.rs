@@ -14,6 +14,7 @@ mod many_peers;
 mod namespace;
 mod port_after_restart;
 mod rust_datapath;
+mod source_check;
 mod support;
 mod tunnel_only;
 mod uplinks;

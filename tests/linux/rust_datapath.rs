@@ -15,9 +15,10 @@ use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
 use overlay::api::host::Netlink;
-use overlay::datapath::status::{Kind, Report};
+use overlay::datapath::status::{Kind, Report, Source as _};
 use overlay::testing::backend::{DataPath, Place};
 use overlay::testing::config::{DatapathOptions, VxlanConfig};
+use overlay::testing::filter::{Checked, SourceCheck};
 use overlay::testing::host::External;
 use overlay::testing::vxlan::{self as carrier, HostOptions, UserspaceVxlan, Vxlan, Waiting};
 use overlay::testing::wire::handover::Handover;
@@ -204,7 +205,7 @@ fn both_halves_of_a_network_share_the_port_and_let_in_only_what_its_hosts_send()
     }
 }
 
-/// With BPF programs, or with workers.
+/// With the kernel's devices and the packet filter, or with workers.
 async fn share_a_port(has_vxlan: bool) {
     /// Of this host, of another one, and of nobody.
     const UNDERLAY: [[&str; 3]; 2] =
@@ -230,15 +231,18 @@ async fn share_a_port(has_vxlan: bool) {
         let public_ip = UNDERLAY[halves.len()][1].parse().unwrap();
         let peers: BTreeMap<Subnet, Peer> = [(other, VxlanPeer { mac, public_ip }.into())].into();
         half.sync(&peers).await.unwrap();
-        halves.push((half, own.base(), other.base(), mac, peers));
+        let check = half
+            .source_check()
+            .map(|(vni, port)| SourceCheck::start(family, vni, port, [VxlanPeer { mac, public_ip }].into()));
+        let status = Checked { source: half.source(), checks: Vec::from_iter(check) };
+        halves.push((half, status, own.base(), other.base(), mac, peers));
     }
-    // The kernel gives all packets to the device that came up last.
     for (round, last_up) in ["flannel-v6.1", "flannel.1"].into_iter().enumerate() {
         sh(&format!("ip link set {last_up} down"));
         for (half, .., peers) in &mut halves {
             half.sync(peers).await.unwrap();
         }
-        for ((half, own, other, peer, _), [here, there, nobody]) in halves.iter().zip(UNDERLAY) {
+        for ((half, status, own, other, peer, _), [here, there, nobody]) in halves.iter().zip(UNDERLAY) {
             // The kernel adds the local route of an IPv6 address a moment after the address, and drops its packets until then.
             for address in [&own.to_string(), here] {
                 eventually("a local route", SOON, || {
@@ -262,12 +266,20 @@ async fn share_a_port(has_vxlan: bool) {
             assert_eq!((&buffer[..length], from.ip()), (&b"hello"[..], *other), "{last_up}");
             inner.set_nonblocking(true).unwrap();
             assert!(inner.recv(&mut buffer).is_err(), "{last_up}: one of them was not the host's");
-            let engine = report(&**half).engine.unwrap();
+            let engine = status.report().engine.unwrap();
             let drops = ["spoofed_source", "unknown_source"].map(|reason| engine.total.drops[reason]);
             let received = engine.peers[0].counters.received_frames;
             let count = u64::try_from(round).unwrap() + 1;
             assert_eq!((drops, received), ([count, count], count), "{last_up}");
         }
+    }
+    // A frame for one half that comes in a datagram of the other family meets the other half's check.
+    for (to, by) in [(0, 1), (1, 0)] {
+        let ((half, _, own, other, peer, _), [here, there, _]) = (&halves[to], UNDERLAY[by]);
+        let datagram = in_vxlan((&mac(&**half), *own), (*peer, *other));
+        UdpSocket::bind((there, 0)).unwrap().send_to(&datagram, (here, 8472)).unwrap();
+        let unknown = || halves[by].1.report().engine.unwrap().total.drops["unknown_source"];
+        eventually("the drop", SOON, || (unknown() == 3).then_some(()));
     }
 }
 

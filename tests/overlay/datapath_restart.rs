@@ -80,9 +80,9 @@ fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Resu
     let two_queues = [PORTABLE, &["-datapath-queues=2"]].concat();
     for (flags, is) in [
         (KERNEL, "vxlan id 1"),
-        (RUST, "vxlan external"),
+        (RUST, "vxlan id 1"),
         (PORTABLE, "numqueues 1"),
-        (RUST, "vxlan external"),
+        (RUST, "vxlan id 1"),
         (KERNEL, "vxlan id 1"),
         (PORTABLE, "numqueues 1"),
         (&two_queues, "numqueues 2"),

@@ -678,3 +678,22 @@ fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn the_source_check_is_named_where_a_host_sends_from_another_address() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
+    let disguise = "add table ip disguise { chain out { type filter hook postrouting priority 300; \
+                    udp dport 8472 ip saddr set 192.168.31.99; }; }";
+    fabric.hosts[0].ns.run("nft", disguise)?.ok()?;
+    wait_for("the diagnosis", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        let line =
+            out.stdout.lines().find(|line| line.contains("the source check drops what other hosts send"));
+        ensure!(
+            line.is_some_and(|it| it.starts_with(&format!("{B} ")) && it.contains("-public-ip")),
+            "{out}"
+        );
+        Ok(())
+    })
+}

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use tracing::warn;
+
 use crate::backend::{DeviceError, remove_devices};
-use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, tunnel_filter};
+use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, source_check, tunnel_filter};
 use crate::host::kernel::netlink::Netlink;
 use crate::types::{DeviceName, Family, Vni};
 use crate::wire::env::Previous;
@@ -21,6 +23,7 @@ pub async fn remove(
     vni: Vni,
     prefer_nft: bool,
 ) -> Result<(), DeviceError> {
+    remove_source_check(family, vni);
     let Previous { network, subnet } = Previous::of(family, left);
     let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
     let netlink = netlink.of(family);
@@ -43,6 +46,12 @@ pub async fn remove(
         firewall.remove().await;
     }
     Ok(())
+}
+
+pub(super) fn remove_source_check(family: Family, vni: Vni) {
+    if let Err(error) = source_check::remove(family, vni) {
+        warn!("the source check for {family} stays, and drops new hosts' packets until it lapses: {error}");
+    }
 }
 
 /// Removes the packet filter of an encrypted network, for a host that leaves the network.

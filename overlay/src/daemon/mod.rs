@@ -5,7 +5,7 @@
 //! 2. resume our own data path, if an earlier run used it
 //! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was and set the packet
 //!    filter rules, if the lease is still valid
-//! 4. open the status socket and the device, lease a subnet, give the device its address
+//! 4. open the status socket and the device, lease a subnet, set the source check, give the device its address
 //! 5. set the packet filter rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
 //!
@@ -28,6 +28,7 @@ mod main_loop;
 mod second_stack;
 mod serving;
 mod setting_up;
+pub(crate) mod source_check;
 mod stack;
 mod start;
 

@@ -12,6 +12,7 @@ use super::DaemonError;
 use super::leasing::LeasedHost;
 use super::main_loop::MainLoop;
 use super::setting_up::StackSetup;
+use super::source_check::Checked;
 use super::stack::Stack;
 use super::start::Start;
 use crate::backend::DualStack;
@@ -108,7 +109,8 @@ impl Start<'_> {
             self.filter.restore_routes(context.wanted.subnet).await;
             tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()));
         }
-        let source = setting_up.shortcut(&stacks, source, tasks)?;
+        let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
+        let source = setting_up.shortcut(&stacks, Arc::new(Checked { source, checks }), tasks)?;
         self.carries.send_replace(Some(Arc::clone(&source)));
         let mtu = self.leases.containers_mtu(first_mtu, ipv6_mtu);
         let env =

@@ -6,8 +6,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use super::DaemonError;
 use super::stack::Stack;
+use super::{DaemonError, leftovers, source_check};
 use crate::backend::DataPath;
 use crate::backend::shortcut::{self, Half, Reach};
 use crate::config::Config;
@@ -44,6 +44,10 @@ impl StackSetup<'_> {
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, left } = *self;
         let (own, family) = (us.name.subnet, us.network.family());
+        let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
+        if check.is_none() {
+            leftovers::remove_source_check(family, network.backend.vni());
+        }
         datapath.configure(own).await?;
         datapath.reserve(us.network);
         info!(device = datapath.device(), subnet = %own, mtu = %datapath.mtu(), "lease acquired, device ready");
@@ -85,7 +89,7 @@ impl StackSetup<'_> {
             routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
             targets: known_targets,
         };
-        Ok((Stack::new(datapath, host_watch, us, targets, rule_set), context))
+        Ok((Stack::new(datapath, check, host_watch, us, targets, rule_set), context))
     }
 
     /// If the subnet has changed from `before` to `own`, logs how to move the containers.

@@ -9,7 +9,7 @@ use tracing::{debug, info};
 
 use super::DaemonError;
 use crate::backend::DataPath;
-use crate::filter::BasisChoice;
+use crate::filter::{BasisChoice, SourceCheck};
 use crate::host::watch::HostWatch;
 use crate::leases::source::Upkeep;
 use crate::leases::{LeaseTable, Skipped, ThisHost, VerdictChange, peer_log};
@@ -35,6 +35,7 @@ pub(super) enum PeerChange {
 
 pub(super) struct Stack {
     pub(super) datapath: Box<dyn DataPath>,
+    pub(super) source_check: Option<SourceCheck>,
     pub(super) host_watch: HostWatch,
     /// This host, as its lease describes it.
     us: ThisHost,
@@ -57,6 +58,7 @@ impl Stack {
     /// Changes are published through `targets` and `rule_set`.
     pub(super) fn new(
         datapath: Box<dyn DataPath>,
+        source_check: Option<SourceCheck>,
         host_watch: HostWatch,
         us: ThisHost,
         targets: watch::Sender<Option<Vec<ProbeTarget>>>,
@@ -64,6 +66,7 @@ impl Stack {
     ) -> Self {
         Self {
             datapath,
+            source_check,
             host_watch,
             table: LeaseTable::new(us.clone()),
             us,
@@ -230,6 +233,10 @@ impl Stack {
             PeerChange::Added(peers) => Some(peers),
             PeerChange::None | PeerChange::Other => None,
         };
+        // Before the routes, so that the answer to the first packet gets in.
+        if let Some(check) = &self.source_check {
+            check.set_peers(self.peers(), new);
+        }
         let work = self.datapath.sync_new(&self.table.verdict().peers, new);
         let Some(outcome) = upkeep.during(work).await else {
             return tokio::time::Instant::now();

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::DaemonError;
+use super::{DaemonError, leftovers};
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::vxlan::waiting::Waiting;
 use crate::backend::{self, Backend, vxlan};
@@ -18,8 +18,10 @@ use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::datapath::status::Source;
 use crate::diagnosis::{Exchange, Health, Mailbox, StoreKeys};
-use crate::filter::{TunnelFilter, after_reboot};
+use crate::filter::{TunnelFilter, after_reboot, source_check};
+use crate::host::claim::VniClaim;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::saved_config::read_config;
 use crate::host::system::file::read;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::iface::External;
@@ -69,6 +71,11 @@ pub(super) async fn start(
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
+    let last_vni = read_config(&config.kept("config.json")).map(|last| last.backend.vni());
+    let mut until_set_up = JoinSet::new();
+    if let Some(vni) = last_vni {
+        until_set_up.spawn(source_check::prolong(vni));
+    }
     let source = source::open(config)?;
     tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()));
     let config = &source.adjust(config).await;
@@ -101,6 +108,15 @@ pub(super) async fn start(
     let leased = Box::pin(start.lease(host, mac)).await?;
 
     let node = start.set_up(leased, tasks).await?;
+    drop(until_set_up);
+    // The network has another VNI now. If the claim fails, another overlayd has taken the old one.
+    if let Some(vni) = last_vni.filter(|last| *last != start.network.backend.vni())
+        && let Ok(_claim) = VniClaim::try_take(vni, start.leases.name())
+    {
+        for family in Family::ALL {
+            leftovers::remove_source_check(family, vni);
+        }
+    }
     let bridge = start.offer_subnet(&node, tasks)?;
     // Dropping this removes the socket.
     let _status = status.map(|status| status.serve(Arc::clone(&node.source)));

@@ -8,16 +8,19 @@
 //! | [`reconciler`] | compares and repairs the rules of the modules below; runs `iptables` or `nft` | |
 //! | [`firewall`] | keeps the rules that forward and masquerade | |
 //! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
-//! | [`after_reboot`] | keeps the other rules until the store answers | |
+//! | [`source_check`] | keeps strangers' datagrams from the VXLAN device | |
+//! | [`after_reboot`] | keeps the rules of `firewall` until the store answers | |
 
 pub(crate) mod after_reboot;
 pub(crate) mod firewall;
 pub(crate) mod reconciler;
 pub(crate) mod rules;
+pub(crate) mod source_check;
 pub(crate) mod tunnel_filter;
 
 pub(crate) use self::firewall::Firewall;
 pub(crate) use self::reconciler::program::FirewallError;
 pub(crate) use self::rules::FirewallConfig;
 pub(crate) use self::rules::basis::{Basis, BasisChoice};
+pub use self::source_check::SourceCheck;
 pub(crate) use self::tunnel_filter::TunnelFilter;

@@ -71,7 +71,8 @@ impl VniClaim {
         retry_while_taken(|| Self::try_take(vni, network), |_| true).await
     }
 
-    fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
+    /// As [`Self::take`], without waiting for the other process to end.
+    pub(crate) fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         // The name first, so that whoever is refused can read it.
         let named = bind(&shown(vni, network)).ok();
         let lock = lock_name(vni);

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::drops::Stage;
 use crate::filter::rules::docker_table::DOCKER_TABLE;
 use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
+use crate::host::kernel::nftables::SOURCES;
 use crate::host::underlay::networks::is_overlay_device;
 use crate::types::{Family, Wrapping};
 use crate::wire::mesh::{Fault, PORT, UNTIL_BOOT};
@@ -15,6 +16,9 @@ const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-f
 
 /// The cure where our own filter keeps packets from going unencrypted, which nobody is to open.
 const PAST_THE_TUNNEL: &str = "take away the route that leads them past the encrypted tunnel: `ip rule` and `ip route show table all` show it";
+
+/// The cure where our source check drops them. A rule that is added to its table would not last.
+const WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
 
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,6 +58,9 @@ pub(crate) fn fault(
     let concerns_tunnel = stages.iter().all(|stage| matches!(stage, Stage::Arriving | Stage::Leaving));
     let whose = stages.first().map_or_else(String::new, |stage| whose(*stage, stages.len() - 1));
     let what = match (*program, table.as_str()) {
+        _ if table.starts_with(SOURCES) => {
+            format!("the source check drops {whose} from an address that is not in the sender's lease")
+        }
         ("nft", _) => format!("nftables drops {whose}: `{text}` in table {family} {table}, chain {chain}"),
         (_, "filter") => format!("{program} drops {whose}: `{chain} {text}`"),
         _ => format!("{program} drops {whose}: `{chain} {text}` in table {table}"),
@@ -96,6 +103,9 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
         || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
     if tunnel_only::is_ours(table, chain) {
         return PAST_THE_TUNNEL.to_owned();
+    }
+    if table.starts_with(SOURCES) {
+        return WRONG_SOURCE.to_owned();
     }
     if is_dockers && !wanted.docker {
         return WITH_DOCKER.to_owned();

@@ -27,7 +27,9 @@ use crate::diagnosis::explain::counters::{Counts, explain, full_table};
 use crate::diagnosis::explain::drops::{ProbingHost, Stage, drops};
 use crate::diagnosis::explain::{legacy, rule};
 use crate::diagnosis::rounds::frames::least;
+use crate::filter::rules::sources::SPOOFED;
 use crate::host::kernel::bridge::Bridge;
+use crate::host::kernel::nftables::SOURCES;
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
@@ -103,9 +105,11 @@ impl Prober {
             underlay: Family::of(self.me.public_ip),
             station: stand_in.as_deref().map(StandIn::address),
         };
-        let drops = drops(&here, &events);
+        let mut drops = drops(&here, &events);
         debug!(?lost, ?drops, "probed with tracing on");
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
+        // The source check is meant to drop the probes of hosts without a lease.
+        drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
         let is_unprobed = stand_in.is_none() && !self.bridge(None).await.is_empty();
         if (is_lost || is_unprobed)
             && let Some(faults) =

@@ -10,6 +10,7 @@
 //! | [`nftables`] | the same rules as a table of nftables |
 //! | [`docker_table`] | the way past the table that dockerd keeps itself |
 //! | [`tunnel_only`] | the filter of an encrypted network, which stands apart from all these |
+//! | [`sources`] | the source check of VXLAN, which does too |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
@@ -74,6 +75,7 @@ pub(crate) mod docker_table;
 pub(super) mod iptables;
 pub(crate) mod nftables;
 mod rule;
+pub(crate) mod sources;
 pub(super) mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

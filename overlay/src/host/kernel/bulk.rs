@@ -90,18 +90,18 @@ impl Bulk {
 pub(super) const ALL: u16 = 0x301;
 pub(super) const ONE: u16 = 5;
 
-/// Sends a request of any netlink protocol on a socket of its own, and returns what `read` finds in each answer. A
-/// kernel that does not know the request has nothing to list.
+/// Sends a request to netfilter or generic netlink, and returns what `read` finds in each answer. `subject` is the first
+/// byte of their headers: a family, or a command.
 pub(super) fn ask<T>(
-    protocol: isize,
-    (request, flags): (u16, u16),
-    body: &[u8],
+    socket: &Socket,
+    [request, flags]: [u16; 2],
+    subject: u8,
+    attributes: &[u8],
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> std::io::Result<Vec<T>> {
-    let socket = Socket::new(protocol)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    let length = u32::try_from(16 + body.len()).unwrap_or(0).to_ne_bytes();
-    socket.send(&[&length[..], &request.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat(), 0)?;
+    let length = u32::try_from(20 + attributes.len()).unwrap_or(0).to_ne_bytes();
+    let header = [&length[..], &request.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &[subject, 0, 0, 0]];
+    socket.send_to(&[&header.concat(), attributes].concat(), &SocketAddr::new(0, 0), 0)?;
     let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
     loop {
         answer.clear();
@@ -109,7 +109,7 @@ pub(super) fn ask<T>(
         messages(&answer).next().ok_or(ErrorKind::InvalidData)?;
         for message in messages(&answer) {
             if matches!(message.kind, DONE | ERROR) {
-                return Ok(found);
+ return match message.error() { 0 => Ok(found), error => Err(std::io::Error::from_raw_os_error(error)), };
             }
             found.extend(read(message.body));
         }

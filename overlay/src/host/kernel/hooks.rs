@@ -8,7 +8,8 @@ use tokio::sync::mpsc::Sender;
 use tracing::debug;
 
 use super::answers::{AnswerMessage, attribute, messages};
-use super::nftables::{PROBES, PROTOCOL, TABLE};
+use super::nftables::batch::{DELETE_ELEMENTS, NEW_ELEMENTS};
+use super::nftables::{PROBES, PROTOCOL, SOURCES, TABLE};
 use super::notifications::notify;
 
 /// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`: the group that hears of changes.
@@ -42,10 +43,16 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
 }
 
 /// The tables that trace probes drop nothing, whichever overlayd has made them. A change is a reason to probe, so two on one host would
-/// otherwise keep each other probing.
+/// otherwise keep each other probing. The sets of the source check change with every lease and every renewal.
 fn is_change(message: AnswerMessage<'_>) -> bool {
-    let traces = attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(PROBES.as_bytes()));
-    message.kind != END && !traces
+    let is_in = |start: &str| {
+        attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(start.as_bytes()))
+    };
+    match message.kind {
+        END => false,
+        NEW_ELEMENTS | DELETE_ELEMENTS => !is_in(SOURCES),
+        _ => !is_in(PROBES),
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
 
 use super::answers::{attribute, attributes, number};
@@ -19,8 +20,8 @@ const OFFLOADS: [&str; 6] = [
     "tx-udp-segmentation",
 ];
 
-/// `struct genlmsghdr` for `ETHTOOL_MSG_FEATURES_GET`.
-const GET_FEATURES: [u8; 4] = [11, 1, 0, 0];
+/// `ETHTOOL_MSG_FEATURES_GET`.
+const GET_FEATURES: u8 = 11;
 /// `ETHTOOL_A_FEATURES_*`.
 const HEADER: u16 = 1;
 const CHANGEABLE: u16 = 2;
@@ -28,7 +29,7 @@ const WANTED: u16 = 3;
 
 /// For the index of each device that lacks one, the first offload that is turned off.
 pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
-    let found = ask(NETLINK_GENERIC, (family("ethtool")?, ALL), &GET_FEATURES, |device| {
+    let found = ask(&Socket::new(NETLINK_GENERIC)?, [family("ethtool")?, ALL], GET_FEATURES, &[], |device| {
         let has = |set, name: &str| attribute(device, 4, set).is_some_and(|set| is_set(set, name));
         let off = OFFLOADS.into_iter().find(|name| !has(WANTED, name) && has(CHANGEABLE, name))?;
         Some((number(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))

@@ -15,10 +15,9 @@ use nix::libc;
 use tracing::debug;
 
 use super::answers::messages;
+use super::nftables::batch::{attribute, equal, expression, is, load, meta, nested, number};
 use super::nftables::{ARP, BRIDGE, DEVICE, INET};
-use super::probe_table::{
-    ARP_OUT, IN, OUT, ProbeTable, attribute, equal, expression, is, load, meta, nested, number,
-};
+use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
 use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
 use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 use crate::types::{Family, Vni, Wrapping};

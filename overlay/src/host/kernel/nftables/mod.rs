@@ -1,11 +1,17 @@
-//! Asks the kernel which rules of nftables there are.
+//! Asks the kernel which rules of nftables there are. [`table`] keeps a table of ours.
 //!
 //! ```text
 //! request   nlmsghdr 16 | nfgenmsg: family u8, version u8, resource u16      NFT_MSG_GETRULE
 //! answer    a message for each rule, then NLMSG_DONE
 //! ```
 
+pub(super) mod batch;
+pub(crate) mod expression;
+pub(crate) mod table;
+
 use std::io;
+
+use netlink_sys::Socket;
 
 use super::answers::attribute;
 use super::bulk::{ALL, ask};
@@ -19,6 +25,8 @@ pub(super) const TABLE: u16 = 1;
 
 /// What the names of the tables begin with that [`super::probe_table`] makes.
 pub(super) const PROBES: &str = "overlayd-probes-";
+/// The same for the tables of the source check.
+pub(crate) const SOURCES: &str = "overlayd-sources-";
 
 /// `NFPROTO_INET` of `linux/netfilter.h`.
 pub(super) const INET: u8 = 1;
@@ -65,7 +73,8 @@ pub(crate) fn text(name: &[u8]) -> String {
 
 /// What `read` finds in each of the answers.
 pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    ask(PROTOCOL, (request, ALL), &[family, 0, 0, 0], read)
+    // A kernel without nftables does not know the request.
+    Ok(ask(&Socket::new(PROTOCOL)?, [request, ALL], family, &[], read).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,0 +1,64 @@
+//! Connects a data path with the packet filter's source check, and adds the check to the data path's report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::DaemonError;
+use crate::backend::DataPath;
+use crate::datapath::capture::Capture;
+use crate::datapath::counters::DropReason;
+use crate::datapath::status::{Report, Source};
+use crate::filter::SourceCheck;
+use crate::host::kernel::netlink::Netlink;
+use crate::types::{Family, VxlanPeer};
+
+/// Sets the check if the data path asks for it. Call it before a new device comes up.
+pub(super) async fn start(
+    datapath: &dyn DataPath,
+    family: Family,
+    every: Duration,
+    tasks: &mut JoinSet<()>,
+) -> Result<Option<SourceCheck>, DaemonError> {
+    let Some((vni, port)) = datapath.source_check() else { return Ok(None) };
+    // The leases are not listed yet. The device has the peers of whoever ran before, also of flanneld.
+    let fdb = Netlink::open()?.of(family).observe(datapath.device()).await?.fdb;
+    let known = fdb.into_iter().map(|(mac, public_ip)| VxlanPeer { mac, public_ip }).collect();
+    let check = SourceCheck::start(family, vni, port, known);
+    tasks.spawn(check.clone().keep(every));
+    Ok(Some(check))
+}
+
+/// The status of a data path, with what the kernel says of its source checks: one for each family.
+pub struct Checked {
+    pub source: Arc<dyn Source>,
+    pub checks: Vec<SourceCheck>,
+}
+
+impl Source for Checked {
+    fn report(&self) -> Report {
+        let mut report = self.source.report();
+        let Some(mut engine) = report.engine.take_if(|_| !self.checks.is_empty()) else { return report };
+        engine.settings.source_check = true;
+        for (is_in_force, drops) in self.checks.iter().map(SourceCheck::read) {
+            engine.settings.source_check &= is_in_force;
+            for peer in &mut engine.peers {
+                let spoofed = peer.mac.parse().ok().and_then(|mac| drops.in_name_of.get(&mac));
+                peer.counters.dropped += spoofed.unwrap_or(&0);
+            }
+            engine = engine
+                .with_dropped(DropReason::UnknownSource, drops.unknown)
+                .with_dropped(DropReason::SpoofedSource, drops.spoofed);
+        }
+        Report { engine: Some(engine), ..report }
+    }
+
+    fn capture(&self) -> Option<Arc<Capture>> {
+        self.source.capture()
+    }
+
+    fn capturing(&self) {
+        self.source.capturing();
+    }
+}

@@ -1,0 +1,157 @@
+//! The table of the source check: a VXLAN datagram of our network passes only if its outer source address and
+//! its inner source MAC belong to one lease. `docs/dev/overlay-packet-filters.md` lists it in the words of `nft`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::host::kernel::nftables::SOURCES;
+use crate::host::kernel::nftables::expression::Expression::{
+    Accept, Count, Drop, Goto, In, Is, IsLaterFragment, IsNot, IsUdp, NotIn,
+};
+use crate::host::kernel::nftables::expression::Field;
+use crate::host::kernel::nftables::table::{Element, SetKind, TableChange};
+use crate::types::{Family, Octets, Vni, VtepMac, VxlanPeer};
+
+/// The set of the peers' addresses, each with the MAC.
+pub(crate) const PEERS: &str = "peers";
+/// The set of their MACs, each with a count of the datagrams that others have sent in its name.
+pub(crate) const VTEPS: &str = "vteps";
+/// The set that holds the tunnel's port until the check lapses.
+pub(crate) const ENFORCED: &str = "enforced";
+
+/// The chain that drops datagrams with a peer's MAC from another address.
+pub(crate) const SPOOFED: &str = "spoofed";
+
+/// How long the check outlasts overlayd. flanneld and earlier releases do not know the table, which would
+/// otherwise drop the packets of every host that joins after they have taken over.
+const LAPSE: Duration = Duration::from_secs(300);
+
+/// After the host's firewall, so that only datagrams that would have got in are counted.
+const PRIORITY: i32 = 20;
+
+/// The name of the table, in the family of the underlay.
+pub(crate) fn table_name(vni: Vni) -> String {
+    format!("{SOURCES}{vni}")
+}
+
+/// The datagrams that the check has dropped.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Drops {
+    pub unknown: u64,
+    pub spoofed: u64,
+    /// The spoofed ones by the MAC that they claimed, while that is a peer's.
+    pub in_name_of: BTreeMap<VtepMac, u64>,
+}
+
+/// Whose datagrams a tunnel accepts.
+#[derive(Debug)]
+pub(crate) struct Sources {
+    pub family: Family,
+    pub vni: Vni,
+    pub port: u16,
+    pub peers: BTreeSet<VxlanPeer>,
+}
+
+impl Sources {
+    /// Replaces the table. Its counters begin at `drops`. It drops nothing before the last change.
+    pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange> {
+        let sender = || vec![Field::Source(self.family), Field::InnerSourceMac];
+        let (port, vni) = (self.port.to_be_bytes().to_vec(), self.vni.get().to_be_bytes()[1..].to_vec());
+        let check = |comment, expressions| TableChange::Rule { chain: "check", expressions, comment };
+        let to_tunnel = vec![IsUdp, Is(Field::DestinationPort, port.clone()), Goto("check")];
+        let mut changes = vec![
+            TableChange::Create,
+            TableChange::Delete,
+            TableChange::Create,
+            TableChange::Set { name: PEERS, key: sender(), kind: SetKind::Plain },
+            TableChange::Set { name: VTEPS, key: vec![Field::InnerSourceMac], kind: SetKind::WithCounters },
+            TableChange::Set {
+                name: ENFORCED,
+                key: vec![Field::DestinationPort],
+                kind: SetKind::WithTimeouts,
+            },
+            TableChange::Chain { name: "input", input_priority: Some(PRIORITY) },
+            TableChange::Chain { name: "check", input_priority: None },
+            TableChange::Chain { name: SPOOFED, input_priority: None },
+            TableChange::Rule { chain: "input", expressions: to_tunnel, comment: "the tunnel" },
+            // The rules name what passes. IPv6 is reassembled only after this hook, and a first fragment that
+            // ends before the VNI or the MAC would get past a rule that names what is dropped.
+            check("a peer", vec![In(sender(), PEERS), Accept]),
+            check("another network", vec![IsNot(Field::Vni, vni), Accept]),
+        ];
+        if self.family == Family::V6 {
+            // They have no port, but the kernel may read other bytes as one.
+            changes.push(check("the first fragment decides", vec![IsLaterFragment, Accept]));
+        }
+        changes.extend([
+            check("overlayd is gone", vec![IsUdp, NotIn(vec![Field::DestinationPort], ENFORCED), Accept]),
+            check("in the name of a peer", vec![In(vec![Field::InnerSourceMac], VTEPS), Goto(SPOOFED)]),
+            check("unknown_source", vec![Count(drops.unknown), Drop]),
+            TableChange::Rule {
+                chain: SPOOFED,
+                expressions: vec![Count(drops.spoofed), Drop],
+                comment: "spoofed_source",
+            },
+        ]);
+        changes.extend(additions(&self.peers, drops));
+        changes.push(enforcement(port));
+        changes
+    }
+
+    /// Brings the sets from the peers of `before` to ours.
+    pub(crate) fn changes_since(&self, before: &BTreeSet<VxlanPeer>, drops: &Drops) -> Vec<TableChange> {
+        let macs = |peers: &BTreeSet<VxlanPeer>| peers.iter().map(mac_key).collect::<BTreeSet<_>>();
+        let mut changes = vec![
+            TableChange::Remove(PEERS, before.difference(&self.peers).map(peer_key).map(element).collect()),
+            TableChange::Remove(
+                VTEPS,
+                (&macs(before) - &macs(&self.peers)).into_iter().map(element).collect(),
+            ),
+        ];
+        changes.extend(additions(&(&self.peers - before), drops));
+        changes
+    }
+}
+
+/// Adds peers to the sets. Elements that are there already stay as they are.
+pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableChange; 2] {
+    let counting = |peer: &VxlanPeer| {
+        let packets = drops.in_name_of.get(&peer.mac).copied().unwrap_or(0);
+        Element { packets: Some(packets), ..element(mac_key(peer)) }
+    };
+    [
+        TableChange::Add(PEERS, peers.iter().map(peer_key).map(element).collect()),
+        TableChange::Add(VTEPS, peers.iter().map(counting).collect()),
+    ]
+}
+
+/// Puts off the lapse. Older kernels do not renew the timeout of an element that is added again.
+pub(crate) fn renewal(port: Vec<u8>) -> [TableChange; 2] {
+    [TableChange::Empty(ENFORCED), enforcement(port)]
+}
+
+fn enforcement(port: Vec<u8>) -> TableChange {
+    TableChange::Add(ENFORCED, vec![Element { timeout: Some(LAPSE), ..element(port) }])
+}
+
+fn element(key: Vec<u8>) -> Element {
+    Element { key, ..Element::default() }
+}
+
+/// A peer's key in [`VTEPS`].
+pub(crate) fn mac_key(peer: &VxlanPeer) -> Vec<u8> {
+    peer.mac.octets().to_vec()
+}
+
+/// A peer's key in [`PEERS`].
+pub(crate) fn peer_key(peer: &VxlanPeer) -> Vec<u8> {
+    [&Octets::of(peer.public_ip)[..], &peer.mac.octets(), &[0; 2]].concat()
+}
+
+/// The reverse of [`peer_key`].
+pub(crate) fn peer_of(key: &[u8]) -> Option<VxlanPeer> {
+    let (address, [mac @ .., _, _]) = key.split_last_chunk::<8>()?;
+    let ipv6 = |_| <[u8; 16]>::try_from(address).map(Into::into);
+    let public_ip = <[u8; 4]>::try_from(address).map(Into::into).or_else(ipv6).ok()?;
+    Some(VxlanPeer { mac: (*mac).try_into().ok()?, public_ip })
+}

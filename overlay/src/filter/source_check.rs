@@ -1,0 +1,212 @@
+//! Keeps the table of [`sources`] in step with the peers, and reads back what it has dropped. It is written by
+//! netlink: that needs no program on the host, and is quick enough to come before each new peer's route.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nix::libc;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+use super::reconciler::{self, Outcome, Record, Subject};
+use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
+use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
+use crate::host::system::mutex::lock;
+use crate::types::{Family, Peer, Subnet, Vni, VxlanPeer};
+
+/// How often the lapse is put off.
+const RENEWAL: Duration = Duration::from_secs(30);
+
+/// The source check of one network and address family. It stays in the kernel when this is dropped.
+#[derive(Clone)]
+pub struct SourceCheck(Arc<Mutex<State>>);
+
+struct State {
+    wanted: Sources,
+    /// `None` until the table is written, and after a failure.
+    written: Option<Written>,
+    /// As last read. A table that is written again counts on from here.
+    drops: Drops,
+    record: Record,
+}
+
+struct Written {
+    table: NetlinkTable,
+    /// The rules as the kernel listed them then.
+    code: Vec<Vec<u8>>,
+    renewed: Instant,
+    /// The generation of nftables in which the sets were last found right.
+    verified: Option<u32>,
+}
+
+impl SourceCheck {
+    /// Sets the check. Until [`Self::set_peers`] it accepts the `known` peers, and those of the previous run.
+    pub fn start(family: Family, vni: Vni, port: u16, mut known: BTreeSet<VxlanPeer>) -> Self {
+        let left = open(family, vni).and_then(|table| table.elements(PEERS)).unwrap_or_default();
+        known.extend(left.keys().filter_map(|key| sources::peer_of(key)));
+        known.retain(|peer| Family::of(peer.public_ip) == family);
+        let wanted = Sources { family, vni, port, peers: known };
+        let mut state = State { wanted, written: None, drops: Drops::default(), record: Record::default() };
+        state.check();
+        Self(Arc::new(Mutex::new(state)))
+    }
+
+    /// Checks the table at this interval and after changes, and keeps it from lapsing.
+    pub async fn keep(self, every: Duration) {
+        reconciler::keep(self, every.min(RENEWAL)).await;
+    }
+
+    /// Accepts exactly these peers from now on. If the only change since the last call is that some are `new`,
+    /// the others are not looked at.
+    pub fn set_peers(&self, all: &BTreeMap<Subnet, Peer>, new: Option<&BTreeMap<Subnet, Peer>>) {
+        let mut state = lock(&self.0);
+        let State { wanted, written, drops, .. } = &mut *state;
+        let peers = new.unwrap_or(all).values().filter_map(VxlanPeer::of);
+        let peers: BTreeSet<_> = peers.filter(|peer| Family::of(peer.public_ip) == wanted.family).collect();
+        let changes = if new.is_some() {
+            wanted.peers.extend(&peers);
+            sources::additions(&peers, drops).into()
+        } else if peers == wanted.peers {
+            return;
+        } else {
+            drops.in_name_of.retain(|mac, _| peers.iter().any(|peer| peer.mac == *mac));
+            let before = std::mem::replace(&mut wanted.peers, peers);
+            wanted.changes_since(&before, drops)
+        };
+        if let Some(written) = written
+            && let Err(error) = written.table.change(&changes)
+        {
+            debug!("the peers of the source check cannot be changed: {error}");
+            written.verified = None;
+            state.check();
+        }
+    }
+
+    /// Asks the kernel whether the check is in force, and what it has dropped since [`Self::start`].
+    pub(crate) fn read(&self) -> (bool, Drops) {
+        let mut state = lock(&self.0);
+        (state.is_in_force().unwrap_or(false), state.drops.clone())
+    }
+}
+
+impl Subject for SourceCheck {
+    async fn check(&mut self, _is_reported: bool) {
+        lock(&self.0).check();
+    }
+}
+
+impl State {
+    fn check(&mut self) {
+        let Sources { family, vni, port, .. } = self.wanted;
+        let result = self.ensure().map_err(|error| {
+            self.written = None;
+            // A table that does not follow the leases would drop new hosts' packets.
+            remove(family, vni).unwrap_or_else(|error| debug!("the source check stays: {error}"));
+            let cure = match error.raw_os_error() {
+                Some(libc::EPERM) => format!("end the program that owns the table {}", table_name(vni)),
+                _ => "run `modprobe nf_tables`".to_owned(),
+            };
+            format!(
+                "anybody who reaches UDP port {port} by {family} can send packets to containers, because the source check \
+                 cannot be set in nftables: {error}; {cure}, or give -datapath-source-check=false"
+            )
+        });
+        let check = format!("the source check for {family}");
+        let repaired = format!("{check} was removed or changed: it is set again");
+        self.record.note(result, &repaired, &format!("{check} is set"));
+    }
+
+    fn ensure(&mut self) -> io::Result<Outcome> {
+        // Twice, because the kernel's listing may skip elements while it resizes a set.
+        let is_right = (0..2).any(|_| self.is_right().unwrap_or(false));
+        if is_right && self.written.as_mut().is_some_and(|written| written.renew(self.wanted.port).is_ok()) {
+            return Ok(Outcome::Unchanged);
+        }
+        let outcome = if self.written.is_some() { Outcome::Repaired } else { Outcome::Written };
+        let table = open(self.wanted.family, self.wanted.vni)?;
+        let changes = self.wanted.table(&self.drops);
+        table.change(&changes)?;
+        let mut code: Vec<Vec<u8>> = table.rules()?.into_iter().map(|rule| rule.code).collect();
+        // If somebody has removed or added a rule meanwhile, the next check finds a difference.
+        code.resize(changes.iter().filter(|it| matches!(it, TableChange::Rule { .. })).count(), Vec::new());
+        self.written = Some(Written { table, code, renewed: Instant::now(), verified: None });
+        Ok(outcome)
+    }
+
+    /// Whether the kernel has our rules and enforces them. Takes over their counts.
+    fn is_in_force(&mut self) -> io::Result<bool> {
+        let Some(Written { table, code, .. }) = &self.written else { return Ok(false) };
+        let rules = table.rules()?;
+        if !rules.iter().map(|rule| &rule.code).eq(code) {
+            return Ok(false);
+        }
+        let counts: Vec<u64> = rules.iter().filter_map(|rule| rule.packets).collect();
+        let [unknown, spoofed] = counts[..] else { return Ok(false) };
+        // Somebody has reset the counters, or loaded a saved copy of the table.
+        if spoofed < self.drops.spoofed || unknown < self.drops.unknown {
+            return Ok(false);
+        }
+        if spoofed > self.drops.spoofed {
+            let counted = table.elements(VTEPS)?.into_iter().filter(|(_, packets)| *packets > 0);
+            let mac = |key: Vec<u8>| <[u8; 6]>::try_from(key).ok()?.try_into().ok();
+            self.drops.in_name_of.extend(counted.filter_map(|(key, packets)| Some((mac(key)?, packets))));
+        }
+        (self.drops.spoofed, self.drops.unknown) = (spoofed, unknown);
+        let is_enforced = table.elements(ENFORCED)?.contains_key(&self.wanted.port.to_be_bytes()[..]);
+        Ok(is_enforced && table.is_awake()? == Some(true))
+    }
+
+    /// Whether the check is in force for exactly our peers. Lists them only if nftables has changed.
+    fn is_right(&mut self) -> io::Result<bool> {
+        let (true, Some(Written { table, verified, .. })) = (self.is_in_force()?, &mut self.written) else {
+            return Ok(false);
+        };
+        let generation = table.generation()?;
+        let has = |set, key: fn(&VxlanPeer) -> Vec<u8>| {
+            let keys: BTreeSet<Vec<u8>> = self.wanted.peers.iter().map(key).collect();
+            table.elements(set).map(|elements| elements.keys().eq(&keys))
+        };
+        let is_right = *verified == Some(generation) || has(PEERS, peer_key)? && has(VTEPS, mac_key)?;
+        *verified = is_right.then_some(generation);
+        Ok(is_right)
+    }
+}
+
+impl Written {
+    fn renew(&mut self, port: u16) -> io::Result<()> {
+        if self.renewed.elapsed() >= RENEWAL {
+            self.table.change(&sources::renewal(port.to_be_bytes().to_vec()))?;
+            self.renewed = Instant::now();
+        }
+        Ok(())
+    }
+}
+
+fn open(family: Family, vni: Vni) -> io::Result<NetlinkTable> {
+    NetlinkTable::open(family, table_name(vni))
+}
+
+/// Keeps the previous run's check from lapsing, unless it has lapsed. For the time until the store answers.
+pub(crate) async fn prolong(vni: Vni) {
+    let renew = |table: NetlinkTable| {
+        table.elements(ENFORCED)?.into_keys().try_for_each(|port| table.change(&sources::renewal(port)))
+    };
+    loop {
+        for family in Family::ALL {
+            open(family, vni)
+                .and_then(renew)
+                .unwrap_or_else(|error| debug!("no source check to prolong: {error}"));
+        }
+        sleep(RENEWAL).await;
+    }
+}
+
+/// Removes the check, if there is one. A kernel that cannot be asked has none.
+pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
+    match open(family, vni) {
+        Ok(table) if matches!(table.is_awake(), Ok(Some(_))) => table.change(&[TableChange::Delete]),
+        _ => Ok(()),
+    }
+}

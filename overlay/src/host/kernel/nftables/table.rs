@@ -1,0 +1,217 @@
+//! Writes and reads a lasting table of nftables by netlink, for rules whose sets change too often to run `nft`
+//! each time. The numbers of messages and attributes are those of `linux/netfilter/nf_tables.h`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use netlink_sys::Socket;
+use nix::libc;
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+
+use super::batch::{
+    DELETE_ELEMENTS, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit,
+    message, nested, number, text,
+};
+use super::expression::{Expression, Field, counter, key_type, note};
+use super::{GET_RULE, IPV4, IPV6, ALL, PROTOCOL, TABLE, ask};
+use crate::host::kernel::answers::{self, attributes};
+use crate::types::Family;
+
+const GET_TABLE: u16 = 0xa01;
+const GET_ELEMENTS: u16 = 0xa0d;
+const GET_GENERATION: u16 = 0xa10;
+/// `NLM_F_REQUEST | NLM_F_ACK`.
+const ONE: u16 = 5;
+/// An attribute holds less than 64 KiB.
+const ELEMENTS_PER_MESSAGE: usize = 512;
+/// The longest transaction, if the kernel grants such a buffer.
+const TRANSACTION_BYTES: usize = 4 << 20;
+
+#[derive(Debug)]
+pub(crate) enum SetKind {
+    Plain,
+    WithCounters,
+    WithTimeouts,
+}
+
+/// An element of a set.
+#[derive(Debug, Default)]
+pub(crate) struct Element {
+    pub key: Vec<u8>,
+    /// Where its counter begins, if it is to have one.
+    pub packets: Option<u64>,
+    /// When the kernel is to remove it.
+    pub timeout: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub(crate) enum TableChange {
+    /// Does nothing if the table exists.
+    Create,
+    Delete,
+    /// With a priority, packets for this host pass the chain.
+    Chain {
+        name: &'static str,
+        input_priority: Option<i32>,
+    },
+    Set {
+        name: &'static str,
+        key: Vec<Field>,
+        kind: SetKind,
+    },
+    Rule {
+        chain: &'static str,
+        expressions: Vec<Expression>,
+        comment: &'static str,
+    },
+    Add(&'static str, Vec<Element>),
+    Remove(&'static str, Vec<Element>),
+    Empty(&'static str),
+}
+
+/// A rule as the kernel lists it.
+#[derive(Debug)]
+pub(crate) struct ListedRule {
+    /// Its expressions, without the counter.
+    pub code: Vec<u8>,
+    pub packets: Option<u64>,
+}
+
+/// A table, which need not exist. The socket stays open, because closing it waits for the kernel's clean-up.
+pub(crate) struct NetlinkTable {
+    socket: Socket,
+    family: u8,
+    name: String,
+}
+
+impl NetlinkTable {
+    pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
+        let mut socket = Socket::new(PROTOCOL)?;
+        socket.bind_auto()?;
+        // The kernel answers while it is asked, so nothing is ever waited for.
+        socket.set_non_blocking(true)?;
+        socket.set_cap_ack(true)?;
+        // A user namespace may not exceed the host's limit.
+        setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &TRANSACTION_BYTES))?;
+        Ok(Self { socket, family: if family == Family::V4 { IPV4 } else { IPV6 }, name })
+    }
+
+    /// Makes the changes in their order, and in one transaction unless they exceed the socket's buffer.
+    pub(crate) fn change(&self, changes: &[TableChange]) -> io::Result<()> {
+        // The kernel reports twice the size that was asked for.
+        let limit = getsockopt(&self.socket, sockopt::SndBuf)? / 2;
+        let mut batch = Vec::new();
+        for message in changes.iter().flat_map(|change| self.messages(change)) {
+            if batch.len() + message.len() > limit {
+                commit(&self.socket, &std::mem::take(&mut batch))?;
+            }
+            batch.extend(message);
+        }
+        commit(&self.socket, &batch)
+    }
+
+    fn messages(&self, change: &TableChange) -> Vec<Vec<u8>> {
+        let make =
+            |kind, rest: &[Vec<u8>]| message(kind, self.family, &[text(TABLE, &self.name), rest.concat()]);
+        let of_elements = |kind, set, elements: &[Element]| {
+            let elements: Vec<Vec<u8>> = elements.iter().map(Element::encode).collect();
+            elements
+                .chunks(ELEMENTS_PER_MESSAGE)
+                .map(|some| make(kind, &[text(2, set), nested(3, some)]))
+                .collect()
+        };
+        vec![match change {
+            TableChange::Create => make(NEW_TABLE, &[]),
+            TableChange::Delete => make(DELETE_TABLE, &[]),
+            TableChange::Chain { name, input_priority: None } => make(NEW_CHAIN, &[text(3, name)]),
+            TableChange::Chain { name, input_priority: Some(priority) } => {
+                let hook = nested(4, &[number(1, 1), number(2, priority.cast_unsigned())]);
+                make(NEW_CHAIN, &[text(3, name), hook, text(7, "filter")])
+            }
+            TableChange::Set { name, key, kind } => {
+                let kind = match kind {
+                    SetKind::Plain => Vec::new(),
+                    SetKind::WithCounters => counter(17, 0),
+                    SetKind::WithTimeouts => number(3, 0x10),
+                };
+                // The kernel demands an id, but finds the set by its name.
+                make(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
+            }
+            TableChange::Rule { chain, expressions, comment } => {
+                let expressions: Vec<Vec<u8>> = expressions.iter().map(Expression::encode).collect();
+                let comment = attribute(7, &note(0, &[comment.as_bytes(), &[0]].concat()));
+                make(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment])
+            }
+            TableChange::Add(set, elements) => return of_elements(NEW_ELEMENTS, set, elements),
+            TableChange::Remove(set, elements) => return of_elements(DELETE_ELEMENTS, set, elements),
+            TableChange::Empty(set) => make(DELETE_ELEMENTS, &[text(2, set)]),
+        }]
+    }
+
+    /// Finds nothing if the table or the set is missing.
+    fn ask<T>(
+        &self,
+        request: [u16; 2],
+        set: Option<&str>,
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        let names = [text(TABLE, &self.name), set.map(|set| text(2, set)).unwrap_or_default()].concat();
+        match ask(&self.socket, request, self.family, &names, read) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Vec::new()),
+            found => found,
+        }
+    }
+
+    /// A number that changes with every transaction of nftables, in whichever table.
+    pub(crate) fn generation(&self) -> io::Result<u32> {
+        let read = |body: &[u8]| answers::number(answers::attribute(body, 4, 1)?, 0);
+        let mut found = ask(&self.socket, [GET_GENERATION, ONE], 0, &[], read)?;
+        found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Whether packets pass the table, which they do not if it is `dormant`; `None` if there is no table.
+    pub(crate) fn is_awake(&self) -> io::Result<Option<bool>> {
+        let read = |table: &[u8]| Some(answers::attribute(table, 4, 2)?.last()? & 1 == 0);
+        Ok(self.ask([GET_TABLE, ONE], None, read)?.pop())
+    }
+
+    /// The rules of all chains.
+    pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
+        self.ask([GET_RULE, ALL], None, |rule| {
+            let list = answers::attribute(rule, 4, 4)?;
+            let expressions = || attributes(list, 0).map(|(_, expression)| expression);
+            let code = expressions().filter(|it| counted(it).is_none()).flatten().copied().collect();
+            Some(ListedRule { code, packets: expressions().find_map(counted) })
+        })
+    }
+
+    /// The keys of a set, each with the packets that it has counted.
+    pub(crate) fn elements(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, u64>> {
+        let read = |(_, element): (u16, &[u8])| {
+            let key = answers::attribute(answers::attribute(element, 0, 1)?, 0, 1)?;
+            Some((key.to_vec(), answers::attribute(element, 0, 7).and_then(counted).unwrap_or(0)))
+        };
+        let lists = self.ask([GET_ELEMENTS, ALL], Some(set), |body| {
+            Some(attributes(answers::attribute(body, 4, 3)?, 0).filter_map(read).collect::<Vec<_>>())
+        });
+        Ok(lists?.into_iter().flatten().collect())
+    }
+}
+
+impl Element {
+    fn encode(&self) -> Vec<u8> {
+        let mut parts = vec![nested(1, &[attribute(1, &self.key)])];
+        parts.extend(self.timeout.map(|timeout| attribute(4, &(timeout.as_secs() * 1000).to_be_bytes())));
+        parts.extend(self.packets.map(|packets| counter(7, packets)));
+        nested(1, &parts)
+    }
+}
+
+/// The packets of an expression that is a counter.
+fn counted(expression: &[u8]) -> Option<u64> {
+    answers::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
+    let packets = answers::attribute(answers::attribute(expression, 0, 2)?, 0, 2)?;
+    packets.try_into().ok().map(u64::from_be_bytes)
+}

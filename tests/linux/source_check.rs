@@ -1,0 +1,250 @@
+//! The source check of `-datapath=rust`: what its table lets pass, and how the daemon keeps it.
+
+#![allow(clippy::disallowed_methods, reason = "a test")]
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use etherparse::UdpHeader;
+use overlay::datapath::status::{Engine, Report};
+use overlay::testing::filter::SourceCheck;
+use overlay::types::{Family, Vni, VxlanPeer};
+use socket2::{Domain, Socket, Type};
+use weft_test_support::programs;
+use weft_test_support::wait::{SOON, eventually};
+
+use crate::namespace::{in_own_namespace, peers, sh};
+use crate::support::Hosts;
+
+const PEER: [u8; 6] = [2, 0, 0, 0, 0, 3];
+const STRANGER: [u8; 6] = [2, 0, 0, 0, 0, 4];
+const PLAIN: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
+const RUST: &[&str] = &["-datapath=rust", "-iptables-resync=1"];
+const TABLE: &str = "ip overlayd-sources-1";
+
+fn datagram(vni: u8, sender: [u8; 6], padding: usize) -> Vec<u8> {
+    [&[8, 0, 0, 0, 0, 0, vni, 0][..], &[2; 6], &sender, &vec![0; padding]].concat()
+}
+
+fn start(vni: u64, mac: [u8; 6], address: &str) -> SourceCheck {
+    let peer = VxlanPeer { mac: mac.try_into().unwrap(), public_ip: address.parse().unwrap() };
+    SourceCheck::start(Family::of(peer.public_ip), vni.try_into().unwrap(), 8472, [peer].into())
+}
+
+/// Whether what `send` sends over `lo` reaches the tunnel's port before a datagram of an unchecked network.
+fn arrives(here: &str, send: impl FnOnce()) -> bool {
+    let tunnel = UdpSocket::bind((here, 8472)).unwrap();
+    tunnel.set_read_timeout(Some(SOON)).unwrap();
+    send();
+    tunnel.send_to(&datagram(99, STRANGER, 0), (here, 8472)).unwrap();
+    let mut header = [0; 8];
+    tunnel.recv(&mut header).unwrap();
+    header[6] != 99
+}
+
+fn passes(from: &str, here: &str, datagram: &[u8]) -> bool {
+    arrives(here, || {
+        UdpSocket::bind((from, 0)).unwrap().send_to(datagram, (here, 8472)).unwrap();
+    })
+}
+
+#[test]
+fn each_network_lets_in_only_its_own_peers_also_in_fragments() {
+    in_own_namespace(|| async {
+        sh("ip link set lo mtu 1280 && sysctl -qw net.ipv6.ip_nonlocal_bind=1");
+        for [here, there, nobody] in [["127.0.0.1", "127.0.0.3", "127.0.0.4"], ["::1", "fd99::3", "fd99::4"]]
+        {
+            drop((start(1, PEER, there), start(2, STRANGER, nobody)));
+            for (from, vni, mac, is_let) in [
+                (there, 1, PEER, true),
+                (nobody, 1, PEER, false),
+                (there, 1, STRANGER, false),
+                (nobody, 1, STRANGER, false),
+                (nobody, 2, STRANGER, true),
+                (there, 2, PEER, false),
+            ] {
+                for padding in [40, 3000] {
+                    let has_passed = passes(from, here, &datagram(vni, mac, padding));
+                    assert_eq!(has_passed, is_let, "{from}, VNI {vni}, {mac:?}, {padding} bytes");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
+    in_own_namespace(|| async {
+        let (payload, here) = (datagram(1, STRANGER, 40), Ipv6Addr::LOCALHOST);
+        let mut udp = UdpHeader::without_ipv4_checksum(7000, 8472, payload.len()).unwrap();
+        udp.checksum = udp.calc_checksum_ipv6_raw(here.octets(), here.octets(), &payload).unwrap();
+        let whole = [&udp.to_bytes()[..], &payload].concat();
+        let socket = Socket::new(Domain::IPV6, Type::RAW, Some(44.into())).unwrap();
+        let send = |cut: u8| {
+            let (first, second) = whole.split_at(cut.into());
+            for (offset_and_more, part) in [(1, first), (cut, second)] {
+                let fragment = [&[17, 0, 0, offset_and_more, 0, 0, 0, cut], part].concat();
+                socket.send_to(&fragment, &SocketAddr::new(IpAddr::V6(here), 0).into()).unwrap();
+            }
+        };
+        let arrived = || [8, 16, 24, 32].map(|cut| arrives("::1", || send(cut)));
+        assert_eq!(arrived(), [true; 4]);
+        start(1, PEER, "::1");
+        assert_eq!(arrived(), [false; 4]);
+    });
+}
+
+#[test]
+fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd() {
+    in_own_namespace(|| async {
+        let passing = || [PEER, STRANGER].map(|mac| passes("127.0.0.3", "127.0.0.1", &datagram(1, mac, 40)));
+        let restart = || SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
+        restart();
+        assert_eq!(passing(), [false, false], "a new device");
+        drop((start(1, PEER, "127.0.0.3"), start(1, PEER, "fd99::3"), restart()));
+        assert_eq!(passing(), [true, false]);
+        sh(r#"saved=$(nft list ruleset) && nft flush ruleset && echo "$saved" | nft -f -"#);
+        assert_eq!(passing(), [true, false]);
+        assert!(sh(&format!("nft list set {TABLE} enforced")).concat().contains("8472 timeout 5m"));
+        sh(&format!(
+            "nft 'flush set {TABLE} enforced; add element {TABLE} enforced {{ 8472 timeout 50ms }}'"
+        ));
+        eventually("the lapse", SOON, || (passing() == [true, true]).then_some(()));
+    });
+}
+
+#[test]
+fn five_thousand_peers_change_by_differences() {
+    in_own_namespace(|| async {
+        let check = SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
+        let handle = || sh("nft -a -t list ruleset | grep ^table");
+        let before = handle();
+        for count in [5000, 4000, 0, 1] {
+            check.set_peers(&peers(count), None);
+            for set in ["peers", "vteps"] {
+                let listed = || sh(&format!("nft list set {TABLE} {set}")).concat().matches("0x").count();
+                eventually(&format!("{count} {set}"), SOON, || {
+                    (listed() == usize::from(count)).then_some(())
+                });
+            }
+        }
+        assert_eq!(handle(), before);
+    });
+}
+
+/// What the first host reports.
+fn engine(hosts: &Hosts) -> Engine {
+    let (cli, socket) = (programs::ours("cli").unwrap(), hosts.run_dir(0).join("overlayd.sock"));
+    let args =
+        [cli.to_str().unwrap(), "overlay", "datapath", "-o", "json", "--socket", socket.to_str().unwrap()];
+    serde_json::from_str::<Report>(&hosts.exec(0, &args)).unwrap().engine.unwrap()
+}
+
+fn reaches(hosts: &Hosts, to: &str) {
+    let ping = ["ping", "-c", "1", "-W", "1", to];
+    eventually(&format!("an answer of {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
+}
+
+/// The first host's table without its counts; empty if there is none.
+fn table(hosts: &Hosts) -> String {
+    hosts.try_exec(0, &["nft", "-s", "list table", TABLE]).stdout
+}
+
+#[test]
+fn the_daemon_repairs_the_table_and_counts_from_its_start() {
+    let hosts = Hosts::new(PLAIN);
+    let [(first, a), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
+    reaches(&hosts, &b);
+    let spoofed = || {
+        let engine = engine(&hosts);
+        (engine.total.drops["spoofed_source"], engine.peers[0].counters.dropped)
+    };
+    let disguise = "add table ip disguise { chain out { type filter hook postrouting priority 300; udp dport 8472 ip saddr set 10.99.0.9; }; }";
+    hosts.exec(1, &["nft", disguise]);
+    assert!(hosts.try_exec(1, &["ping", "-c", "1", "-W", "0.1", &a]).ok().is_err());
+    hosts.exec(1, &["nft", "delete table ip disguise"]);
+    let (counted, good) = (spoofed(), table(&hosts));
+    assert!(counted.0 > 0 && counted.0 == counted.1, "{counted:?}");
+    assert!(!first.log().contains("is set again"), "{}", first.log());
+    for damage in [
+        "flush ruleset".to_owned(),
+        format!("flush set {TABLE} peers"),
+        format!("flush set {TABLE} enforced"),
+        format!("add element {TABLE} peers {{ 10.99.0.9 . 0x020000000009 }}"),
+        format!("insert rule {TABLE} check accept"),
+        format!("add table {TABLE} {{ flags dormant; }}"),
+    ] {
+        hosts.exec(0, &["nft", &damage]);
+        eventually(&format!("the repair after {damage}"), SOON, || (table(&hosts) == good).then_some(()));
+        assert_eq!((engine(&hosts).settings.source_check, spoofed()), (true, counted), "{damage}");
+    }
+    drop(first);
+    assert_eq!(table(&hosts), good);
+    let _first = hosts.ready(0, RUST);
+    assert_eq!(spoofed(), (0, 0));
+}
+
+#[test]
+fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
+    let hosts = Hosts::new(PLAIN);
+    let (_second, b) = hosts.ready(1, &[]);
+    drop(hosts.ready(0, &[]));
+    reaches(&hosts, &b);
+    let has_check = |flags| {
+        drop(hosts.ready(0, flags));
+        hosts.exec(0, &["nft", "list tables"]).contains("overlayd-sources")
+    };
+    let ping = hosts.background_ping(0, &b, 200);
+    for flags in
+        [RUST, RUST, &["-datapath=kernel"], RUST, &["-datapath=rust", "-datapath-source-check=false"]]
+    {
+        assert_eq!(has_check(flags), flags == RUST, "{flags:?}");
+    }
+    assert_eq!(ping.received(), 200);
+    for (backend, is_checked) in [(r#""vxlan","VNI":7"#, true), (r#""host-gw""#, false)] {
+        hosts.set("config", &PLAIN.replace(r#""vxlan""#, backend));
+        assert_eq!(has_check(RUST), is_checked, "{backend}");
+    }
+}
+
+#[test]
+fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
+    let hosts = Hosts::new(PLAIN);
+    // Only the process that has made such a table may change it.
+    let script =
+        format!("mkfifo $0; exec <>$0; echo 'add table {TABLE} {{ flags owner; }}' >$0; exec nft -i");
+    let pipe = hosts.dir.path().join("commands");
+    let owner = hosts.start(0, &["sh", "-ec", &script, pipe.to_str().unwrap()], &[], "nft.log");
+    eventually("the other table", SOON, || table(&hosts).contains("owner").then_some(()));
+    let [(first, _), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
+    reaches(&hosts, &b);
+    assert!(first.log().contains("the source check cannot be set") && !engine(&hosts).settings.source_check);
+    drop(owner);
+    eventually("the check", SOON, || engine(&hosts).settings.source_check.then_some(()));
+    reaches(&hosts, &b);
+}
+
+#[test]
+fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses() {
+    let dual_stack = PLAIN.replacen('{', r#"{"EnableIPv6":true,"IPv6Network":"fd00:17::/48","#, 1);
+    let devices = [("flannel.1", "02:11:22:33:44:04"), ("flannel-v6.1", "02:11:22:33:44:06")];
+    for (config, devices) in [(PLAIN, &devices[..1]), (&dual_stack, &devices[..])] {
+        let hosts = crate::ipv6::hosts(config);
+        for (name, mac) in devices {
+            let add = format!("link add {name} address {mac} up type vxlan external vnifilter dstport 8472");
+            hosts.ip(0, &add.split(' ').collect::<Vec<_>>());
+        }
+        hosts.bridge(0, &["vni", "add", "dev", "flannel.1", "vni", "1"]);
+        let [_first, (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
+        reaches(&hosts, &b);
+        if devices.len() == 2 {
+            crate::ipv6::reach_each_other(&hosts, "flannel-v6.1");
+        }
+        for (name, mac) in devices {
+            let link = hosts.ip(0, &["-d", "link", "show", name]);
+            assert!(link.contains("vxlan id 1 ") && link.contains(mac), "{link}");
+        }
+        assert!(engine(&hosts).settings.source_check);
+        assert_eq!(hosts.exec(0, &["nft", "list tables"]).matches("overlayd-sources").count(), devices.len());
+    }
+}
