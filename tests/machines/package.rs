@@ -385,7 +385,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // With the right to load BPF programs overlayd guides the kernel's tunnel.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
-    says(&cli("overlay datapath")?, "guided by overlayd's BPF programs")?;
+    says(&cli("overlay datapath")?, "with overlayd's BPF programs")?;
     machine.run("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -v 'to create it anew'")?.ok()?;
     a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
     container_runtimes_get_the_subnet(&machine, &subnet)?;

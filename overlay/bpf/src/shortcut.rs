@@ -93,7 +93,7 @@ pub struct Settings {
     pub ipv4: Addresses,
     pub ipv6: Addresses,
     pub tunnel: vxlan::End,
-    /// The index of that tunnel's device, if new connections may skip the way between it and the uplink; else 0.
+    /// The index of that tunnel's device.
     pub tunnel_device: u32,
     pub source_ports: vxlan::SourcePorts,
     /// The flags of `bpf_skb_adjust_room` that this kernel takes, for putting the tunnel's headers on and for taking them off.

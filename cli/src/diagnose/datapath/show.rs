@@ -29,7 +29,11 @@ fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
     if !shaped_ports.is_empty() {
         let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
-        writeln!(out, "  not at ports with a queue or a filter of tc: {}{more}", named.join(", "))?;
+        writeln!(
+            out,
+            "  not at ports with a queue or a filter of tc, BPF or nftables: {}{more}",
+            named.join(", ")
+        )?;
     }
     let mut rows = vec![["", "by the shortcut", "the ordinary way", "share"].map(str::to_owned)];
     rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
@@ -54,7 +58,7 @@ fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let carrier = match report.datapath {
         Kind::Kernel => "the kernel's vxlan device".to_owned(),
         Kind::Rust if report.engine.as_ref().is_some_and(has_no_workers) => {
-            "the kernel's vxlan device, guided by overlayd's BPF programs".to_owned()
+            "the kernel's vxlan device, with overlayd's BPF programs".to_owned()
         }
         Kind::Rust => format!("overlayd's own data path, {}", state(report.engine.as_ref())),
     };

@@ -241,7 +241,7 @@ fn the_shortcut_is_shown_with_any_backend() {
     let end = "
 
   shortcut on at 2 ports
-  not at ports with a queue or a filter of tc: veth3
+  not at ports with a queue or a filter of tc, BPF or nftables: veth3
               by the shortcut  the ordinary way  share
     sent                 1990                10  99.5%
     received                0                 0      -

@@ -31,7 +31,7 @@ pub(super) enum Extra {
     Filter(Side),
     Program(Side),
     Xdp,
-    Chain,
+    Chain(Side),
     OffloadOff(&'static str),
     /// It takes less in one piece than the devices behind it.
     Limit,
@@ -45,7 +45,7 @@ impl Extra {
                 format!("a queue or a filter of traffic control: see `tc qdisc show dev {name}`")
             }
             Self::Program(_) | Self::Xdp => format!("another BPF program: see `bpftool net show dev {name}`"),
-            Self::Chain => "a chain of nftables: see `nft list chains`".to_owned(),
+            Self::Chain(_) => "a chain of nftables: see `nft list chains`".to_owned(),
             Self::OffloadOff(offload) => format!("{offload} turned off: see `ethtool -k {name}`"),
             Self::Limit => format!("a lowered gso_max_size or gso_max_segs: see `ip -d link show {name}`"),
         }
@@ -63,14 +63,19 @@ impl Others {
             (device.has_queue, Extra::Queue),
             (device.has_ingress_queue, Extra::Filter(Side::Arriving)),
             (device.has_xdp, Extra::Xdp),
-            (self.rules.hooked.contains(&device.name), Extra::Chain),
             (is_limit(0) || is_limit(1), Extra::Limit),
         ];
         let filters = device.filters.iter().map(|(side, slot)| (!slot.is_ours(), Extra::Filter(*side)));
         let programs =
             Side::BOTH.map(|side| (self.linked.contains(&(device.index, side)), Extra::Program(side)));
-        let found =
-            facts.into_iter().chain(filters).chain(programs).filter_map(|(is, extra)| is.then_some(extra));
+        let chains = Side::BOTH
+            .map(|side| (self.rules.hooked.contains(&(device.name.clone(), side)), Extra::Chain(side)));
+        let found = facts
+            .into_iter()
+            .chain(filters)
+            .chain(programs)
+            .chain(chains)
+            .filter_map(|(is, extra)| is.then_some(extra));
         found.chain(self.offloads_off.get(&device.index).copied().map(Extra::OffloadOff)).collect()
     }
 

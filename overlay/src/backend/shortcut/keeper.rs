@@ -264,7 +264,7 @@ impl Keeper {
         let settings = Settings {
             ipv4: self.addresses(Family::V4),
             ipv6: self.addresses(Family::V6),
-            tunnel: self.tunnel.filter(|_| self.places.skips_device).unwrap_or_default(),
+            tunnel: self.places.tunnel_device.and(self.tunnel).unwrap_or_default(),
             tunnel_device: self.places.tunnel_device.unwrap_or(0),
             source_ports: SourcePorts { first, last },
             has_outside: self.has_outside.into(),

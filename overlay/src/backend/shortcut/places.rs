@@ -37,7 +37,6 @@ pub(super) struct Facts<'a> {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(super) struct Places {
     /// By the index of the device.
     pub(super) programs: BTreeMap<(u32, Side), (Program, Hook)>,
@@ -47,9 +46,7 @@ pub(super) struct Places {
     pub(super) shaped_ports: Vec<String>,
     /// Whether a port is to get programs once its container runs, of which the kernel says nothing.
     pub(super) is_waiting: bool,
-    /// Whether packets may pass over the VXLAN device.
-    pub(super) skips_device: bool,
-    /// Its index if packets that have reached it may still skip the way to the uplink, and back.
+    /// The index of the VXLAN device, if packets may pass over it.
     pub(super) tunnel_device: Option<u32>,
     /// Whether a queue on the way out tells flows apart by their sockets.
     pub(super) queues_by_socket: bool,
@@ -112,18 +109,16 @@ impl Places {
                 device.name,
                 extra.words(&device.name)
             ));
-            return;
+        } else {
+            self.tunnel_device = Some(device.index);
         }
-        self.skips_device = true;
-        // The kernel does not show the uplink's chain a packet that was about to leave by another device.
-        self.tunnel_device = (!others.extras(uplink, &[]).contains(&Extra::Chain)).then_some(device.index);
     }
 
     fn add_port(&mut self, port: &LinkInfo, facts: &Facts<'_>) {
         let is_container = port.kind == "veth" && port.leads_elsewhere;
         let extras = facts.others.extras(port, &[]);
         let is_passed_over = |extra: &Extra| match extra {
-            Extra::Filter(_) | Extra::Program(_) | Extra::Chain => true,
+            Extra::Filter(_) | Extra::Program(_) | Extra::Chain(_) => true,
             // Packets wait in the queue of any other port as ever, and a TAP always has one.
             Extra::Queue => is_container,
             Extra::Xdp | Extra::OffloadOff(_) | Extra::Limit => false,
@@ -171,12 +166,17 @@ impl Places {
             ));
             return;
         }
-        self.programs.insert((device.index, Side::Leaving), (leaving, hook));
+        // The kernel does not show such a chain the packets that a program sends to its device.
+        if let Some(chain) = extras.iter().find(|extra| **extra == Extra::Chain(Side::Leaving)) {
+            self.remarks.insert(format!("it does not reach {name}, which has {}", chain.words(name)));
+        } else {
+            self.programs.insert((device.index, Side::Leaving), (leaving, hook));
+        }
         let is_behind_us = |extra: &&Extra| match extra {
             Extra::Filter(Side::Arriving) => {
                 hook == Hook::Link || device.filters.iter().any(|(_, slot)| slot.is_after_ours())
             }
-            _ => **extra == Extra::Chain,
+            _ => **extra == Extra::Chain(Side::Arriving),
         };
         if let Some(extra) = extras.iter().find(is_behind_us) {
             self.remarks.insert(format!("it does not begin at {name}, which has {}", extra.words(name)));

@@ -69,7 +69,10 @@ fn each_device_of_this_network_gets_its_programs() {
         [None, None],
     ];
     assert_eq!(std::array::from_fn(|device| at(&found, device)), wanted);
-    assert!(found.skips_device && found.obstacle.is_none() && found.remarks.is_empty(), "{found:?}");
+    assert!(
+        found.tunnel_device.is_some() && found.obstacle.is_none() && found.remarks.is_empty(),
+        "{found:?}"
+    );
 
     // The kernel drops what is handed to the other end of a veth in the same namespace.
     assert_eq!(
@@ -102,7 +105,7 @@ fn no_queue_and_no_filter_of_another_is_passed_over() {
             ([None, None], vec!["veth1".to_owned()])
         );
         assert!(shaped(BRIDGE).obstacle.is_some_and(|why| why.starts_with("docker0 has a queue")));
-        assert!(!shaped(DEVICE).skips_device && !shaped(DEVICE).remarks.is_empty());
+        assert!(shaped(DEVICE).tunnel_device.is_none() && !shaped(DEVICE).remarks.is_empty());
         // What leaves passes the uplink's queue and filters on the shortcut, too.
         assert_eq!(at(&shaped(UPLINK), UPLINK).map(|program| program.is_some()), [!is_on_arrival, true]);
     }
@@ -117,14 +120,16 @@ fn beside(change: impl FnOnce(&mut Others)) -> Places {
 #[test]
 fn no_program_and_no_chain_of_another_is_passed_over() {
     let linked = |device: usize, side| beside(|it| it.linked.extend([(device.try_into().unwrap(), side)]));
-    let hooked = |device: usize| beside(|it| it.rules.hooked.extend([host()[device].name.clone()]));
+    let hooked = |device: usize| {
+        beside(|it| it.rules.hooked.extend(Side::BOTH.map(|side| (host()[device].name.clone(), side))))
+    };
     let each = |device| [linked(device, Side::Arriving), linked(device, Side::Leaving), hooked(device)];
     assert!(each(PORT).iter().all(|found| found.shaped_ports == ["veth1"]));
     assert!(each(BRIDGE).iter().all(|found| found.obstacle.is_some()));
-    assert!(each(DEVICE).iter().all(|found| !found.skips_device && found.tunnel_device.is_none()));
+    assert!(each(DEVICE).iter().all(|found| found.tunnel_device.is_none()));
     let hooks = each(UPLINK).map(|found| at(&found, UPLINK)[0].map(|(_, hook)| hook));
     assert_eq!(hooks, [Some(Hook::Filter), Some(Hook::Link), None]);
-    assert_eq!((at(&hooked(DEVICE), DEVICE)[0], hooked(UPLINK).tunnel_device), (None, None));
+    assert_eq!([DEVICE, UPLINK].map(|end| at(&hooked(end), end)), [[None, None]; 2]);
 }
 
 #[test]
@@ -141,7 +146,7 @@ fn a_device_with_other_offloads_or_limits_gets_its_packets() {
     let limited = |some: &[usize]| {
         places(true, &Others::default(), |all| some.iter().for_each(|device| all[*device].largest[0] = 9000))
     };
-    assert!(!limited(&[DEVICE]).skips_device && limited(&[BRIDGE]).obstacle.is_some());
+    assert!(limited(&[DEVICE]).tunnel_device.is_none() && limited(&[BRIDGE]).obstacle.is_some());
     assert_eq!(limited(&[UPLINK, DEVICE, BRIDGE, PORT]), limited(&[]), "these have inherited it");
 }
 

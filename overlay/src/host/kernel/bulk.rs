@@ -109,7 +109,10 @@ pub(super) fn ask<T>(
         messages(&answer).next().ok_or(ErrorKind::InvalidData)?;
         for message in messages(&answer) {
             if matches!(message.kind, DONE | ERROR) {
- return match message.error() { 0 => Ok(found), error => Err(std::io::Error::from_raw_os_error(error)), };
+                return match message.error() {
+                    0 => Ok(found),
+                    error => Err(std::io::Error::from_raw_os_error(error)),
+                };
             }
             found.extend(read(message.body));
         }

@@ -4,10 +4,13 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use netlink_sys::Socket;
+
 use super::answers::{attribute, attributes};
 use super::bulk::{ALL, ONE, ask};
 use super::nftables::{DEVICE, GET_RULE, INET, PROBES, PROTOCOL, TABLE, family_name, list, text};
 use super::requests::append;
+use super::traffic_control::Side;
 
 const GET_TABLE: u16 = (10 << 8) | 1;
 const GET_CHAIN: u16 = (10 << 8) | 4;
@@ -21,7 +24,7 @@ const SKIPPED: [&str; 2] = ["nat", "kube-proxy"];
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleEffects {
     /// The names of the devices that have a chain of their own.
-    pub(crate) hooked: BTreeSet<String>,
+    pub(crate) hooked: BTreeSet<(String, Side)>,
     /// Each with its family, table and chain.
     pub(crate) rules: Vec<(Effect, String)>,
 }
@@ -36,12 +39,14 @@ pub(crate) enum Effect {
 
 /// A number that changes whenever a rule does. `None` without nftables.
 pub(crate) fn generation() -> Option<u32> {
-    ask(PROTOCOL, (GET_GENERATION, ONE), &[0; 4], |answer| value(answer.get(4..)?, 1)).ok()?.pop()
+    ask(&Socket::new(PROTOCOL).ok()?, [GET_GENERATION, ONE], 0, &[], |answer| value(answer.get(4..)?, 1))
+        .ok()?
+        .pop()
 }
 
 impl RuleEffects {
     pub(crate) fn read() -> io::Result<Self> {
-        let mut found = Self::default();
+        let (socket, mut found) = (Socket::new(PROTOCOL)?, Self::default());
         for family in [DEVICE, INET] {
             found.hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
         }
@@ -53,9 +58,9 @@ impl RuleEffects {
             if family == DEVICE || SKIPPED.contains(&text(&table).as_str()) {
                 continue;
             }
-            let mut request = vec![family, 0, 0, 0];
+            let mut request = Vec::new();
             append(&mut request, &[(TABLE, &table)]);
-            found.rules.extend(ask(PROTOCOL, (GET_RULE, ALL), &request, |rule| {
+            found.rules.extend(ask(&socket, [GET_RULE, ALL], family, &request, |rule| {
                 let (effect, chain) = (effect(attribute(rule, 4, 4)?, has_helpers)?, attribute(rule, 4, 2)?);
                 Some((effect, format!("{} {} {}", family_name(family)?, text(&table), text(chain))))
             })?);
@@ -69,11 +74,13 @@ fn value(attributes: &[u8], kind: u16) -> Option<u32> {
 }
 
 /// The devices at which a chain is hooked in, unless it is one that traces our probes.
-fn devices_of(chain: &[u8]) -> Option<Vec<String>> {
+fn devices_of(chain: &[u8]) -> Option<Vec<(String, Side)>> {
     let hook = attribute(chain, 4, 4)?;
+    // `NF_NETDEV_EGRESS`.
+    let side = if value(hook, 1)? == 1 { Side::Leaving } else { Side::Arriving };
     let several = attributes(attribute(hook, 0, 4).unwrap_or_default(), 0).map(|(_, name)| name);
     let is_ours = attribute(chain, 4, TABLE)?.starts_with(PROBES.as_bytes());
-    (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(text).collect())
+    (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(|name| (text(name), side)).collect())
 }
 
 fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
@@ -150,7 +157,7 @@ mod tests {
             }
             let chain =
                 "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'";
-            assert_eq!(after(chain).hooked, ["lo".to_owned()].into());
+            assert_eq!(after(chain).hooked, [("lo".to_owned(), Side::Arriving)].into());
         };
         std::thread::spawn(in_a_namespace).join().unwrap();
     }

@@ -157,7 +157,7 @@ impl Processor {
         if !SETTINGS.takes(&self.packet) || !may_learn(skb) {
             return None;
         }
-        self.way = Way::default();
+        self.way.is_young = true;
         // Far from the numbers of the host's own packets, and of other flows.
         self.way.id = kernel::random();
         WAYS.set(&self.key, &self.way);

@@ -54,7 +54,7 @@ struct Processor {
     /// That of a peer's way. Its flow is never written.
     peer_key: Key,
     packet: Packet,
-    /// For a new flow.
+    /// For a new flow. It begins as zeros, which know nothing.
     way: Way,
     peer: PeerKey,
     resident: Resident,
@@ -194,7 +194,6 @@ impl Processor {
     /// The way of `peer_key`, for which the host has just answered this question.
     fn renew_peer(&mut self, question: &Question) -> Option<&'static mut Way> {
         if WAYS.get(&self.peer_key).is_none() {
-            self.way = Way::default();
             WAYS.set(&self.peer_key, &self.way);
         }
         let peer = WAYS.get(&self.peer_key)?;

@@ -14,7 +14,7 @@ use super::batch::{
     message, nested, number, text,
 };
 use super::expression::{Expression, Field, counter, key_type, note};
-use super::{GET_RULE, IPV4, IPV6, ALL, PROTOCOL, TABLE, ask};
+use super::{ALL, GET_RULE, IPV4, IPV6, PROTOCOL, TABLE, ask};
 use crate::host::kernel::answers::{self, attributes};
 use crate::types::Family;
 
