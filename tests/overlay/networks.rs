@@ -168,8 +168,11 @@ fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result
     let words = "overlayd.sock: another overlayd answers there: stop it, or give each network a -subnet-file of its own";
     ensure!(why.contains(words), "{why}");
 
-    let why = Blue::start(&overlay, host, second, &["-datapath=kernel"])?.refused(&overlay)?;
-    let words = "UDP port 8472 is taken by the VXLAN device flannel.1, which does not share it: set another Backend.Port";
+    host.ns.ip("link add other up type vxlan external dstport 4789")?;
+    let taken = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2, "Port": 4789}}"#;
+    let why = Blue::start(&overlay, host, taken, &["-datapath=kernel"])?.refused(&overlay)?;
+    let words =
+        "UDP port 4789 is taken by the VXLAN device other, which does not share it: set another Backend.Port";
     ensure!(why.contains(words), "{why}");
 
     let link = overlay.file("link");

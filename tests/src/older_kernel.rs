@@ -1,14 +1,24 @@
 //! Stands for a kernel that is older than the one here: programs that are started inside find that it lacks something.
 
+use std::fs::File;
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::unix::fs::FileExt as _;
+
 use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::libc::{
-    self, BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO,
-    sock_filter, sock_fprog,
+    self, BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ALLOW,
+    SECCOMP_RET_USER_NOTIF, sock_filter, sock_fprog,
 };
 
-/// The command of the system call `bpf` that tries a program out, as overlayd does before it relies on one.
-const PROG_TEST_RUN: u32 = 10;
+/// The command of the system call `bpf` that loads a program.
+const PROG_LOAD: u32 = 5;
+/// `BPF_PROG_TYPE_SCHED_CLS`. The workers share their port by a program of another type.
+const TRAFFIC_CONTROL: u32 = 3;
+/// `SECCOMP_IOCTL_NOTIF_RECV` and `_SEND`, and `SECCOMP_USER_NOTIF_FLAG_CONTINUE`.
+const RECEIVE: libc::Ioctl = libc::_IOWR::<libc::seccomp_notif>(0x21, 0);
+const SEND: libc::Ioctl = libc::_IOWR::<libc::seccomp_notif_resp>(0x21, 1);
+const CONTINUE: u32 = 1;
 /// Places in `struct seccomp_data`: the system call's number, and the lower half of its first argument.
 const NUMBER: u32 = 0;
 const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
@@ -24,15 +34,19 @@ const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 }
 pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
-            refuse().context("seccomp")?;
+            let calls = intercept().context("seccomp")?;
+            // It has the filter too, and so lasts as long as this process.
+            std::thread::spawn(
+                move || while matches!(answer(&calls), Ok(()) | Err(Errno::EINTR | Errno::ENOENT)) {},
+            );
             start()
         });
         inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
-/// Has the command refused from now on for this thread and all that it starts.
-fn refuse() -> Result<(), Errno> {
+/// Has the command wait for [`answer`] from now on, in this thread and all that it starts.
+fn intercept() -> Result<OwnedFd, Errno> {
     let step = |code: u32, jt, jf, k| sock_filter { code: u16::try_from(code).unwrap_or(0), jt, jf, k };
     let load = |place| step(BPF_LD | BPF_W | BPF_ABS, 0, 0, place);
     let is = |number, yes, no| step(BPF_JMP | BPF_JEQ | BPF_K, yes, no, number);
@@ -41,15 +55,30 @@ fn refuse() -> Result<(), Errno> {
         load(NUMBER),
         is(u32::try_from(libc::SYS_bpf).unwrap_or(0), 0, 2),
         load(FIRST_ARGUMENT),
-        is(PROG_TEST_RUN, 1, 0),
+        is(PROG_LOAD, 1, 0),
         end(SECCOMP_RET_ALLOW),
-        end(SECCOMP_RET_ERRNO | Errno::EINVAL as u32),
+        end(SECCOMP_RET_USER_NOTIF),
     ];
     let program = sock_fprog { len: u16::try_from(steps.len()).unwrap_or(0), filter: steps.as_mut_ptr() };
-    // SAFETY: the kernel reads the steps, whose number is given; both live until the call returns.
-    let result = unsafe {
-        let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
-        libc::prctl(libc::PR_SET_SECCOMP, mode, std::ptr::from_ref(&program))
-    };
-    Errno::result(result).map(drop)
+    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    // SAFETY: the kernel copies the program, which outlives the call.
+    let file = Errno::result(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })?;
+    let file = file.try_into().map_err(|_| Errno::EBADF)?;
+    // SAFETY: the kernel has just opened it for us.
+    Ok(unsafe { OwnedFd::from_raw_fd(file) })
+}
+
+/// Refuses the next call if its program is for traffic control. A filter cannot read that from the caller's memory.
+fn answer(calls: &OwnedFd) -> Result<(), Errno> {
+    let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
+    let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
+    // SAFETY: the request writes one structure of this type.
+    Errno::result(unsafe { libc::ioctl(calls.as_raw_fd(), RECEIVE, &raw mut call) })?;
+    let (memory, mut kind) = (File::open(format!("/proc/{}/mem", call.pid)), [0; 4]);
+    let is_read = memory.is_ok_and(|memory| memory.read_exact_at(&mut kind, call.data.args[1]).is_ok());
+    let is_allowed = is_read && u32::from_ne_bytes(kind) != TRAFFIC_CONTROL;
+    let (error, flags) = if is_allowed { (0, CONTINUE) } else { (-libc::EINVAL, 0) };
+    let mut reply = libc::seccomp_notif_resp { id: call.id, val: 0, error, flags };
+    // SAFETY: the request reads one structure of this type.
+    Errno::result(unsafe { libc::ioctl(calls.as_raw_fd(), SEND, &raw mut reply) }).map(drop)
 }
