@@ -63,7 +63,7 @@ enum Benchmark {
     Nodes(nodes::NodesArgs),
     /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
     Names(names::NamesArgs),
-    /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool and redis-server).
+    /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool, conntrack and redis-server).
     Datapath(datapath::DatapathBenchArgs),
     /// How long cli, a restart of overlayd, a stalled disk and large reads make others wait (needs root).
     Waits(waits::WaitsArgs),

@@ -1,5 +1,6 @@
-//! Sends traffic between two namespaces with iperf3, ping and Redis, and reads their results.
+//! Sends traffic between two namespaces with iperf3, ping, Redis and nginx, and reads their results.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -28,7 +29,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
     let (address, folder) = (path.address.to_string(), tempfile::tempdir()?);
     let mut server =
         path.to.command(programs::tool("redis-server").context("run `apt-get install redis-server`")?)?;
-    server.args(["--bind", &address, "--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
+    server.args(["--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
     let mut server = Process::spawn("redis-server", server, &folder.path().join("log"))?;
     server.wait_until("Redis to take a key", Duration::from_secs(10), |_| {
         path.from.run("redis-cli", &format!("-e -h {address} set key:__rand_int__ xxx"))?.ok().map(drop)
@@ -51,6 +52,30 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
     let rate =
         out.ok()?.lines().find_map(|line| line.strip_prefix(r#""GET",""#)?.split('"').next()?.parse().ok());
     rate.filter(|rate: &f64| rate.is_finite()).with_context(|| format!("no rate in {out}"))
+}
+
+/// Has 16 clients fetch a short text from nginx, `requests` times in all, each by a new connection; returns the requests per second.
+///
+/// # Errors
+/// When nginx or ab is not installed, or a request fails.
+pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
+    const CONFIG: &str = "daemon off; master_process off; pid pid; error_log stderr; events {}
+        http { access_log off; server { listen PORT; return 200 hello; } }";
+    // Another port each time, so that no connection meets an earlier one in TIME_WAIT.
+    let port = path.to.enter(|| TcpListener::bind("0.0.0.0:0")?.local_addr())??.port();
+    let (url, folder) = (format!("http://{}:{port}/", path.address), tempfile::tempdir()?);
+    std::fs::write(folder.path().join("config"), CONFIG.replace("PORT", &port.to_string()))?;
+    let program = programs::tool("ab").and(programs::tool("nginx"));
+    let mut server = path.to.command(program.context("run `apt-get install nginx apache2-utils`")?)?;
+    server.args(["-c", "config", "-p"]).arg(folder.path());
+    let mut server = Process::spawn("nginx", server, &folder.path().join("log"))?;
+    server.wait_until("nginx to answer", PATIENCE, |_| path.from.run("ab", &url)?.ok().map(drop))?;
+    let out = path.from.run("ab", &format!("-q -c 16 -n {requests} {url}"))?;
+    let text = out.ok()?;
+    let figure =
+        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    ensure!(figure("Failed requests:") == Some("0"), "{out}");
+    Ok(figure("Requests per second:").with_context(|| format!("no rate in {out}"))?.parse()?)
 }
 
 /// The average round trip in microseconds of 2,000 echo requests, each sent when the last is answered.
@@ -78,7 +103,7 @@ fn iperf3(path: Path<'_>, seconds: u64, args: &[&str]) -> Result<Value> {
 fn iperf3_with_log(path: Path<'_>, seconds: u64, args: &[&str], log: &std::path::Path) -> Result<Value> {
     let address = path.address.to_string();
     let mut server = path.to.command(programs::tool("iperf3")?)?;
-    server.args(["-s", "-1", "-B", &address]);
+    server.args(["-s", "-1"]);
     let mut server = Process::spawn("iperf3 -s", server, log)?;
     server.wait_until("iperf3 to listen", Duration::from_secs(5), |_| {
         let out = path.to.run("ss", "-Hltn sport = :5201")?;

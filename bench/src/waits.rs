@@ -11,7 +11,10 @@ use weft_tests::cluster::Cluster;
 use weft_tests::demo::DemoScene;
 use weft_tests::fabric::{Fabric, ROUTER};
 use weft_tests::flows::pulse::Pulse;
+use weft_tests::nodes::Node;
+use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
+use weft_tests::shortcut::{tcx_programs, wait_listed};
 use weft_tests::volume::Volume;
 use weft_tests::wait::PATIENCE;
 use weft_tests::{command, large_answers, programs};
@@ -79,7 +82,19 @@ fn overlay() -> Result<Vec<Wait>> {
         scene.nodes.insert(place, node);
         waits.push((name, gap));
     }
+    waits.push(("stop of overlayd with 250 ports", stop_with_many_ports(&mut scene.nodes[A])?));
     Ok(waits)
+}
+
+fn stop_with_many_ports(node: &mut Node<'_>) -> Result<Duration> {
+    let (host, many) = (&node.host.ns, Namespace::new("many")?);
+    let add = |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", many.name());
+    host.feed("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
+    // Without TCX silent ports get no programs, and a stop takes none away.
+    if tcx_programs(host, "eth0")?.is_some() {
+        (1..250).try_for_each(|n| wait_listed(node, "ports", &format!("p{n}")))?;
+    }
+    timed(|| node.stop())
 }
 
 fn store() -> Result<Vec<Wait>> {

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::ns::Namespace;
 use crate::wait::wait_for;
@@ -270,6 +271,30 @@ impl Host {
         ns.ip("link set eth0 up")?;
         ns.ip(&format!("route add default via {gateway}"))?;
         Ok(Container { ns, address, ipv6: None })
+    }
+
+    /// Attaches another container like `first`, at the addresses after its own.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn add_neighbour(&self, first: &Container) -> Result<Container> {
+        let bridge: Value = serde_json::from_str(&self.ns.ip("-j link show docker0")?)?;
+        // Or the bridge would take the new port's address, if that is lower.
+        self.ns.ip(&format!(
+            "link set docker0 address {}",
+            bridge[0]["address"].as_str().context("no address")?
+        ))?;
+        let mtu = bridge[0]["mtu"].as_u64().context("no MTU")?.try_into()?;
+        let [gateway, address] =
+            [first.address.to_bits() - 1, first.address.to_bits() + 1].map(Ipv4Addr::from);
+        let mut next = self.add_container_at("neighbour", &format!("{gateway}/24"), mtu, address)?;
+        if let Some(first) = first.ipv6 {
+            let [gateway, address] = [first.to_bits() - 1, first.to_bits() + 1].map(Ipv6Addr::from);
+            next.ns.ip(&format!("address add {address}/64 dev eth0"))?;
+            next.ns.ip(&format!("-6 route add default via {gateway}"))?;
+            next.ipv6 = Some(address);
+        }
+        Ok(next)
     }
 
     /// Gives `docker0` this IPv6 address, and its container the next one.

@@ -26,6 +26,7 @@
 //! | [`nodes`] | overlay nodes with any flags and one store, for the data path's tests and measurements |
 //! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
 //! | [`scene`] | such nodes with containers that reach each other |
+//! | [`trips`] | Services, published ports and the other ways to and from a container of a scene |
 //! | [`shortcut`] | whether packets take the shortcut through a host |
 //! | [`older_kernel`] | programs that find a kernel without the newest parts |
 //! | [`flows`], [`vxlan`] | traffic whose every byte is checked; VXLAN made by hand |
@@ -77,6 +78,7 @@ pub mod stage;
 pub mod systemd;
 pub mod tcpdump;
 pub mod transfers;
+pub mod trips;
 pub mod tutorial;
 pub mod v2;
 pub mod volume;

@@ -93,6 +93,14 @@ impl Namespace {
         command::run_with(command.args(args), input.as_bytes(), PATIENCE)?.ok().map(drop)
     }
 
+    /// Runs a shell script inside.
+    ///
+    /// # Errors
+    /// When one of its commands fails.
+    pub fn sh(&self, script: &str) -> Result<()> {
+        self.feed("sh", &["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")], "")
+    }
+
     /// Has `nft` read these commands.
     ///
     /// # Errors

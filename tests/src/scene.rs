@@ -25,6 +25,8 @@ pub const B: usize = 1;
 pub const K: usize = 2;
 /// Flags of a node with our own data plane.
 pub const RUST: &[&str] = &["-datapath=rust"];
+/// The same, with the shortcut for published ports and traffic to the outside.
+pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-shortcut-outside"];
 /// Flags of a node with the kernel's device.
 pub const KERNEL: &[&str] = &["-datapath=kernel"];
 /// The same on a kernel that is too old for our BPF programs: there overlayd carries the packets itself. The last flag has no effect but on

@@ -19,6 +19,19 @@ pub fn in_a_second() -> Instant {
     Instant::now() + Duration::from_secs(1)
 }
 
+/// Repeats `traffic` at a low pace until [`in_a_second`].
+///
+/// # Errors
+/// When it fails.
+pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
+    let end = in_a_second();
+    while Instant::now() < end {
+        traffic()?;
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
 /// One direction through one host.
 #[derive(Debug, Clone, Copy)]
 pub struct Passage<'a> {
@@ -26,12 +39,12 @@ pub struct Passage<'a> {
     direction: &'static str,
 }
 
-/// From the node's containers to other hosts.
+/// From the node's containers.
 pub fn sent_by<'a>(node: &'a Node<'a>) -> Passage<'a> {
     Passage { node, direction: "sent" }
 }
 
-/// From other hosts to the node's containers.
+/// To the node's containers.
 pub fn received_by<'a>(node: &'a Node<'a>) -> Passage<'a> {
     Passage { node, direction: "received" }
 }
@@ -77,7 +90,29 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     })
 }
 
-fn counts_during(passages: &[Passage<'_>], traffic: impl FnOnce() -> Result<()>) -> Result<Vec<[u64; 2]>> {
+/// Waits until the status names the device as one that the shortcut does not skip.
+///
+/// # Errors
+/// When it does not come to that.
+pub fn wait_named(node: &Node<'_>, device: &str) -> Result<()> {
+    wait_for(&format!("the status to name {device}"), SOON, || {
+        let status = status(node)?;
+        ensure!(
+            ["reason", "shaped_ports"].iter().any(|key| status[key].to_string().contains(device)),
+            "{status}"
+        );
+        Ok(())
+    })
+}
+
+/// For each passage, the packets on the shortcut and on the ordinary way while `traffic` runs.
+///
+/// # Errors
+/// When it fails, or a daemon does not answer.
+pub fn counts_during(
+    passages: &[Passage<'_>],
+    traffic: impl FnOnce() -> Result<()>,
+) -> Result<Vec<[u64; 2]>> {
     let counts = || passages.iter().map(|passage| passage.counts()).collect::<Result<Vec<_>>>();
     let before = counts()?;
     traffic()?;

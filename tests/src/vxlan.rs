@@ -1,17 +1,16 @@
 //! Builds VXLAN datagrams and frames by hand, to send forged ones into an overlay.
 
 use std::net::{Ipv4Addr, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsRawFd;
 
 use anyhow::{Context, Result, ensure};
-use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SetSockOpt, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt,
-    socket, sockopt,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt, socket, sockopt,
 };
 use nix::sys::time::TimeVal;
 
+use crate::flows::udp::set_option;
 use crate::ns::Namespace;
 
 /// flannel's port.
@@ -71,22 +70,6 @@ impl InnerPacket<'_> {
     }
 }
 
-/// An option for sockets, which nix has not: datagrams leave without a checksum.
-#[derive(Debug, Clone, Copy)]
-struct NoChecksum;
-
-impl SetSockOpt for NoChecksum {
-    type Val = i32;
-
-    fn set<F: AsFd>(&self, socket: &F, value: &i32) -> nix::Result<()> {
-        let (socket, value) = (socket.as_fd().as_raw_fd(), std::ptr::from_ref(value).cast());
-        let (level, option) = (libc::SOL_SOCKET, libc::SO_NO_CHECK);
-        // SAFETY: the option reads one int, which the reference keeps alive until the call returns; its length is given.
-        let result = unsafe { libc::setsockopt(socket, level, option, value, 4) };
-        Errno::result(result).map(drop)
-    }
-}
-
 /// Sends a hand-made datagram to the overlay's port of `to` in the network 1, from the address that the namespace has.
 ///
 /// # Errors
@@ -95,7 +78,7 @@ pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket
     let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     setsockopt(&socket, sockopt::Ipv4Tos, &i32::from(outer_tos))?;
     // As the kernel's device.
-    setsockopt(&socket, NoChecksum, &1)?;
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)?;
     socket.send_to(&inner.encapsulated(1), (to, PORT))?;
     Ok(())
 }
@@ -103,6 +86,8 @@ pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket
 /// A datagram of a running UDP flow over IPv4 as it crossed the underlay, but for the first byte of its payload.
 #[derive(Debug)]
 pub struct Recorded {
+    /// Whether its inner checksum was done, and not left to a network card. Its length must be even.
+    pub was_summed: bool,
     source_port: u16,
     to: Ipv4Addr,
     has_checksum: bool,
@@ -128,11 +113,19 @@ impl Recorded {
             let is_tunnelled = got > INNER + 8 && packet[12..16] == from.octets() && word(OUTER + 2) == PORT;
             if is_tunnelled && word(INNER + 2) == port {
                 let (source_port, has_checksum) = (word(OUTER), word(OUTER + 6) != 0);
-                // The inner checksum was left to a network card. Zero is "none".
+                let pseudo_header = [&packet[INNER - 8..INNER], &[0, 17], &length(got - INNER)].concat();
+                let was_summed = checksum(&[&pseudo_header, &packet[INNER..got]].concat()) == 0;
+                // The inner checksum may be left to a network card. Zero is "none".
                 packet[INNER + 6..INNER + 8].fill(0);
                 packet[INNER + 8] ^= 0xff;
                 let to = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
-                return Ok(Self { source_port, to, has_checksum, bytes: packet[OUTER + 8..got].to_vec() });
+                return Ok(Self {
+                    was_summed,
+                    source_port,
+                    to,
+                    has_checksum,
+                    bytes: packet[OUTER + 8..got].to_vec(),
+                });
             }
         }
         anyhow::bail!("no datagram from {from} to port {port}")
@@ -144,7 +137,7 @@ impl Recorded {
     /// When the port is taken there.
     pub fn repeater(&self, from: &Namespace) -> Result<impl Fn() -> Result<()>> {
         let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, self.source_port)))??;
-        setsockopt(&socket, NoChecksum, &i32::from(!self.has_checksum))?;
+        set_option(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, i32::from(!self.has_checksum))?;
         Ok(move || Ok(socket.send_to(&self.bytes, (self.to, PORT)).map(drop)?))
     }
 }

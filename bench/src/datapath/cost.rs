@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 4 << 20;
 /// Exchanges between two looks at the clock.
 const BATCH: u32 = 100;
-/// The most connections of one turn. Each stays in conntrack's table for two minutes, and all namespaces share that table.
+/// The most connections of one turn. Each stays in conntrack's table until the turn ends, and all namespaces share that table.
 const MOST_CONNECTIONS: u32 = 3000;
 
 /// What is repeated.
@@ -63,7 +63,7 @@ pub(super) fn microseconds(
             Exchange::Datagram { bytes, flows } => datagrams(path, bytes, flows, timer),
             Exchange::Connection => {
                 let listener = listen(path)?;
-                let (target, mut bytes) = (listener.local_addr()?, [0; 64]);
+                let (target, mut bytes) = ((path.address, listener.local_addr()?.port()), [0; 64]);
                 Timer { most: MOST_CONNECTIONS, ..timer }.repeat(|| {
                     let client = TcpStream::connect(target)?;
                     client.set_read_timeout(Some(PATIENCE))?;
@@ -87,7 +87,7 @@ fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8
 
 /// Its connections inherit the limit for reading.
 fn listen(path: Path<'_>) -> Result<TcpListener> {
-    let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
+    let listener = path.to.enter(|| TcpListener::bind("0.0.0.0:0"))??;
     let limit = nix::sys::time::TimeVal::new(PATIENCE.as_secs().try_into()?, 0);
     setsockopt(&listener, sockopt::ReceiveTimeout, &limit)?;
     setsockopt(&listener, sockopt::RcvBufForce, &BUFFER_BYTES)?;
@@ -97,7 +97,7 @@ fn listen(path: Path<'_>) -> Result<TcpListener> {
 /// Returns the client's end and the server's.
 fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
     let listener = listen(path)?;
-    let client = TcpStream::connect_timeout(&listener.local_addr()?, PATIENCE)?;
+    let client = TcpStream::connect_timeout(&(path.address, listener.local_addr()?.port()).into(), PATIENCE)?;
     let (server, _) = listener.accept()?;
     setsockopt(&client, sockopt::SndBufForce, &BUFFER_BYTES)?;
     client.set_read_timeout(Some(PATIENCE))?;
@@ -108,11 +108,11 @@ fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
 
 /// Many flows are of UDP, because TCP would add delayed acknowledgements on the slower path only.
 fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result<f64> {
-    let server = path.to.enter(|| UdpSocket::bind((path.address, 0)))??;
+    let server = path.to.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     server.set_read_timeout(Some(PATIENCE))?;
     let clients = (0..flows).map(|_| {
         let client = UdpSocket::bind("0.0.0.0:0")?;
-        client.connect(server.local_addr()?)?;
+        client.connect((path.address, server.local_addr()?.port()))?;
         Ok(client)
     });
     let clients = clients.collect::<Result<Vec<_>>>()?;

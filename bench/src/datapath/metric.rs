@@ -1,11 +1,12 @@
 //! The rows of the table, and their medians over all rounds. Pure.
 
+use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::report::median;
 
-/// A row of the table, by its name for `--only`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
+/// What is measured, by its name for `--only`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Metric {
     /// Redis GET, 1 client.
@@ -30,6 +31,8 @@ pub(super) enum Metric {
     Tcp16,
     /// Processor time of UDP of 1400 bytes.
     Udp1400,
+    /// nginx, 16 clients with a connection for each request.
+    Nginx,
     /// Flood ping.
     Ping,
     /// One TCP stream over an underlay with an MTU of 9000.
@@ -56,6 +59,7 @@ impl Metric {
             Self::Flows => ("cost of UDP, 64 bytes, 1,000 flows", TIME),
             Self::Tcp16 => ("TCP, 16 streams", "Gbit/s"),
             Self::Udp1400 => ("cost of UDP, 1400 bytes", TIME),
+            Self::Nginx => ("nginx without keep-alive", "k/s"),
             Self::Ping => ("flood ping, average", TIME),
             Self::Jumbo1 => ("TCP, 1 stream, underlay of 9000", "Gbit/s"),
             Self::Jumbo4 => ("TCP, 4 streams, underlay of 9000", "Gbit/s"),
@@ -63,17 +67,84 @@ impl Metric {
     }
 
     /// The MTU of the underlay that it is measured on.
-    pub(super) fn mtu(self) -> u32 {
+    fn mtu(self) -> u32 {
         if matches!(self, Self::Jumbo1 | Self::Jumbo4) { 9000 } else { 1500 }
     }
 }
 
-/// One metric in one round, in the metric's unit.
+/// From where to where the traffic goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Route {
+    /// To a container of the other host.
+    Direct,
+    /// The same through a DNAT rule.
+    Service,
+    /// To a container of the same host.
+    Local,
+    LocalService,
+    /// From a host to a published port of the other.
+    Published,
+    /// From a container to the other host's own address, masqueraded.
+    Outside,
+    /// The last two with `-datapath-shortcut-outside`.
+    PublishedOn,
+    OutsideOn,
+}
+
+/// A row of the table, written `METRIC` or `METRIC@ROUTE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(super) struct Row {
+    pub(super) metric: Metric,
+    pub(super) route: Route,
+}
+
+impl Row {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        fn one_of<T: ValueEnum>(word: &str) -> Result<T, String> {
+            let names: Vec<_> = T::value_variants().iter().map(name).collect();
+            T::from_str(word, false).map_err(|_| format!("{word} is none of {}", names.join(", ")))
+        }
+        let (metric, route) = text.split_once('@').unwrap_or((text, "direct"));
+        Ok(Self { metric: one_of(metric)?, route: one_of(route)? })
+    }
+
+    /// Two applications, and three costs on each route.
+    pub(super) fn of_every_route() -> Vec<Self> {
+        let applications = [
+            (Metric::Redis50, Route::Service),
+            (Metric::Nginx, Route::Direct),
+            (Metric::Nginx, Route::Service),
+        ];
+        let costs =
+            |&route: &Route| [Metric::Pingpong, Metric::Bulk, Metric::Connect].map(|metric| (metric, route));
+        let all = applications.into_iter().chain(Route::value_variants().iter().flat_map(costs));
+        all.map(|(metric, route)| Self { metric, route }).collect()
+    }
+
+    pub(super) fn title(self) -> String {
+        let title = self.metric.title_and_unit().0;
+        if self.route == Route::Direct { title.to_owned() } else { format!("{}: {title}", name(&self.route)) }
+    }
+
+    /// What it needs of the testbed: the underlay's MTU, and a further flag for overlayd.
+    pub(super) fn needs(self) -> (u32, Option<&'static str>) {
+        let is_on = matches!(self.route, Route::PublishedOn | Route::OutsideOn);
+        (self.metric.mtu(), is_on.then_some("-datapath-shortcut-outside"))
+    }
+}
+
+fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
+}
+
+/// One row in one round, in the metric's unit.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Sample {
     /// From 1.
     pub(super) round: u32,
-    pub(super) metric: Metric,
+    #[serde(flatten)]
+    pub(super) row: Row,
     /// Between containers, with flannel's set-up.
     pub(super) flannel: f64,
     /// Between containers, with overlayd.
@@ -98,10 +169,11 @@ impl std::fmt::Display for Ratio {
     }
 }
 
-/// A metric over all rounds.
+/// A row over all rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(super) struct Summary {
-    pub(super) metric: Metric,
+    #[serde(flatten)]
+    pub(super) row: Row,
     /// The median of the figures.
     pub(super) flannel: f64,
     pub(super) rust: Ratio,
@@ -111,9 +183,9 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    pub(super) fn new(metric: Metric, samples: &[Sample]) -> Self {
-        let own = || samples.iter().filter(|s| s.metric == metric);
-        let less_is_better = metric.title_and_unit().1 == TIME;
+    pub(super) fn new(row: Row, samples: &[Sample]) -> Self {
+        let own = || samples.iter().filter(|s| s.row == row);
+        let less_is_better = row.metric.title_and_unit().1 == TIME;
         let ratio = |of: fn(&Sample) -> f64| {
             let all = || own().map(|s| if less_is_better { s.flannel / of(s) } else { of(s) / s.flannel });
             Ratio {
@@ -124,7 +196,7 @@ impl Summary {
         };
         let shares = || own().filter_map(|s| s.share);
         Self {
-            metric,
+            row,
             flannel: median(own().map(|s| s.flannel)),
             rust: ratio(|s| s.rust),
             hosts: ratio(|s| s.hosts),
@@ -138,21 +210,21 @@ mod tests {
     use super::*;
 
     fn sample(metric: Metric, flannel: f64, rust: f64, share: Option<f64>) -> Sample {
-        Sample { round: 1, metric, flannel, rust, hosts: flannel, share }
+        Sample { round: 1, row: Row { metric, route: Route::Direct }, flannel, rust, hosts: flannel, share }
     }
 
     #[test]
     fn ratios_are_taken_within_a_round_before_the_median() {
         // The machine is three times as fast in round 2; the medians' own ratio would be 0.8.
         let all = [(10.0, 8.0), (30.0, 15.0), (10.0, 6.0)].map(|(a, b)| sample(Metric::Tcp1, a, b, None));
-        let out = Summary::new(Metric::Tcp1, &all);
+        let out = Summary::new(all[0].row, &all);
         assert_eq!((out.rust, out.share), (Ratio { median: 0.6, lowest: 0.5, highest: 0.8 }, None));
     }
 
     #[test]
     fn half_the_time_is_twice_as_good() {
         let all = [sample(Metric::Udp64, 10.0, 5.0, Some(0.9)), sample(Metric::Tcp1, 1.0, 9.0, Some(1.0))];
-        let out = Summary::new(Metric::Udp64, &all);
+        let out = Summary::new(all[0].row, &all);
         assert_eq!((out.rust.to_string().as_str(), out.share), ("2.00 (2.00..2.00)", Some(0.9)));
     }
 }

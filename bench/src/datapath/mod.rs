@@ -21,7 +21,7 @@ use weft_tests::process::raise_files;
 use weft_tests::wait::not_interrupted;
 
 use self::cost::Exchange;
-use self::metric::{Metric, Sample, Summary};
+use self::metric::{Metric, Row, Sample, Summary};
 use self::testbed::Testbed;
 use crate::report::{BenchMachine, BenchReport};
 use crate::traffic;
@@ -36,10 +36,16 @@ pub(crate) struct DatapathBenchArgs {
     /// Length of one turn, such as 0.2. TCP streams and 1,000 flows take at least 1.
     #[arg(long, default_value = "1", value_parser = seconds)]
     seconds: Duration,
-    /// Measure only these, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',')]
+    /// Measure only these rows, separated by commas: METRIC or METRIC@ROUTE.
+    ///
+    /// Metrics besides the default: tcp16, udp1400, nginx, ping, jumbo1, jumbo4. Routes: direct, service, local, local-service, published,
+    /// outside; and with -datapath-shortcut-outside: published-on, outside-on.
+    #[arg(long, value_parser = Row::parse, value_delimiter = ',')]
     #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
-    only: Vec<Metric>,
+    only: Vec<Row>,
+    /// Measure pingpong, bulk and connect on every route, Redis through a Service, and nginx.
+    #[arg(long, conflicts_with = "only")]
+    routes: bool,
     /// The backend of both set-ups.
     #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "host-gw"])]
     backend: String,
@@ -83,18 +89,20 @@ impl DatapathBenchArgs {
 pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     raise_files()?;
     let (mut samples, mut method) = (Vec::new(), method(args));
-    for metrics in args.only.chunk_by(|a, b| a.mtu() == b.mtu()) {
-        let mtu = metrics[0].mtu();
+    let rows = if args.routes { Row::of_every_route() } else { args.only.clone() };
+    for alike in rows.chunk_by(|a, b| a.needs() == b.needs()) {
+        let (mtu, flag) = alike[0].needs();
+        method.extend(flag.map(|flag| format!("routes that end in -on: with {flag}")));
         let hosts = [testbed::hosts(mtu, args.whole)?, testbed::hosts(mtu, args.whole)?];
-        let testbed = Testbed::new(args, mtu, &hosts)?;
+        let testbed = Testbed::new(args, mtu, flag, &hosts)?;
         for round in 1..=args.rounds {
-            for &metric in metrics {
-                samples.push(take_turns(args, &testbed, metric, round)?);
+            for &row in alike {
+                samples.push(take_turns(args, &testbed, row, round)?);
             }
         }
         method.extend(testbed.obstacle()?.map(|reason| format!("overlayd says of its shortcut: {reason}")));
     }
-    let summaries: Vec<_> = args.only.iter().map(|&metric| Summary::new(metric, &samples)).collect();
+    let summaries: Vec<_> = rows.iter().map(|&row| Summary::new(row, &samples)).collect();
     let machine = if args.workers { BenchMachine::here() } else { BenchMachine::with_any_build() };
     Ok(BenchReport {
         method,
@@ -106,15 +114,18 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
 }
 
 /// Measures each path once.
-fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, metric: Metric, round: u32) -> Result<Sample> {
-    let (title, unit) = metric.title_and_unit();
-    let (paths, mut figures) = (testbed.paths(), [0.0; 3]);
+fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: u32) -> Result<Sample> {
+    let (metric, title, unit) = (row.metric, row.title(), row.metric.title_and_unit().1);
+    let (paths, mut figures) = (testbed.paths(row.route), [0.0; 3]);
     let before = testbed.packets()?;
     // The order changes, because a turn may leave the machine in another state. flannel's stays next to both others.
     for n in if round % 2 == 1 { [1, 0, 2] } else { [2, 0, 1] } {
         not_interrupted()?;
         figures[n] = measure(args, metric, paths[n])
             .with_context(|| format!("round {round}, {title}, {}", ["flannel", "rust", "hosts alone"][n]))?;
+        if matches!(metric, Metric::Connect | Metric::Nginx) {
+            testbed.forget_connections()?;
+        }
     }
     let after = testbed.packets()?;
     let [shortcut, ordinary] = [after[0] - before[0], after[1] - before[1]];
@@ -124,7 +135,7 @@ fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, metric: Metric, r
         "round {round} of {}, {title}: flannel {flannel:.2}, rust {rust:.2}, hosts {hosts:.2} {unit}",
         args.rounds
     );
-    Ok(Sample { round, metric, flannel, rust, hosts, share })
+    Ok(Sample { round, row, flannel, rust, hosts, share })
 }
 
 /// One turn, in the metric's unit.
@@ -141,6 +152,7 @@ fn measure(args: &DatapathBenchArgs, metric: Metric, path: Path<'_>) -> Result<f
         Metric::Tcp1 | Metric::Jumbo1 => traffic::tcp(path, 1, whole_seconds),
         Metric::Tcp4 | Metric::Jumbo4 => traffic::tcp(path, 4, whole_seconds),
         Metric::Tcp16 => traffic::tcp(path, 16, whole_seconds),
+        Metric::Nginx => Ok(traffic::nginx(path, length.as_millis() * 10)? / 1e3),
         Metric::Ping => traffic::flood_ping_us(path),
         Metric::Pingpong => cost(Exchange::RoundTrip, length),
         Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, length),
@@ -170,9 +182,9 @@ fn method(args: &DatapathBenchArgs) -> Vec<String> {
 }
 
 fn row(summary: &Summary) -> Vec<String> {
-    let (title, unit) = summary.metric.title_and_unit();
+    let unit = summary.row.metric.title_and_unit().1;
     vec![
-        title.to_owned(),
+        summary.row.title(),
         format!("{:.2}", summary.flannel),
         unit.to_owned(),
         summary.rust.to_string(),

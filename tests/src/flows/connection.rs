@@ -3,13 +3,15 @@
 #![expect(clippy::disallowed_methods, reason = "talks until a moment of real time")]
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::errno::Errno;
 use nix::libc::linger;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
 
 use super::{PERIOD, Path, Ports, check, pattern};
 use crate::wait::{PATIENCE, wait_for};
@@ -40,7 +42,7 @@ impl Connection {
         let listener = path.to.enter(|| TcpListener::bind((path.address, ports.listening)))??;
         listener.set_nonblocking(true)?;
         let target = ports.dialled.unwrap_or(listener.local_addr()?);
-        let near = path.from.enter(|| TcpStream::connect_timeout(&target, PATIENCE))?;
+        let near = path.from.enter(|| connect(ports.sender(path), target))?;
         let near = near.with_context(|| format!("connecting to {target}"))?;
         let (far, _) = wait_for("a TCP connection", PATIENCE, || Ok(listener.accept()?))?;
         for end in [&near, &far] {
@@ -102,6 +104,21 @@ impl Connection {
         let heard = self.far.read(&mut [0]).map_err(|error| error.kind());
         ensure!(heard == Err(ErrorKind::ConnectionReset), "{heard:?} instead of a reset");
         Ok(())
+    }
+}
+
+fn connect(source: SocketAddr, target: SocketAddr) -> Result<TcpStream> {
+    let family = if source.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let stream = TcpStream::from(socket::socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
+    setsockopt(&stream, sockopt::ReuseAddr, &true)?;
+    // It limits connecting, too.
+    stream.set_write_timeout(Some(PATIENCE))?;
+    socket::bind(stream.as_raw_fd(), &SockaddrStorage::from(source))?;
+    loop {
+        match socket::connect(stream.as_raw_fd(), &SockaddrStorage::from(target)) {
+            Err(Errno::EINTR) => {}
+            outcome => return Ok(outcome.map(|()| stream)?),
+        }
     }
 }
 

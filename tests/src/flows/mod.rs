@@ -1,6 +1,6 @@
 //! Traffic whose every byte is checked: TCP of any length ([`tcp`]), UDP of any size ([`udp`]), a pulse that
 //! shows for how long a path was interrupted ([`pulse`]), and datagrams that show what was lost meanwhile ([`numbered`]).
-//! A [`connection`] and [`stamped`] datagrams stay while the test changes the hosts under them.
+//! A [`connection`] and [`stamped`] datagrams stay while the test changes the hosts under them. A [`sieve`] shows who sees all of a flow.
 //!
 //! Sockets are opened inside the namespaces, the threads belong to the test. Each byte of a stream is known from its
 //! place in it, so that what is lost, doubled, swapped or damaged on the way is seen.
@@ -8,14 +8,15 @@
 pub mod connection;
 pub mod numbered;
 pub mod pulse;
+pub mod sieve;
 pub mod stamped;
 pub mod tcp;
 pub mod udp;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::OnceLock;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
 use crate::ns::Namespace;
 
@@ -40,6 +41,28 @@ pub struct Ports {
     pub listening: u16,
     /// What the sender asks for instead, so that somebody on the way has to translate it.
     pub dialled: Option<SocketAddr>,
+    /// The sender's port.
+    pub source: u16,
+}
+
+impl Ports {
+    /// What the sender binds its socket to.
+    pub fn sender(self, path: Path<'_>) -> SocketAddr {
+        match path.address {
+            IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, self.source).into(),
+            IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, self.source).into(),
+        }
+    }
+}
+
+/// Makes sure that no TCP or UDP packet has come with a wrong checksum. TCP would hide that by sending it again.
+///
+/// # Errors
+/// When one has.
+pub fn checksums_were_right(ns: &Namespace) -> Result<()> {
+    let out = ns.run("nstat", "-as IpExtInCsumErrors TcpInCsumErrors UdpInCsumErrors Udp6InCsumErrors")?;
+    ensure!(!out.ok()?.contains("Errors"), "{out}");
+    Ok(())
 }
 
 /// What a stream consists of, over and over: noise that is the same each time.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::io::IoSliceMut;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,7 @@ impl Default for Shape {
 pub struct Arrival {
     pub number: usize,
     /// The source that the receiver saw.
-    pub from: IpAddr,
+    pub from: SocketAddr,
     pub tos: u8,
     pub ttl: u8,
 }
@@ -98,17 +98,9 @@ impl Stamped {
     pub fn shaped(path: Path<'_>, shape: Shape) -> Result<Self> {
         let pair = SocketPair::at(path, shape.ports)?;
         let (near, far) = (&pair.near, &pair.far);
-        setsockopt(far, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
+        prepare(near, shape.tos)?;
+        prepare(far, 0)?;
         far.set_read_timeout(Some(INTERVAL * 5))?;
-        if path.address.is_ipv4() {
-            setsockopt(near, sockopt::Ipv4Tos, &i32::from(shape.tos))?;
-            setsockopt(far, sockopt::IpRecvTos, &true)?;
-            setsockopt(far, sockopt::Ipv4RecvTtl, &true)?;
-        } else {
-            setsockopt(near, sockopt::Ipv6TClass, &i32::from(shape.tos))?;
-            setsockopt(far, sockopt::Ipv6RecvTClass, &true)?;
-            setsockopt(far, sockopt::Ipv6RecvHopLimit, &true)?;
-        }
         let (source, target) = (near.local_addr()?, far.local_addr()?);
         let label = [MAGIC, &source.port().to_be_bytes(), &target.port().to_be_bytes()].concat();
         let (stop, log) = (AtomicBool::new(false), Mutex::default());
@@ -245,14 +237,35 @@ impl Shared {
     }
 }
 
-/// The length of the next datagram, and what its IP header said.
-fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
+/// Has the socket send with this class, hold many datagrams, and tell their headers to [`receive_with_header`].
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
+    setsockopt(socket, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
+    if socket.local_addr()?.is_ipv4() {
+        setsockopt(socket, sockopt::Ipv4Tos, &i32::from(tos))?;
+        setsockopt(socket, sockopt::IpRecvTos, &true)?;
+        setsockopt(socket, sockopt::Ipv4RecvTtl, &true)?;
+    } else {
+        setsockopt(socket, sockopt::Ipv6TClass, &i32::from(tos))?;
+        setsockopt(socket, sockopt::Ipv6RecvTClass, &true)?;
+        setsockopt(socket, sockopt::Ipv6RecvHopLimit, &true)?;
+    }
+    Ok(())
+}
+
+/// The length of the next datagram, and what its headers said.
+///
+/// # Errors
+/// When none comes.
+pub fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
     let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(i32, i32));
     let message =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
     let from = message.address.context("a datagram without a source")?;
-    let ipv4 = from.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
-    let from = ipv4.or(from.as_sockaddr_in6().map(|address| address.ip().into())).context("its family")?;
+    let ipv4 = from.as_sockaddr_in().map(|address| SocketAddr::from(*address));
+    let from = ipv4.or(from.as_sockaddr_in6().map(|address| (*address).into())).context("its family")?;
     let mut arrival = Arrival { number: 0, from, tos: 0, ttl: 0 };
     for control in message.cmsgs()? {
         match control {

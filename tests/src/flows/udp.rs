@@ -1,10 +1,13 @@
 //! UDP datagrams of any size, whole, in pieces or as super-frames.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::errno::Errno;
+use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{Path, Ports, pattern};
@@ -15,54 +18,73 @@ const LOST: Duration = Duration::from_secs(2);
 
 /// Two UDP sockets that know each other.
 #[derive(Debug)]
-pub(super) struct SocketPair {
-    pub(super) near: UdpSocket,
-    pub(super) far: UdpSocket,
+pub struct SocketPair {
+    /// The sender's, which is connected.
+    pub near: UdpSocket,
+    pub far: UdpSocket,
 }
 
 impl SocketPair {
-    pub(super) fn new(path: Path<'_>) -> Result<Self> {
+    /// Opens both.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn new(path: Path<'_>) -> Result<Self> {
         Self::at(path, Ports::default())
     }
 
-    pub(super) fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
+    /// Opens them at these ports.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
         let far = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
         let target = ports.dialled.unwrap_or(far.local_addr()?);
-        let near = path.from.enter(|| {
-            let any: IpAddr = match target {
-                SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-                SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-            };
-            let near = UdpSocket::bind((any, 0))?;
-            near.connect(target)?;
-            std::io::Result::Ok(near)
-        })??;
+        let near = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
+        near.connect(target)?;
         for socket in [&near, &far] {
             socket.set_read_timeout(Some(LOST))?;
         }
         Ok(Self { near, far })
     }
+
+    /// Sends one datagram of each size to and fro, and checks its bytes on both sides. Nothing else is under way
+    /// meanwhile, so not one may be lost.
+    ///
+    /// # Errors
+    /// When one does not come back whole.
+    pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
+        let (target, mut buffer) = (self.far.local_addr()?, vec![0_u8; 65_536]);
+        for size in sizes {
+            let place = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
+            let payload = &pattern()[..size];
+            self.near.send(payload).with_context(|| place("sending"))?;
+            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| place("on its way"))?;
+            ensure!(&buffer[..got] == payload, place("changed on its way"));
+            self.far.send_to(payload, from).with_context(|| place("sending it back"))?;
+            let got = self.near.recv(&mut buffer).with_context(|| place("on its way back"))?;
+            ensure!(&buffer[..got] == payload, place("changed on its way back"));
+        }
+        Ok(())
+    }
 }
 
-/// Sends one datagram of each size to and fro, and checks its bytes on both sides. Nothing else is under way
-/// meanwhile, so not one may be lost.
+/// [`SocketPair::exchange`] between new sockets.
 ///
 /// # Errors
-/// When one does not come back whole.
+/// As that.
 pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
-    let pair = SocketPair::new(path)?;
-    let mut buffer = vec![0_u8; 65_536];
-    for size in sizes {
-        let place = |what: &str| format!("datagram of {size} bytes to {}: {what}", path.address);
-        let payload = &pattern()[..size];
-        pair.near.send(payload).with_context(|| place("sending"))?;
-        let (got, from) = pair.far.recv_from(&mut buffer).with_context(|| place("on its way"))?;
-        ensure!(&buffer[..got] == payload, place("changed on its way"));
-        pair.far.send_to(payload, from).with_context(|| place("sending it back"))?;
-        let got = pair.near.recv(&mut buffer).with_context(|| place("on its way back"))?;
-        ensure!(&buffer[..got] == payload, place("changed on its way back"));
-    }
-    Ok(())
+    SocketPair::new(path)?.exchange(sizes)
+}
+
+/// Sets an option that nix lacks.
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Result<()> {
+    // SAFETY: the kernel reads one int, which lives until the call returns; its length is given.
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), 4) };
+    Ok(Errno::result(result).map(drop)?)
 }
 
 /// Hands the kernel super-frames to be cut into `count` datagrams of `segment` bytes (`UDP_SEGMENT`), and checks that
