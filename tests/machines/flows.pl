@@ -4,10 +4,11 @@
 #   flows.pl tcp ADDRESS       256 KiB to such a port and back
 #   flows.pl udp ADDRESS       datagrams of many sizes likewise, also several in one call
 #   flows.pl stream ADDRESS    one flow of datagrams to such a port, until it is killed
+#   flows.pl ipvs ADDRESS TO   has IPVS pass TCP and UDP for such a port on to another address
 use strict;
 use Socket qw(:DEFAULT inet_pton pack_sockaddr_in6);
 
-my ($job, $address) = @ARGV;
+my ($job, $address, $backend) = @ARGV;
 my $noise = pack 'N*', map { rand 2**32 } 1 .. 4200;
 $noise x= 4;
 
@@ -47,6 +48,15 @@ if ($job eq 'echo') {
         my @parts = unpack '(a1200)*', $sent;
         my @got = map { recv $udp, my $got, 65536, 0; $got } @parts;
         "@got" eq "@parts" or die "$bytes bytes came back changed";
+    }
+} elsif ($job eq 'ipvs') {
+    socket my $socket, AF_INET, SOCK_DGRAM, 0;
+    for my $protocol (6, 17) {
+        # struct ip_vs_service_user and struct ip_vs_dest_user
+        my $service = pack 'S x2 a4 n x6 a16 x12', $protocol, inet_aton($address), 7, 'rr';
+        my $server = pack 'a4 n x6 l x8', inet_aton($backend), 7, 1;
+        setsockopt $socket, 0, 1154, $service or die "IP_VS_SO_SET_ADD: $!";
+        setsockopt $socket, 0, 1159, $service . $server or die "IP_VS_SO_SET_ADDDEST: $!";
     }
 } else {
     my $udp = opened(SOCK_DGRAM, $address);

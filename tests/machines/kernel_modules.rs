@@ -129,7 +129,7 @@ rm /etc/modprobe.d/no-vxlan.conf
 
 start_both '"Backend":{"Type":"vxlan"}'; leased
 ip -n a -d link show flannel.1 | grep 'vxlan id 1'
-containers; flows VXLAN ${ipv4}2; ipsec
+containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
 "#;
 
 /// Runs the script, which must succeed and print all these words.
@@ -160,7 +160,18 @@ fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
 }
 
 #[test]
-fn vxlan_takes_the_shortcut_and_leaves_ipsec_alone() -> Result<()> {
+fn vxlan_takes_the_shortcut_and_leaves_ipvs_and_ipsec_alone() -> Result<()> {
     let ipsec = "with IPsec, sent unencrypted: 0\n";
-    shows(VXLAN, &["the shortcut carries to the workers\n", "the shortcut carries VXLAN\n", ipsec])
+    let ipvs = "with IPVS, by the shortcut: 0 sent, 0 received\n";
+    shows(
+        VXLAN,
+        &[
+            "carries to the workers\n",
+            "carries VXLAN\n",
+            "carries a Service\n",
+            "carries local flows\n",
+            ipvs,
+            ipsec,
+        ],
+    )
 }

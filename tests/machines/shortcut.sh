@@ -40,8 +40,10 @@ has_programs() { # HOST
 containers() { container a; container b; eventually has_programs a; eventually has_programs b; counts='0 0'; }
 remove_containers() { for host in a b; do ip -n $host link del port; ip -n $host link del docker0; done; }
 
-# Packets that b has sent and received by the shortcut.
-taken() { status b | grep -o '"shortcut":[0-9][0-9]*' | cut -d: -f2 | xargs; }
+# The container that sends, and the host whose counts are read.
+client=ca counting=b
+# Packets that this host has sent and received by the shortcut.
+taken() { status $counting | grep -o '"shortcut":[0-9][0-9]*' | cut -d: -f2 | xargs; }
 # Whether both are more than at the last call, or than 0 with new containers.
 has_taken_more() {
     set -- $counts
@@ -49,12 +51,41 @@ has_taken_more() {
     [ ${counts% *} -gt $1 ] && [ ${counts#* } -gt $2 ]
 }
 flow() { # PROTOCOL ADDRESS
-    ip netns exec ca perl /flows.pl $1 $2 || exit
+    ip netns exec $client perl /flows.pl $1 $2 || exit
     has_taken_more
 }
 flows() { # NAME ADDRESS
     for protocol in tcp udp; do eventually flow $protocol $2; done
     echo "the shortcut carries $1"
+}
+
+between() { client=$1 counting=$2; counts=$(taken); } # CONTAINER HOST
+
+# Through a Service of a, and from a second container of b.
+services_and_neighbours() {
+    between ca a
+    ip netns exec a iptables -t nat -A PREROUTING -d 10.96.0.1 -j DNAT --to ${ipv4}2
+    flows 'a Service' 10.96.0.1
+
+    ip netns add cn
+    # A bridge takes the lowest address of its ports.
+    ip -n b link add next address fe:ff:ff:ff:ff:ff up mtu $FLANNEL_MTU master docker0 type veth peer name eth0 mtu $FLANNEL_MTU netns cn
+    ip -n cn link set eth0 up; ip -n cn addr add ${ipv4}3/24 dev eth0
+    between cn b
+    flows 'local flows' ${ipv4}2
+    between ca b
+}
+
+# As kube-proxy sets it up. IPVS has timers of its own, so it must see every packet.
+ipvs() {
+    modprobe ip_vs_rr
+    ip netns exec a sh -ec "busybox sysctl -qw net.ipv4.vs.conntrack=1; ip addr add 10.96.0.2 dev lo; perl /flows.pl ipvs 10.96.0.2 ${ipv4}2"
+    sleep 2
+    between ca a
+    for protocol in tcp udp; do ip netns exec ca perl /flows.pl $protocol 10.96.0.2; done
+    set -- $counts $(taken)
+    echo "with IPVS, by the shortcut: $(($3 - $1)) sent, $(($4 - $2)) received"
+    between ca b
 }
 
 delivered() { ip netns exec cb awk '/^Udp: [0-9]/ { print $2 }' /proc/net/snmp; }

@@ -1,10 +1,12 @@
 //! TCP and UDP take the shortcut with each backend, on hosts with Docker's rules, and arrive as they were sent.
 
+use std::net::IpAddr;
+
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
-use weft_tests::flows::Path;
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::udp::{datagrams, segmented_flow};
+use weft_tests::flows::udp::{SocketPair, datagrams, segmented_flow};
+use weft_tests::flows::{Path, Ports, checksums_were_right};
 use weft_tests::nodes::Node;
 use weft_tests::scene::{A, B, HOST_GW, K, KERNEL, RUST, Scene, VXLAN, WIREGUARD};
 use weft_tests::shortcut::{Passage, received_by, sent_by, through, wait_taken};
@@ -81,6 +83,24 @@ pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Res
     let connection = Connection::open(path)?;
     wait_taken(passages, || connection.exchange(1 << 20)).context("TCP")?;
     connection.close()
+}
+
+/// UDP and TCP between these ports take the shortcut in these passages. Returns whom the receiver sees.
+pub(crate) fn carries_at(path: Path<'_>, ports: Ports, passages: &[Passage<'_>]) -> Result<IpAddr> {
+    let pair = SocketPair::at(path, ports)?;
+    wait_taken(passages, || pair.exchange([1300, 0, 1, 17, 64, 513].repeat(10))).context("UDP")?;
+    // No router cuts IPv6, so fragments from the outside would be too long.
+    pair.exchange([64, 5000, 64].into_iter().filter(|bytes| *bytes < 1300 || path.address.is_ipv4()))
+        .context("fragments")?;
+    let connection = Connection::at(path, ports)?;
+    wait_taken(passages, || {
+        [200_000, 1, 64, 1301].repeat(5).into_iter().try_for_each(|it| connection.exchange(it))
+    })
+    .context("TCP")?;
+    let seen = connection.far.peer_addr()?.ip();
+    connection.close()?;
+    [path.from, path.to].into_iter().try_for_each(checksums_were_right)?;
+    Ok(seen)
 }
 
 /// What takes the shortcut is counted for the peer, and only once.

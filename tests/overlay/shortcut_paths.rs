@@ -1,15 +1,20 @@
-//! What the path between the hosts tells a flow that runs on the shortcut: a lower MTU, and congestion.
+//! What the path between the hosts does to a flow that runs on the shortcut: a lower MTU, damage, queues and congestion.
 
 #![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
+use std::net::UdpSocket;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use nix::libc;
 use weft_tests::fabric::{AS_CARDS, Fabric, HOSTS};
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::stamped::Shape;
+use weft_tests::flows::stamped::{ENOUGH, Shape};
+use weft_tests::flows::tcp::transfer;
+use weft_tests::flows::udp::{Mailbox, SocketPair, set_option};
+use weft_tests::flows::{Path, sieve};
 use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN};
-use weft_tests::shortcut::{in_a_second, through, wait_taken};
+use weft_tests::shortcut::{for_a_second, in_a_second, sent_by, through, wait_taken};
 
 #[test]
 fn running_flows_adapt_to_a_lower_mtu_with_vxlan() -> Result<()> {
@@ -58,6 +63,77 @@ fn flows_adapt(backend: &str) -> Result<()> {
     }
     drop(flows);
     wait_taken(&passages, exchange).context("with a route of 1290")
+}
+
+#[test]
+fn a_host_adapts_to_a_narrow_route_where_fragments_are_dropped() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.offloads(AS_CARDS)?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let _flows = scene.flows_on_the_shortcut(Shape::default())?;
+    for (host, peer) in [(&fabric.hosts[A].ns, HOSTS[B]), (&fabric.hosts[B].ns, HOSTS[A])] {
+        host.ip(&format!("route add {peer} dev eth0 mtu 1400"))?;
+        host.nft(
+            "table ip wall { chain in { type filter hook prerouting priority -450; \
+             udp dport 8472 ip length > 1400 drop; ip frag-off & 0x3fff != 0 drop; }; }",
+        )?;
+    }
+    fabric.offloads("gro off")?;
+    transfer(Path { from: &fabric.hosts[B].ns, ..scene.path(B, A) }, 1_000_000)
+}
+
+#[test]
+fn datagrams_that_a_switch_spoils_do_not_arrive() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.offloads("tx off")?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let _flows = scene.flows_on_the_shortcut(Shape::default())?;
+    fabric.outside.nft(&format!(
+        "table bridge faulty {{ chain in {{ type filter hook prerouting priority 0; {} @th,1280,16 set 1; }}; }}",
+        sieve::NFT_MATCH
+    ))?;
+    // Without a checksum of their own they have only the tunnel's.
+    for unsummed in [0, 1] {
+        let pair = SocketPair::new(scene.path(A, B))?;
+        set_option(&pair.near, libc::SOL_SOCKET, libc::SO_NO_CHECK, unsummed)?;
+        for_a_second(|| sieve::holds(&pair)).with_context(|| format!("SO_NO_CHECK {unsummed}"))?;
+    }
+    Ok(())
+}
+
+/// `fq_codel`, `fq` and cards with several queues choose one by the packet's hash, and a flow in two queues loses its order.
+#[test]
+fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
+    // Classic BPF: a frame of 1092 bytes goes to the class 1:(1 + hash % 8).
+    const BY_HASH: &str = "7,128 0 0 0,21 0 4 1092,32 0 0 4294963232,84 0 0 7,4 0 0 65537,22 0 0 0,6 0 0 0";
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let host = &fabric.hosts[A].ns;
+    host.sh(&format!(
+        "tc qdisc add dev eth0 root handle 1: htb
+         for n in $(seq 8); do tc class add dev eth0 parent 1: classid 1:$n htb rate 1gbit; done
+         tc filter add dev eth0 parent 1: bpf bytecode '{BY_HASH}'"
+    ))?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let counts = || -> Result<Vec<String>> {
+        let out = host.run("tc", "-s class show dev eth0")?;
+        Ok(out.ok()?.lines().filter(|line| line.contains("Sent")).map(str::to_owned).collect())
+    };
+    let mailbox = Mailbox::open(&scene.boxes[B].ns, scene.boxes[B].address)?;
+    for _ in 0..5 {
+        // A connected socket would give its packets a hash.
+        let (socket, before) = (scene.boxes[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??, counts()?);
+        let send = |_| {
+            socket.send_to(&[0; 1000], mailbox.address()?)?;
+            mailbox.next()?.map(drop).context("a datagram is lost")
+        };
+        wait_taken(&[sent_by(&scene.nodes[A])], || (0..ENOUGH).try_for_each(send))?;
+        let after = counts()?;
+        ensure!(
+            after.iter().zip(&before).filter(|(now, was)| now != was).count() == 1,
+            "{before:#?}, then {after:#?}"
+        );
+    }
+    Ok(())
 }
 
 /// RFC 6040: the outer header repeats ECT, and a mark on it goes on inside.

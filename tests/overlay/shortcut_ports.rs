@@ -185,8 +185,10 @@ fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
     )?;
 
     let path = Path { from: &scene.boxes[A].ns, to: &server, address: address.into() };
-    let connection =
-        Connection::at(path, Ports { listening: 7000, dialled: Some((router.address, 7000).into()) })?;
+    let connection = Connection::at(
+        path,
+        Ports { listening: 7000, dialled: Some((router.address, 7000).into()), source: 0 },
+    )?;
     for features in ["tso on", AS_CARDS] {
         fabric.offloads(features)?;
         wait_taken(&through(&scene.nodes), || connection.exchange(4 << 20)).context(features)?;

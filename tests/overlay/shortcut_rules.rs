@@ -1,20 +1,26 @@
 //! The host still decides: its rules, routes and connection table hold for flows that run on the shortcut.
 
-use std::net::{IpAddr, SocketAddr};
+#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
-use weft_tests::flows::Ports;
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::stamped::{Arrival, ENOUGH, Shape, Stamped, arrive};
+use weft_tests::flows::stamped::{Arrival, ENOUGH, Shape, Stamped};
 use weft_tests::flows::udp::Mailbox;
+use weft_tests::flows::{Path, Ports};
 use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN, WIREGUARD};
-use weft_tests::shortcut::{in_a_second, is_not_taken, through, wait_taken};
+use weft_tests::shortcut::{for_a_second, in_a_second, is_not_taken, through, wait_taken};
 use weft_tests::wait::{SOON, wait_for};
 
+use crate::shortcut::carries_at;
+
 /// Changes a rule of both families.
-fn rule(ns: &Namespace, args: &str) -> Result<()> {
+pub(crate) fn rule(ns: &Namespace, args: &str) -> Result<()> {
     ["iptables", "ip6tables"].iter().try_for_each(|program| ns.run(program, args)?.ok().map(drop))
 }
 
@@ -138,11 +144,9 @@ fn flows_that_the_host_marks_or_changes_leave_the_shortcut() -> Result<()> {
 }
 
 #[test]
-fn flows_that_the_host_translates_never_take_the_shortcut() -> Result<()> {
+fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    // Other flows do take it.
-    drop(scene.flows_on_the_shortcut(Shape::default())?);
     let [own, other] = [A, B].map(|node| IpAddr::from(scene.boxes[node].address));
     let base = scene.nodes[A].env.base;
     let bridge: IpAddr = scene.nodes[A].env.bip.split('/').next().unwrap_or_default().parse()?;
@@ -168,25 +172,92 @@ fn flows_that_the_host_translates_never_take_the_shortcut() -> Result<()> {
     }
     fabric.hosts[A].ns.nft(&commands.join("\n"))?;
 
-    is_not_taken(&through(&scene.nodes[..=A]), || {
-        let mut running = Vec::new();
-        for (listening, (from, _, target, dialled, source)) in (7000..).zip(&cases) {
-            let path = scene.path(*from, if *from == A { B } else { A });
-            let ports = Ports { listening, dialled: Some(SocketAddr::from(*dialled)) };
-            let flow = Stamped::shaped(path, Shape { ports, ..Shape::default() })?;
-            running.push((flow, Connection::at(path, ports).context(target.clone())?, *source));
+    for (listening, (from, _, target, dialled, source)) in (7000..).zip(cases) {
+        let path = scene.path(from, if from == A { B } else { A });
+        let ports = Ports { listening, dialled: Some(SocketAddr::from(dialled)), source: 0 };
+        let seen = carries_at(path, ports, &through(&scene.nodes)).context(target.clone())?;
+        ensure!(seen == source, "{target}: {seen} is seen");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let host = &fabric.hosts[A].ns;
+    let connect = |path: Path<'_>| -> Result<bool> {
+        let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
+        let target = listener.local_addr()?;
+        path.from.enter(|| TcpStream::connect_timeout(&target, Duration::from_millis(50)).is_ok())
+    };
+    let connect_all = || scene.paths(A, B).chain(scene.paths(B, A)).map(connect).collect::<Result<Vec<_>>>();
+    for chain in ["INPUT", "OUTPUT"] {
+        drop(scene.flows_on_the_shortcut(Shape::default())?);
+        wait_for("connections", SOON, || (connect_all()? == [true; 4]).then_some(()).context("not all"))?;
+        rule(host, &format!("-I {chain} -p udp --dport 8472 -j DROP"))?;
+        for_a_second(|| connect_all().map(drop))?;
+        for_a_second(|| {
+            let connected = connect_all()?;
+            ensure!(connected == [false; 4], "in spite of the rule in {chain}: {connected:?}");
+            Ok(())
+        })?;
+        rule(host, &format!("-D {chain} -p udp --dport 8472 -j DROP"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_helper_of_conntrack_reads_the_whole_connection() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let host = &fabric.hosts[B].ns;
+    rule(host, "-t raw -A PREROUTING -p tcp --dport 21 -j CT --helper ftp")?;
+    rule(
+        host,
+        "-I DOCKER-USER -p tcp ! --dport 21 -m conntrack --ctstate NEW -j REJECT --reject-with tcp-reset",
+    )?;
+    for_a_second(|| Ok(()))?;
+    drop(scene.flows_on_the_shortcut(Shape::default())?);
+    let say = |mut from: &TcpStream, mut to: &TcpStream, line: &str| {
+        from.write_all(line.as_bytes()).and_then(|()| to.read_exact(&mut vec![0; line.len()]))
+    };
+    for path in scene.paths(A, B) {
+        let open = |listening| Connection::at(path, Ports { listening, ..Ports::default() });
+        let Connection { near, far } = open(21)?;
+        say(&far, &near, "220 hello\r\n")?;
+        ensure!(open(7000).is_err(), "a port is open that the server has not announced");
+        for port in 7001..7020 {
+            say(&near, &far, "EPSV\r\n")?;
+            say(&far, &near, &format!("229 Entering Extended Passive Mode (|||{port}|)\r\n"))?;
+            open(port)?.exchange(10_000)?;
         }
-        let moment = in_a_second();
-        for (flow, connection, source) in &running {
-            connection.exchange(200_000)?;
-            let arrivals = flow.arrivals_after(moment)?;
-            ensure!(arrivals.iter().all(|it| it.from == *source), "at {}: {arrivals:?}", flow.target);
-            connection.exchange(200_000)?;
-            let seen = connection.far.peer_addr()?;
-            ensure!(seen.ip() == *source, "{seen} is seen at {}", flow.target);
-        }
-        arrive(&running.into_iter().map(|(flow, ..)| flow).collect::<Vec<_>>())
-    })
+    }
+    Ok(())
+}
+
+#[test]
+fn a_rule_that_copies_a_flow_gets_all_of_it() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let source = scene.boxes[A].address;
+    fabric.outside.nft(&format!(
+        "table ip sensor {{ chain in {{ type filter hook prerouting priority 0; ip saddr {source} counter drop; }}; }}"
+    ))?;
+    // With both, only the copy is without a mark.
+    for rule in
+        [format!("PREROUTING -j TEE --gateway {ROUTER}"), "FORWARD -j MARK --or-mark 0x100000".to_owned()]
+    {
+        let since = Instant::now();
+        fabric.hosts[A].ns.sh(&format!("iptables -t mangle -A {rule} -s {source}"))?;
+        flows[0].arrivals_after(in_a_second())?;
+        let before = fabric.outside.counted("ip sensor")?;
+        flows[0].is_whole_since(since).context(rule.clone())?;
+        let copies = fabric.outside.counted("ip sensor")? - before;
+        ensure!(copies >= ENOUGH, "{rule}: {copies} copies of {ENOUGH} datagrams");
+    }
+    Ok(())
 }
 
 /// As ufw, firewalld and kube-proxy have it.
@@ -228,21 +299,27 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
         for host in &fabric.hosts {
             let (state, seconds) = tracked(&host.ns, path.address, port)?;
             ensure!(seconds <= 120, "{}: {state} for {seconds} s after the end", host.address);
-            wait_for("the entry of the reset connection to run out soon", SOON, || {
-                match tracked(&host.ns, path.address, reset_port) {
-                    Ok((state, seconds @ 11..)) => anyhow::bail!("{}: {state} for {seconds} s", host.address),
-                    _ => Ok(()),
-                }
-            })?;
+            runs_out_soon(&host.ns, path.address, reset_port)?;
         }
     }
     Ok(())
 }
 
+/// Waits until the host's entry of the TCP connection to this server has at most 10 seconds left.
+pub(crate) fn runs_out_soon(host: &Namespace, address: IpAddr, port: u16) -> Result<()> {
+    wait_for("the entry of the reset connection to run out soon", SOON, || {
+        match tracked(host, address, port) {
+            Ok((state, seconds @ 11..)) => anyhow::bail!("{}: {state} for {seconds} s", host.name()),
+            _ => Ok(()),
+        }
+    })
+}
+
 /// The state of the TCP connection to this server in a host's table, and the seconds until it is forgotten.
-fn tracked(host: &Namespace, address: IpAddr, port: u16) -> Result<(String, u32)> {
+pub(crate) fn tracked(host: &Namespace, address: IpAddr, port: u16) -> Result<(String, u32)> {
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-    let out = host.run("conntrack", &format!("-L -f {family} -p tcp -d {address} --dport {port}"))?;
+    let out = host
+        .run("conntrack", &format!("-L -f {family} -p tcp --reply-src {address} --reply-port-src {port}"))?;
     let words: Vec<&str> = out.ok()?.split_ascii_whitespace().collect();
     let ["tcp", _, seconds, state, ..] = words[..] else { anyhow::bail!("no entry: {out}") };
     Ok((state.to_owned(), seconds.parse()?))

@@ -1,0 +1,294 @@
+//! Two networks, one with `-datapath=kernel` and one with the shortcut, get the same mixture of rules, queues, filters, offloads and routes,
+//! and the same traffic. The same packets must arrive. `WEFT_FAULT_SEED` chooses the mixtures.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::libc;
+use weft_tests::dice::Dice;
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{Arrival, prepare, receive_with_header};
+use weft_tests::flows::udp::set_option;
+use weft_tests::flows::{checksums_were_right, sieve};
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, RUST_OUTSIDE, VXLAN};
+use weft_tests::shortcut::{counts_during, for_a_second, status};
+use weft_tests::trips::{Family, SUM_AT_SOURCE, SUM_ON_ARRIVAL, Trip, Trips, by_both_families};
+use weft_tests::wait::{SOON, wait_for};
+
+/// How many changes each mixture of a test has. Without any, the shortcut is taken whatever the seed.
+const MIXTURES: [usize; 5] = [0, 3, 4, 6, 8];
+/// The datagrams of each flow that are compared. They take more than a second, in which each flow is learnt anew.
+const ROUNDS: u8 = 60;
+const PACE: Duration = Duration::from_millis(20);
+/// The last is too long for a narrow route.
+const SIZES: [usize; 5] = [300, 1, 64, 701, 1350];
+
+#[test]
+fn the_same_arrives_with_vxlan() -> Result<()> {
+    compare(0, VXLAN, RUST)
+}
+
+#[test]
+fn the_same_arrives_with_vxlan_and_the_outside() -> Result<()> {
+    compare(1, VXLAN, RUST_OUTSIDE)
+}
+
+#[test]
+fn the_same_arrives_with_host_gw_and_the_outside() -> Result<()> {
+    compare(2, HOST_GW, RUST_OUTSIDE)
+}
+
+fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
+    let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
+    let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
+    let both = [Trips::new(&fabrics[0], backend, KERNEL)?, Trips::new(&fabrics[1], backend, flags)?];
+    // Those who get copies do not pass them on.
+    both.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
+    let (mut dice, mut taken) = (Dice::new(seed ^ (test << 56)), Vec::new());
+    for count in MIXTURES {
+        let own = dice.roll(u64::MAX);
+        let changes = both.each_ref().map(|trips| mixture(trips, backend, Dice::new(own), count));
+        let scripts: Vec<_> =
+            changes[1].iter().map(|(ns, [add, _])| format!("{}: {add}", ns.name())).collect();
+        let count = try_mixture(&both, &changes.concat(), &mut dice);
+        taken.push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
+    }
+    eprintln!("packets on the shortcut in each mixture: {taken:?}");
+    ensure!(
+        taken.iter().filter(|count| **count > 4 * u64::from(ROUNDS)).count() >= 2,
+        "the shortcut was hardly taken"
+    );
+    Ok(())
+}
+
+fn ends<'t>(trips: &'t Trips<'_>) -> impl Iterator<Item = &'t Namespace> {
+    trips.containers().into_iter().map(|it| &it.ns).chain([&trips.fabric.outside])
+}
+
+/// Returns how many of the compared packets took the shortcut.
+fn try_mixture(both: &[Trips<'_>; 2], changes: &[Change<'_>], dice: &mut Dice) -> Result<u64> {
+    let mut flows = Vec::new();
+    for (trip, family) in by_both_families(&Trip::ALL) {
+        let tos = pick(dice, &[0, 0, 2, 8 << 2]);
+        flows.push([Flow::open(&both[0], trip, family, tos)?, Flow::open(&both[1], trip, family, tos)?]);
+    }
+    // Half of them run while the hosts change, and the others begin later.
+    dice.shuffle(&mut flows);
+    let mut run_half = || flows.iter_mut().step_by(2).flatten().try_for_each(|flow| flow.send(&[0; 1350]));
+    (0..5).try_for_each(|_| run_half())?;
+    changes.iter().try_for_each(|(ns, [add, _])| ns.sh(add))?;
+    // The second of these is for an overlayd that had to wait for a processor.
+    for _ in 0..changes.len().min(2) {
+        both[1].scene.nodes.iter().try_for_each(|node| status(node).map(drop))?;
+        for_a_second(&mut run_half)?;
+    }
+
+    let counts = counts_during(&both[1].passages(Trip::Direct), || {
+        for (round, bytes) in (1..=ROUNDS).zip(SIZES.iter().cycle()) {
+            let mut datagram = vec![if round % 7 == 0 { sieve::BANNED } else { round }; *bytes];
+            datagram[0] = round;
+            flows.iter_mut().flatten().try_for_each(|flow| flow.send(&datagram))?;
+            thread::sleep(PACE);
+        }
+        Ok(())
+    })?;
+    for [kernel, rust] in &mut flows {
+        wait_for(&format!("the same datagrams of {}", rust.name), SOON, || {
+            kernel.receive().and(rust.receive())?;
+            let (lost, extra) = (kernel.beyond(rust), rust.beyond(kernel));
+            ensure!(
+                lost.is_empty() && extra.is_empty(),
+                "only with kernel: {lost:#?}\nonly with rust: {extra:#?}"
+            );
+            ensure!(!changes.is_empty() || rust.seen.len() == 2 * usize::from(ROUNDS), "both lose datagrams");
+            Ok(())
+        })?;
+        for (flow, datapath) in [(kernel, "kernel"), (rust, "rust")] {
+            flow.connection.exchange(100_000).with_context(|| format!("{} with {datapath}", flow.name))?;
+        }
+    }
+    ends(&both[1]).try_for_each(checksums_were_right)?;
+    // What was added twice is gone after the first time.
+    changes.iter().try_for_each(|(ns, [_, remove])| ns.sh(&format!("set +e; {remove}; true")))?;
+    Ok(counts.iter().map(|[shortcut, _]| shortcut).sum())
+}
+
+/// Where, and the scripts that make and undo it.
+type Change<'t> = (&'t Namespace, [String; 2]);
+
+fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
+    choices[dice.index(choices.len())]
+}
+
+fn mixture<'t>(trips: &'t Trips<'_>, backend: &str, mut dice: Dice, count: usize) -> Vec<Change<'t>> {
+    let mut changes = Vec::new();
+    for _ in 0..count {
+        let at = pick(&mut dice, &[A, A, B]);
+        let scripts = match dice.roll(8) {
+            0..3 => rule(&mut dice),
+            3 => copy(trips, at, &mut dice),
+            4 => narrow_route(trips, &mut dice),
+            _ => at_device(&trips.scene.boxes[at].port(), backend, &mut dice),
+        };
+        changes.push((&trips.fabric.hosts[at].ns, scripts));
+    }
+    for container in trips.containers().into_iter().take(count) {
+        changes.push((&container.ns, pick(&mut dice, &[SUM_ON_ARRIVAL, SUM_AT_SOURCE]).map(str::to_owned)));
+    }
+    changes
+}
+
+/// A rule for a quarter of the flows.
+fn rule(dice: &mut Dice) -> [String; 2] {
+    let hook = pick(dice, &["prerouting", "forward", "postrouting"]);
+    let port = pick(dice, &["sport", "dport"]);
+    let flows = format!("th {port} 10000-13999 th {port} & 6 == {}", 2 * dice.roll(4));
+    let statements: [&[&str]; 6] = [
+        &["meta l4proto udp drop"],
+        &["meta mark set 0x100"],
+        // A marked flow's packets are all seen.
+        &["meta mark set 0x100", &format!("{} drop", sieve::NFT_MATCH)],
+        &["ip dscp set 10", "ip6 dscp set 10"],
+        &["ip ttl set 33", "ip6 hoplimit set 33"],
+        &["ip ttl set 64", "ip6 hoplimit set 64"],
+    ];
+    let rules = pick(dice, &statements).join(&format!("; {flows} "));
+    [
+        format!(
+            "nft 'table inet mixed {{ chain {hook} {{ type filter hook {hook} priority mangle; {flows} {rules}; }}; }}'"
+        ),
+        "nft delete table inet mixed".to_owned(),
+    ]
+}
+
+fn copy(trips: &Trips<'_>, at: usize, dice: &mut Dice) -> [String; 2] {
+    let near = if at == A { &trips.neighbour } else { &trips.scene.boxes[B] };
+    let (program, sensor) = pick(
+        dice,
+        &[("iptables", ROUTER.into()), ("iptables", Family::V4.of(near)), ("ip6tables", Family::V6.of(near))],
+    );
+    let chain = pick(dice, &["PREROUTING", "FORWARD", "POSTROUTING"]);
+    ["-A", "-D"].map(|verb| {
+        format!("{program} -t mangle {verb} {chain} -p udp --dport 11000:12999 -j TEE --gateway {sensor}")
+    })
+}
+
+/// For UDP to one container.
+fn narrow_route(trips: &Trips<'_>, dice: &mut Dice) -> [String; 2] {
+    let (family, ip) = pick(dice, &[(Family::V4, "ip -4"), (Family::V6, "ip -6")]);
+    let target = family.of(pick(dice, &trips.containers()));
+    [
+        format!(
+            "next=$(ip route get {target} | grep -Eo '(via [^ ]+ )?dev [^ ]+' | sed '/via/s/$/ onlink/')
+             {ip} route replace {target} $next mtu 1300 table 100; {ip} rule add ipproto udp table 100"
+        ),
+        format!("{ip} rule del table 100; {ip} route flush table 100"),
+    ]
+}
+
+fn at_device(port: &str, backend: &str, dice: &mut Dice) -> [String; 2] {
+    let devices = [port, "docker0", "eth0", "eth0", "flannel.1", "flannel.1", "flannel-v6.1"];
+    let device = pick(dice, if backend == VXLAN { &devices } else { &devices[..4] });
+    let side = pick(dice, &["ingress", "egress"]);
+    match dice.roll(4) {
+        0 => sieve::tc_filter(device, side),
+        1 => sieve::netdev_chain(device, side),
+        2 => [
+            format!("tc qdisc replace dev {device} root tbf rate 1gbit burst 1mb latency 1s"),
+            format!("tc qdisc del dev {device} root"),
+        ],
+        _ => {
+            let feature = pick(dice, &["tx", "tso", "sg"]);
+            ["off", "on"].map(|state| format!("ethtool -K {device} {feature} {state}"))
+        }
+    }
+}
+
+/// Datagrams to a server that sends each back, and a TCP connection between the same ports.
+struct Flow<'t> {
+    trips: &'t Trips<'t>,
+    name: String,
+    client: UdpSocket,
+    server: UdpSocket,
+    target: SocketAddr,
+    connection: Connection,
+    /// How often a datagram has come: its description, and its bytes.
+    seen: BTreeMap<(String, Vec<u8>), usize>,
+}
+
+impl<'t> Flow<'t> {
+    fn open(trips: &'t Trips<'t>, trip: Trip, family: Family, tos: u8) -> Result<Self> {
+        let (path, ports) = trips.open(trip, family)?;
+        // Not connected: they take datagrams from a wrong source too, and no ICMP error keeps them from sending.
+        let client = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
+        let server = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
+        for socket in [&client, &server] {
+            prepare(socket, tos)?;
+            socket.set_nonblocking(true)?;
+            // So a narrow route loses every long datagram, however soon the sender hears of it.
+            match family {
+                Family::V4 => {
+                    set_option(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
+                }
+                Family::V6 => {
+                    set_option(socket, libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)?;
+                }
+            }
+        }
+        let target = ports.dialled.unwrap_or(server.local_addr()?);
+        let name = format!("{trip:?} to {target}");
+        let connection = Connection::at(path, ports).context(name.clone())?;
+        Ok(Self { trips, name, client, server, target, connection, seen: BTreeMap::new() })
+    }
+
+    /// The first byte is the round. Round 0 is not compared.
+    fn send(&mut self, datagram: &[u8]) -> Result<()> {
+        self.client.send_to(datagram, self.target)?;
+        self.receive()
+    }
+
+    fn receive(&mut self) -> Result<()> {
+        let mut buffer = [0; 2000];
+        for (end, socket) in [("server", &self.server), ("client", &self.client)] {
+            while let Ok((bytes, arrival)) = receive_with_header(socket, &mut buffer) {
+                let Arrival { from, ttl, tos, .. } = arrival;
+                if end == "server" {
+                    // The source of a copy may be out of reach.
+                    socket.send_to(&buffer[..bytes], from).ok();
+                }
+                if let round @ 1.. = buffer[0] {
+                    let (address, port) = (self.without_lease(from.ip())?, from.port());
+                    let text = format!(
+                        "round {round:2} at the {end}: {bytes} bytes from {address} {port}, TTL {ttl}, class {tos}"
+                    );
+                    *self.seen.entry((text, buffer[..bytes].to_vec())).or_default() += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The address with the host's name for its subnet, which differs between the networks.
+    fn without_lease(&self, address: IpAddr) -> Result<String> {
+        let family = if address.is_ipv4() { Family::V4 } else { Family::V6 };
+        let mut text = address.to_string();
+        for (container, host) in self.trips.scene.boxes.iter().zip(["A.", "B."]) {
+            text = text.replace(
+                family.of(container).to_string().strip_suffix('2').context("a first container")?,
+                host,
+            );
+        }
+        Ok(text)
+    }
+
+    /// The first datagrams that came more often than in the other flow.
+    fn beyond(&self, other: &Self) -> Vec<String> {
+        let more = self.seen.iter().filter(|(datagram, times)| other.seen.get(*datagram) < Some(*times));
+        more.take(8).map(|((text, _), times)| format!("{times} x {text}")).collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! The shortcut skips no device at which somebody else filters packets, or has turned an offload off.
+
+use anyhow::{Context, Result, ensure};
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::flows::sieve;
+use weft_tests::flows::stamped::{ENOUGH, Shape, arrive};
+use weft_tests::flows::udp::SocketPair;
+use weft_tests::ns::Namespace;
+use weft_tests::scene::{A, B, RUST, Scene, VXLAN};
+use weft_tests::shortcut::{for_a_second, in_a_second, tcx_programs, through, wait_named, wait_taken};
+use weft_tests::vxlan::Recorded;
+
+#[test]
+fn a_tc_filter_sees_every_packet() -> Result<()> {
+    scripted_sieves_hold(sieve::tc_filter)
+}
+
+#[test]
+fn a_netdev_chain_sees_every_packet() -> Result<()> {
+    scripted_sieves_hold(sieve::netdev_chain)
+}
+
+#[test]
+fn a_tcx_program_sees_every_packet() -> Result<()> {
+    // Before Linux 6.6 nobody has such programs.
+    if tcx_programs(&Namespace::new("any")?, "lo")?.is_none() {
+        return Ok(());
+    }
+    sieves_hold(sieve::tcx_program, |_, _link| Ok(()))
+}
+
+fn scripted_sieves_hold(scripts: fn(&str, &str) -> [String; 2]) -> Result<()> {
+    let add = |host: &Namespace, device: &str, side: &str| {
+        let [add, remove] = scripts(device, side);
+        host.sh(&add).map(|()| remove)
+    };
+    sieves_hold(add, |host, remove| host.sh(&remove))
+}
+
+/// Puts a sieve under running flows at each place of a host in turn.
+fn sieves_hold<T>(
+    add: impl Fn(&Namespace, &str, &str) -> Result<T>,
+    remove: impl Fn(&Namespace, T) -> Result<()>,
+) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let (host, port) = (&fabric.hosts[A].ns, scene.boxes[A].port());
+    let (leaving, coming) = (SocketPair::new(scene.path(A, B))?, SocketPair::new(scene.path(B, A))?);
+    for side in ["ingress", "egress"] {
+        for (device, faces_containers) in
+            [(&*port, true), ("flannel.1", false), ("docker0", true), ("eth0", false)]
+        {
+            let pair = if faces_containers == (side == "ingress") { &leaving } else { &coming };
+            let place = || format!("the sieve at the {side} of {device}");
+            wait_taken(&through(&scene.nodes), || pair.exchange([sieve::BYTES; ENOUGH]))
+                .with_context(|| format!("before {}", place()))?;
+            let added = add(host, device, side)?;
+            for_a_second(|| pair.exchange([sieve::BYTES])).with_context(place)?;
+            // The shortcut ends before that one anyway.
+            if (device, side) != ("eth0", "egress") {
+                wait_named(&scene.nodes[A], device).with_context(place)?;
+            }
+            sieve::holds(pair).with_context(place)?;
+            remove(host, added)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_ingress_queue_at_the_overlays_device_cuts_nobody_off() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let (host, flows) = (&fabric.hosts[A].ns, scene.flows_on_the_shortcut(Shape::default())?);
+    host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")?;
+    let since = in_a_second();
+    flows[0].arrivals_after(since)?;
+    scene.nodes[A].stop()?;
+    scene.nodes[A].start()?;
+    arrive(&flows)?;
+    flows.iter().try_for_each(|flow| flow.is_whole_since(since))?;
+    host.sh("tc qdisc show dev flannel.1 | grep 'qdisc ingress'")
+}
+
+/// flannel's cure for cards that spoil checksums inside tunnels.
+#[test]
+fn checksums_are_done_where_the_overlays_device_must_not_leave_them_to_the_card() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let flows = scene.flows_on_the_shortcut(Shape::default())?;
+    let next = || Recorded::take(&fabric.outside, HOSTS[A], flows[0].target.port());
+    ensure!(!(next()?.was_summed && next()?.was_summed), "they are done without the cure");
+    fabric.hosts[A].ns.sh("ethtool -K flannel.1 tx-checksum-ip-generic off")?;
+    wait_named(&scene.nodes[A], "flannel.1")?;
+    flows[0].arrivals_after(in_a_second())?;
+    for _ in 0..ENOUGH {
+        ensure!(next()?.was_summed, "a checksum is left to the card");
+    }
+    Ok(())
+}
