@@ -160,9 +160,8 @@ fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
 }
 
 #[test]
-fn vxlan_takes_the_shortcut_and_leaves_ipvs_and_ipsec_alone() -> Result<()> {
+fn vxlan_takes_the_shortcut_and_leaves_ipsec_alone() -> Result<()> {
     let ipsec = "with IPsec, sent unencrypted: 0\n";
-    let ipvs = "with IPVS, by the shortcut: 0 sent, 0 received\n";
     shows(
         VXLAN,
         &[
@@ -170,7 +169,7 @@ fn vxlan_takes_the_shortcut_and_leaves_ipvs_and_ipsec_alone() -> Result<()> {
             "carries VXLAN\n",
             "carries a Service\n",
             "carries local flows\n",
-            ipvs,
+            "carries IPVS\n",
             ipsec,
         ],
     )

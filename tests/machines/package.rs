@@ -383,7 +383,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "converted /etc/weft/overlayd.env to UTF-8",
     )?;
 
-    // With the right to load BPF programs overlayd guides the kernel's tunnel.
+    // With the right to load BPF programs overlayd keeps the kernel's tunnel.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
     says(&cli("overlay datapath")?, "with overlayd's BPF programs")?;
     machine.run("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -v 'to create it anew'")?.ok()?;

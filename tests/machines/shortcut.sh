@@ -76,15 +76,12 @@ services_and_neighbours() {
     between ca b
 }
 
-# As kube-proxy sets it up. IPVS has timers of its own, so it must see every packet.
+# As kube-proxy sets it up. Its packets pass the host through `input` and `output`.
 ipvs() {
     modprobe ip_vs_rr
     ip netns exec a sh -ec "busybox sysctl -qw net.ipv4.vs.conntrack=1; ip addr add 10.96.0.2 dev lo; perl /flows.pl ipvs 10.96.0.2 ${ipv4}2"
-    sleep 2
     between ca a
-    for protocol in tcp udp; do ip netns exec ca perl /flows.pl $protocol 10.96.0.2; done
-    set -- $counts $(taken)
-    echo "with IPVS, by the shortcut: $(($3 - $1)) sent, $(($4 - $2)) received"
+    flows IPVS 10.96.0.2
     between ca b
 }
 

@@ -62,7 +62,8 @@ fn flows_adapt(backend: &str) -> Result<()> {
         ensure!(known.contains(" mtu 1290"), "the container was not told: {known}");
     }
     drop(flows);
-    wait_taken(&passages, exchange).context("with a route of 1290")
+    // The other host has no such route. It fragments the outer packets, so its flows stay on the ordinary way.
+    wait_taken(&through(&scene.nodes[..=A]), exchange).context("with a route of 1290")
 }
 
 #[test]
