@@ -117,7 +117,7 @@ fn question(bytes: &[u8], now: u64) -> Question {
 }
 
 fn answer_at(way: &mut Way, bytes: &[u8], device: u32, now: u64) {
-    let answer = Answer { exit: Exit::Container, device, addresses: &[2; 12], flow: &read(bytes).flow };
+    let answer = Answer { exit: Exit::Container, device, addresses: &[2; 12], packet: &read(bytes) };
     way.learn(&question(bytes, now), answer, &settings(), now);
 }
 
@@ -284,6 +284,7 @@ fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
 fn only_short_packets_of_tcp_skip_the_last_queue_and_not_right_after_an_answer() {
     let at_once =
         |tcp, payload, now| way(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).arrives_at_once(now);
+    assert!(at_once(Some(segment()), 0, NOW), "after a handshake");
     let cases = [(100, true, NOW + 2), (100, true, NOW + 1), (100, false, NOW + 2), (1400, true, NOW + 2)];
     assert_eq!(
         cases.map(|(payload, is_tcp, now)| at_once(is_tcp.then(segment), payload, now)),
@@ -360,26 +361,27 @@ fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
     assert_eq!((packet.longest, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
 }
 
-/// Every bit of the headers, but for checksums, and flags that change when segments are joined. The hash is lost here.
+/// Every bit of the headers, but for addresses, ports, checksums, and flags that change when segments are joined.
 #[test]
 fn a_packet_that_the_host_has_changed_is_no_answer() {
     for (bytes, ip_bytes) in outgoing(30) {
         let (question, passed) = (question(&bytes, NOW), forwarded(&bytes));
         let answers = |bytes: &[u8]| {
             let is_answer = |packet| {
-                question.is_about(&packet, 0) && question.is_as_expected(&packet, false, &settings())
+                question.is_about(&packet, HASH)
+                    && question.is_as_expected(&packet, false, &Settings { has_outside: 1, ..settings() })
             };
             read_with(bytes, 0, 0).is_some_and(is_answer)
         };
         assert!(answers(&passed) && !answers(&bytes));
         let transport = if read(&bytes).flow.protocol == 6 { 16 } else { 6 };
         for (place, bit) in (0..ip_bytes + transport).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
-            let is_checksum = ip_bytes == 20 && (place == 10 || place == 11);
+            let is_translated = (if ip_bytes == 20 { 10 } else { 8 }..ip_bytes + 4).contains(&place);
             let is_psh_or_cwr = place == ip_bytes + 13 && (bit == 3 || bit == 7);
             let mut changed = passed.clone();
             changed[place] ^= 1 << bit;
             let is_answer = answers(&changed);
-            assert_eq!(is_answer, is_checksum || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
+            assert_eq!(is_answer, is_translated || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
         }
     }
 }

@@ -81,6 +81,19 @@ fn settle<T>(value: &mut T) {
     let _ = value;
 }
 
+/// Has the compiler work a number out here. It would otherwise begin all parts of a long sum at once, on the stack.
+fn settled(number: u64) -> u64 {
+    #[cfg(target_arch = "bpf")]
+    #[allow(unsafe_code, reason = "no safe function does this without the stack")]
+    // SAFETY: it is no instruction.
+    let number = unsafe {
+        let same;
+        core::arch::asm!("/* {} */", inout(reg) number => same, options(nostack, preserves_flags));
+        same
+    };
+    number
+}
+
 /// `N` bytes from this place on. The programs give only constants for it, so the compiler sees that they are there.
 fn at<const N: usize>(bytes: &[u8], place: usize) -> [u8; N] {
     let mut part = [0; N];

@@ -43,13 +43,6 @@ pub struct Flow {
     pub version: u8,
 }
 
-impl Flow {
-    /// Whether both have the same addresses and ports.
-    pub fn has_ends_of(&self, other: &Self) -> bool {
-        self.source == other.source && self.destination == other.destination && self.ports == other.ports
-    }
-}
-
 /// The headers' other fields that a host may change, but neither routing nor NAT does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
@@ -83,6 +76,8 @@ pub struct Packet {
     /// Whether it is whole TCP or UDP with a checksum, and with nothing in its IP header that the host has to see.
     pub is_plain: bool,
     pub is_fragment: bool,
+    /// Whether anything follows the headers, if it is plain.
+    pub has_data: bool,
     pub signal: Signal,
 }
 
@@ -175,7 +170,7 @@ impl Packet {
             UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
             _ => return,
         };
-        self.is_plain = headers <= stated;
+        (self.is_plain, self.has_data) = (headers <= stated, headers < stated);
         if size.segment != 0 && size.bytes > headers + size.segment {
             self.longest = headers + size.segment;
             self.segments = (size.bytes - headers - 1) / size.segment + 1;

@@ -88,11 +88,12 @@ pub struct Question {
 
 impl Question {
     /// Whether this is its packet. The ticket alone does not say so: it is used again while a packet waits in a queue.
+    /// Nor do the headers, which a container can imitate.
     pub fn is_about(&self, packet: &Packet, hash: u32) -> bool {
         let (before, after) = (&self.key.flow, &packet.flow);
         self.details == packet.details
             && (before.protocol, before.version) == (after.protocol, after.version)
-            && (self.hash == hash || before.has_ends_of(after))
+            && self.hash == hash
     }
 
     /// Whether the host has done no more with its packet than the shortcut repeats: bridged or routed it, and replaced

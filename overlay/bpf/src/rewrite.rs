@@ -24,7 +24,7 @@ impl Rewrite {
     pub fn learn(&mut self, from: &Flow, to: &Flow) {
         (self.to, self.in_addresses, self.in_ports) = (*to, 0, 0);
         settle(self);
-        if !from.has_ends_of(to) {
+        if from.source != to.source || from.destination != to.destination {
             let mut sum = 0;
             for word in 0..4 {
                 settle(self);
@@ -32,10 +32,9 @@ impl Rewrite {
                 sum += difference(from.destination[word], self.to.destination[word]);
             }
             self.in_addresses = fold(sum);
-            if from.ports != to.ports {
-                self.in_ports =
-                    fold(difference(u32::from_ne_bytes(from.ports), u32::from_ne_bytes(to.ports)));
-            }
+        }
+        if from.ports != to.ports {
+            self.in_ports = fold(difference(u32::from_ne_bytes(from.ports), u32::from_ne_bytes(to.ports)));
         }
         let word = |hops| u16::from_ne_bytes(if to.version == 4 { [hops, 0] } else { [0, hops] }).into();
         self.in_header = fold(u64::from(self.in_addresses) + difference(word(from.hops), word(to.hops)));

@@ -3,7 +3,7 @@
 use core::net::IpAddr;
 
 use crate::packet::{Address, Flow, Packet, TCP};
-use crate::{at, vxlan};
+use crate::{at, settled, vxlan};
 
 /// Flows that the shortcut knows at once, each direction by itself. The one that was idle longest makes room.
 pub const WAYS: u32 = 1 << 16;
@@ -77,7 +77,8 @@ impl HelperPorts {
             u64::from(u32::from_ne_bytes(one.ports)) << 32 | u64::from(u32::from_ne_bytes(other.ports));
         // Subtracting 1 sets a highest bit that was clear only in a part that is 0.
         let zeros = |parts: u64| parts.wrapping_sub(Self::EACH) & !parts;
-        self.0.iter().fold(0, |found, port| found | zeros(ports ^ port)) & Self::EACH << 15 != 0
+        self.0.iter().fold(0, |found, port| settled(found | zeros(settled(ports) ^ port))) & Self::EACH << 15
+            != 0
     }
 }
 

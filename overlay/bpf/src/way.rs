@@ -6,7 +6,7 @@
 //! A *peer* has a way too, in each direction: what the host does with the tunnel's outer packets. Packets of a *young*
 //! TCP connection take that one when they cannot take their own. The host's rules then see them as inner packets only.
 
-use crate::packet::{Flow, Packet, Signal, TCP};
+use crate::packet::{Packet, Signal, TCP};
 use crate::question::{NO_TICKET, Question, Term, Ticket};
 use crate::rewrite::Rewrite;
 use crate::shortcut::Settings;
@@ -48,7 +48,7 @@ pub struct Answer<'a> {
     pub device: u32,
     /// The frame's two hardware addresses; 0 at a bare device.
     pub addresses: &'a [u8; 12],
-    pub flow: &'a Flow,
+    pub packet: &'a Packet,
 }
 
 /// What the host did with a packet of a flow.
@@ -56,7 +56,7 @@ pub struct Answer<'a> {
 #[repr(C)]
 pub struct Way {
     pub term: Term,
-    /// The tick of the last answer.
+    /// The tick of the last answer, but for those of a handshake, which may be overtaken.
     answered: u64,
     pub rewrite: Rewrite,
     pub addresses: [u8; 12],
@@ -120,10 +120,12 @@ impl Way {
         if matches!(packet.signal, Signal::Opens | Signal::Accepts) {
             self.forget();
         }
+        settle(self);
         let counts = self.term.counts(settings, now);
         if !counts {
             self.is_young &= self.term.until == 0 && packet.flow.protocol == TCP;
         }
+        settle(self);
         if !settings.takes(packet) {
             self.is_young = false;
             self.hold(NO_TICKET);
@@ -182,16 +184,19 @@ impl Way {
     pub fn learn(&mut self, question: &Question, answer: Answer<'_>, settings: &Settings, now: u64) {
         if self.device != answer.device
             || self.addresses != *answer.addresses
-            || self.rewrite.to != *answer.flow
+            || self.rewrite.to != answer.packet.flow
         {
             if self.device != 0 {
                 self.refuse(settings, now);
             }
             (self.device, self.addresses) = (answer.device, *answer.addresses);
-            self.rewrite.learn(&question.key.flow, answer.flow);
+            self.rewrite.learn(&question.key.flow, &answer.packet.flow);
         }
         settle(self);
         self.renew(&question.term, answer.exit, settings, now);
+        if answer.packet.has_data || !self.is_young {
+            self.answered = now;
+        }
     }
 
     /// Begins a term unless one is running. That one is not prolonged, or what was seen to fit before would never be
@@ -202,7 +207,6 @@ impl Way {
         } else {
             (self.exit, self.wrapped, self.term) = (exit, 0, *term);
         }
-        self.answered = now;
     }
 
     /// The packet with this ticket has come out.

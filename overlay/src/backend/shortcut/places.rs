@@ -173,7 +173,8 @@ impl Places {
             self.programs.insert((device.index, Side::Leaving), (leaving, hook));
         }
         if device.kind != "vxlan" && extras.contains(&Extra::Program(Side::Arriving)) {
-            self.remarks.insert(format!("at {name} it gets only the packets that other BPF programs pass on"));
+            self.remarks
+                .insert(format!("at {name} it gets only the packets that other BPF programs pass on"));
         }
         let is_behind_us = |extra: &&Extra| match extra {
             Extra::Filter(Side::Arriving) => {

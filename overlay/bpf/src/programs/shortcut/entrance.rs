@@ -121,6 +121,7 @@ impl Processor {
             Some(way) => way,
             None => self.new_way(skb)?,
         };
+        settle(self);
         // Such packets are left to the program at the overlay's device, with all others of their flow so that they keep
         // their order.
         if link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined() {
@@ -171,8 +172,10 @@ impl Processor {
         way.hash = skb.make_hash();
         if let Some(question) = QUESTIONS.get(&self.ticket) {
             question.key = self.key;
+            settle(question);
             question.details = self.packet.details;
             (question.hash, question.is_carried) = (way.hash, false);
+            settle(question);
             question.term = Term::new(self.packet.longest, &SETTINGS, kernel::ticks());
             skb.set_ticket(Ticket::try_from(self.ticket).unwrap_or(NO_TICKET));
         }

@@ -86,9 +86,10 @@ impl Processor {
             return None;
         }
         way.priority = skb.priority();
+        settle(self);
         let now = kernel::ticks();
         let answer =
-            Answer { exit, device: skb.device(), addresses: self.frame.part(START), flow: &self.packet.flow };
+            Answer { exit, device: skb.device(), addresses: self.frame.part(START), packet: &self.packet };
         way.learn(question, answer, &SETTINGS, now);
         way.release(skb.ticket());
         Some(way)
