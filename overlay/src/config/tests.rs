@@ -132,6 +132,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         &env,
     );
     let expected = DatapathOptions {
+        shortcut_outside: false,
         choice: Some(DatapathChoice::Rust),
         spin: Duration::ZERO,
         queues: 2,

@@ -11,7 +11,7 @@ use crate::host::kernel::rule_effects::{Effect, RuleEffects};
 use crate::host::kernel::traffic_control::Side;
 use crate::host::kernel::wiring::LinkInfo;
 
-/// Where the kernel's helpers expect FTP, TFTP, NetBIOS, SNMP, H.323, PPTP, SIP, SANE, IRC and Amanda. Older kernels
+/// Where the kernel's helpers expect FTP, TFTP, `NetBIOS`, SNMP, H.323, PPTP, SIP, SANE, IRC and Amanda. Older kernels
 /// assign them without a rule, and the rules of `iptables-legacy` are not read.
 const USUAL_HELPER_PORTS: [u16; 12] = [21, 69, 137, 161, 162, 1719, 1720, 1723, 5060, 6566, 6667, 10_080];
 

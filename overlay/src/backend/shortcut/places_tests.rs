@@ -154,7 +154,7 @@ fn a_device_with_other_offloads_or_limits_gets_its_packets() {
 fn rules_that_must_see_every_packet_keep_their_ports_or_all_flows() {
     let with = |effects: Vec<Effect>| {
         beside(|it| {
-            it.rules.rules.extend(effects.into_iter().map(|effect| (effect, "ip raw OUTPUT".to_owned())))
+            it.rules.rules.extend(effects.into_iter().map(|effect| (effect, "ip raw OUTPUT".to_owned())));
         })
     };
     let helpers = |count: u16| with((0..count).map(|n| Effect::Helper(Some(2100 + n))).collect());

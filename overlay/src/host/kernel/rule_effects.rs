@@ -7,15 +7,14 @@ use std::io;
 use netlink_sys::Socket;
 
 use super::answers::{attribute, attributes};
-use super::bulk::{ALL, ONE, ask};
-use super::nftables::{DEVICE, GET_RULE, INET, PROBES, PROTOCOL, TABLE, family_name, list, text};
+use super::bulk::{ALL, ask};
+use super::nftables::{self, DEVICE, GET_RULE, INET, PROBES, PROTOCOL, TABLE, family_name, list, text};
 use super::requests::append;
 use super::traffic_control::Side;
 
 const GET_TABLE: u16 = (10 << 8) | 1;
 const GET_CHAIN: u16 = (10 << 8) | 4;
-const GET_GENERATION: u16 = (10 << 8) | 16;
-const GET_OBJECT: u16 = (10 << 8) | 19;
+const GET_OBJECT: u16 = (10 << 8) | 0x13;
 /// `NFT_OBJECT_CT_HELPER`.
 const HELPER: u32 = 3;
 /// kube-proxy fills these with tens of thousands of rules, and they see only the first packet of a connection.
@@ -39,9 +38,7 @@ pub(crate) enum Effect {
 
 /// A number that changes whenever a rule does. `None` without nftables.
 pub(crate) fn generation() -> Option<u32> {
-    ask(&Socket::new(PROTOCOL).ok()?, [GET_GENERATION, ONE], 0, &[], |answer| value(answer.get(4..)?, 1))
-        .ok()?
-        .pop()
+    nftables::generation(&Socket::new(PROTOCOL).ok()?).ok()
 }
 
 impl RuleEffects {

@@ -13,13 +13,14 @@ use std::io;
 
 use netlink_sys::Socket;
 
-use super::answers::attribute;
-use super::bulk::{ALL, ask};
+use super::answers::{attribute, number};
+use super::bulk::{ALL, ONE, ask};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
 pub(super) const PROTOCOL: isize = 12;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
 pub(super) const GET_RULE: u16 = (10 << 8) | 7;
+const GET_GENERATION: u16 = (10 << 8) | 0x10;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
@@ -69,6 +70,12 @@ pub(crate) fn family_name(family: u8) -> Option<&'static str> {
 
 pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).trim_end_matches('\0').to_owned()
+}
+
+/// A number that changes whenever anything in nftables does.
+pub(super) fn generation(socket: &Socket) -> io::Result<u32> {
+    let mut found = ask(socket, [GET_GENERATION, ONE], 0, &[], |body| number(attribute(body, 4, 1)?, 0))?;
+    found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// What `read` finds in each of the answers.

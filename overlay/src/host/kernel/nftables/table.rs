@@ -14,15 +14,12 @@ use super::batch::{
     message, nested, number, text,
 };
 use super::expression::{Expression, Field, counter, key_type, note};
-use super::{ALL, GET_RULE, IPV4, IPV6, PROTOCOL, TABLE, ask};
+use super::{ALL, GET_RULE, IPV4, IPV6, ONE, PROTOCOL, TABLE, ask};
 use crate::host::kernel::answers::{self, attributes};
 use crate::types::Family;
 
 const GET_TABLE: u16 = 0xa01;
 const GET_ELEMENTS: u16 = 0xa0d;
-const GET_GENERATION: u16 = 0xa10;
-/// `NLM_F_REQUEST | NLM_F_ACK`.
-const ONE: u16 = 5;
 /// An attribute holds less than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 /// The longest transaction, if the kernel grants such a buffer.
@@ -166,9 +163,7 @@ impl NetlinkTable {
 
     /// A number that changes with every transaction of nftables, in whichever table.
     pub(crate) fn generation(&self) -> io::Result<u32> {
-        let read = |body: &[u8]| answers::number(answers::attribute(body, 4, 1)?, 0);
-        let mut found = ask(&self.socket, [GET_GENERATION, ONE], 0, &[], read)?;
-        found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
+        super::generation(&self.socket)
     }
 
     /// Whether packets pass the table, which they do not if it is `dormant`; `None` if there is no table.
