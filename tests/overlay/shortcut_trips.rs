@@ -123,6 +123,16 @@ fn a_flow_stays_with_its_endpoint_as_long_as_its_entry() -> Result<()> {
 
 #[test]
 fn a_clients_port_is_used_again_at_once_for_another_endpoint() -> Result<()> {
+    // The server closes first, so that TIME_WAIT is on its side.
+    ports_are_used_again(|it| Connection { near: it.far, far: it.near }.close(), false)
+}
+
+#[test]
+fn a_clients_port_is_used_again_at_once_after_a_reset() -> Result<()> {
+    ports_are_used_again(Connection::reset, true)
+}
+
+fn ports_are_used_again(end: fn(Connection) -> Result<()>, has_resets: bool) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
     for family in [Family::V4, Family::V6] {
@@ -138,14 +148,13 @@ fn a_clients_port_is_used_again_at_once_for_another_endpoint() -> Result<()> {
                 })??;
             wait_connection_taken(&trips, trip, &connection)
                 .with_context(|| format!("{trip:?}, {ports:?}"))?;
-            // The server closes first, so that TIME_WAIT is on its side.
-            Connection { near: connection.far, far: connection.near }.close()?;
+            end(connection)?;
         }
     }
     // An endpoint would have answered a stray packet with one.
     for container in trips.containers() {
         let out = container.ns.run("nstat", "-as TcpOutRsts")?;
-        ensure!(!out.ok()?.contains("Rsts"), "{out}");
+        ensure!(has_resets || !out.ok()?.contains("Rsts"), "{out}");
     }
     Ok(())
 }

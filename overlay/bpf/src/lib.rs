@@ -61,7 +61,7 @@ mod plain {
         packet::Flow: 40,
         resident::Resident: 28,
         shortcut::Settings: 400,
-        shortcut::ProcessorBytes: 768,
+        shortcut::ProcessorBytes: 832,
         tunnel::PeerKey: 8,
         tunnel::KnownPeer: 48,
     }

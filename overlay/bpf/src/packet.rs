@@ -43,6 +43,17 @@ pub struct Flow {
     pub version: u8,
 }
 
+impl Flow {
+    /// Becomes the addresses and ports of the TCP packets that answer those of another flow.
+    pub fn reply_to(&mut self, flow: &Self) {
+        self.source = flow.destination;
+        self.destination = flow.source;
+        self.ports = u32::from_ne_bytes(flow.ports).rotate_left(16).to_ne_bytes();
+        (self.protocol, self.class, self.hops, self.version) = (TCP, 0, 0, flow.version);
+        settle(self);
+    }
+}
+
 /// The headers' other fields that a host may change, but neither routing nor NAT does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]

@@ -179,5 +179,5 @@ pub struct Tally {
 #[repr(C)]
 pub struct ProcessorBytes {
     pub tally: Tally,
-    workspace: [[u64; 23]; 4],
+    workspace: [[u64; 25]; 4],
 }

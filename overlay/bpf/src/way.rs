@@ -152,6 +152,11 @@ impl Way {
         self.hold(NO_TICKET);
     }
 
+    /// Whether the host has seen all of the connection's packets, because none has been answered since its SYN.
+    pub fn is_opening(&self) -> bool {
+        self.term.until == 0 && self.held != 0
+    }
+
     /// Whether a packet may skip the queue behind the container's port as well. Nothing says when that is empty, so the
     /// first packet to do so may overtake those that came together with it. That is left to TCP, which puts them in
     /// order, and to flows that send a short packet at a time and gain most.

@@ -102,9 +102,10 @@ impl Programs {
         let _ = self.residents.set(Resident::new(address(ip), mac, port), 0);
     }
 
-    /// The two ends of each connection that was reset since the last call.
-    pub fn take_resets(&self) -> Vec<[SocketAddr; 2]> {
-        let ends = |flow: Flow| {
+    /// Gives `tell` the two ends of each connection that was reset since the last call, if there are any. Until it returns,
+    /// the programs keep new connections from having these ends.
+    pub fn pass_on_resets<T>(&self, tell: impl FnOnce(&[[SocketAddr; 2]]) -> T) -> Option<T> {
+        let ends = |flow: &Flow| {
             let end = |address: Address, port: [u8; 2]| {
                 let bytes = address.map(u32::to_ne_bytes);
                 let ipv6 = || IpAddr::from(std::array::from_fn::<u8, 16, _>(|n| bytes[n / 4][n % 4]));
@@ -117,7 +118,15 @@ impl Programs {
             let [_, _, to @ ..] = flow.ports;
             [end(flow.source, from), end(flow.destination, to)]
         };
-        (0..RESETS).map_while(|_| self.resets.take_key().ok()).map(ends).collect()
+        let first = self.resets.next_key(None).ok()?;
+        let all = std::iter::successors(Some(first), |last| self.resets.next_key(Some(last)).ok());
+        let flows: Vec<Flow> = all.take(RESETS as usize).collect();
+        let told = tell(&flows.iter().map(ends).collect::<Vec<_>>());
+        for flow in flows {
+            // The programs may have removed it.
+            let _ = self.resets.remove(flow);
+        }
+        Some(told)
     }
 
     /// What was sent, and what was received.

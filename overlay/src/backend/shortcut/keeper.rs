@@ -24,8 +24,8 @@ use crate::host::kernel::notifications::WiringChanges;
 use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
-use crate::host::kernel::{conntrack, offloads, sysctl};
-use crate::problem::repeated_warning::{log_info, log_warn};
+use crate::host::kernel::{offloads, sysctl};
+use crate::problem::repeated_warning::log_info;
 use crate::types::{Family, Subnet};
 
 /// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.
@@ -96,7 +96,6 @@ impl Keeper {
             let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
             loop {
                 self.confirm();
-                self.pass_on_resets().await;
                 if timeout(BEAT, changes.next()).await.is_ok() {
                     sleep(CHANGE_DELAY).await;
                     break;
@@ -176,20 +175,6 @@ impl Keeper {
             }
         }
         Ok(is_complete)
-    }
-
-    /// Conntrack would keep a connection for days if its reset does not follow the last packet that conntrack saw.
-    async fn pass_on_resets(&self) {
-        let programs = Arc::clone(&self.programs);
-        let passed = spawn_blocking(move || match &programs.take_resets()[..] {
-            [] => Ok(()),
-            resets => conntrack::expire_soon(resets),
-        });
-        if let Ok(Err(error)) = passed.await {
-            log_warn(&format!(
-                "connection tracking cannot be told of connections that were reset, and keeps them for days: {error}"
-            ));
-        }
     }
 
     /// Detaches programs that are no longer wanted, and forgets filters that another program has removed.

@@ -5,12 +5,14 @@
 //! |---|---|
 //! | `expected` | says what must not be skipped |
 //! | `places` | decides at which devices the programs belong |
-//! | `keeper` | puts them there while containers come and go, and passes on the resets that they have seen |
+//! | `keeper` | puts them there while containers come and go |
+//! | `resets` | passes on the resets that they have seen |
 //! | `switch` | turns them on and off, and reports |
 
 mod expected;
 mod keeper;
 mod places;
+mod resets;
 mod switch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +85,7 @@ pub(crate) fn start(
                     placed,
                     said: None,
                 };
-                keeper.run(changes).await;
+                tokio::join!(resets::pass_on(Arc::clone(&keeper.programs)), keeper.run(changes));
             }
             Err(why) => {
                 log_lasting(&format!(

@@ -106,22 +106,24 @@ impl Processor {
 
     /// Sends the packet on if its way, or its peer's, is known. `None` leaves it to the host.
     fn forward(&mut self, skb: &mut Skb, link: Link, entrance: Entrance) -> Option<Verdict> {
-        if matches!(self.packet.signal, Signal::Opens | Signal::Accepts) {
-            // The addresses and ports are in use again.
-            self.key.flow = self.packet.flow;
-            (self.key.flow.class, self.key.flow.hops) = (0, 0);
-            if RESETS.get(&self.key.flow).is_some() {
-                RESETS.remove(&self.key.flow);
-            }
-        } else if self.packet.signal == Signal::Resets {
-            skb.set_ticket(RESET);
-        }
         self.set_key(skb, link, entrance);
         let way = match WAYS.get(&self.key) {
             Some(way) => way,
             None => self.new_way(skb)?,
         };
         settle(self);
+        let signal = self.packet.signal;
+        match signal {
+            // Connection tracking would take it for a part of the connection that was reset, and ask no rule. The client
+            // sends it again.
+            Signal::Opens if self.follows_reset(way) && kernel::nanoseconds() < SETTINGS.learns_until => {
+                return Some(Verdict::DROP);
+            }
+            // Too late: overlayd would end the new connection's entry.
+            Signal::Opens | Signal::Accepts if self.is_reset() => RESETS.remove(&self.connection),
+            Signal::Resets if !way.is_opening() => skb.set_ticket(RESET),
+            _ => {}
+        }
         // Such packets are left to the program at the overlay's device, with all others of their flow so that they keep
         // their order.
         if link == Link::Vxlan && skb.segment_bytes() != 0 && !SETTINGS.unwraps_joined() {
@@ -151,6 +153,21 @@ impl Processor {
             (question.term.until, question.is_carried) = (until, true);
         }
         self.carry_in(skb)
+    }
+
+    /// Whether the packet's receiver has sent a reset of which overlayd has yet to tell connection tracking.
+    fn is_reset(&mut self) -> bool {
+        self.connection = self.packet.flow;
+        (self.connection.class, self.connection.hops) = (0, 0);
+        RESETS.get(&self.connection).is_some()
+    }
+
+    /// The same for either end of the connection that has had this way.
+    fn follows_reset(&mut self, way: &Way) -> bool {
+        way.device != 0 && {
+            self.connection.reply_to(&way.rewrite.to);
+            RESETS.get(&self.connection).is_some() || self.is_reset()
+        }
     }
 
     /// Makes room for a new flow, if it will ask.

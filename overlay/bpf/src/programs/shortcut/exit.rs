@@ -64,12 +64,8 @@ impl Processor {
     /// A reset has passed the host. Connection tracking knows its connection by the packets as they come in, and those of
     /// the other direction come in as this one goes out, but reversed.
     fn note_reset(&mut self) -> Option<()> {
-        let (flow, reply) = (&self.packet.flow, &mut self.key.flow);
-        reply.source = flow.destination;
-        reply.destination = flow.source;
-        reply.ports = u32::from_ne_bytes(flow.ports).rotate_left(16).to_ne_bytes();
-        (reply.protocol, reply.class, reply.hops, reply.version) = (TCP, 0, 0, flow.version);
-        (self.packet.signal == Signal::Resets).then(|| RESETS.set(&self.key.flow, &self.ticket))
+        self.connection.reply_to(&self.packet.flow);
+        (self.packet.signal == Signal::Resets).then(|| RESETS.set(&self.connection, &self.ticket))
     }
 
     /// Takes the packet as the answer to its question. Returns its way if the answer can be repeated.

@@ -53,6 +53,8 @@ struct Processor {
     key: Key,
     /// That of a peer's way. Its flow is never written.
     peer_key: Key,
+    /// A key of `RESETS`.
+    connection: Flow,
     packet: Packet,
     /// For a new flow. It begins as zeros, which know nothing.
     way: Way,

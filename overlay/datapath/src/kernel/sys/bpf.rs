@@ -336,14 +336,17 @@ impl<K: Plain, V: Plain> Map<K, V> {
         self.call(MAP_DELETE, key, None, 0)
     }
 
-    /// Removes one of the keys, and returns it. `NotFound` if there is none.
-    pub(in crate::kernel) fn take_key(&self) -> io::Result<K> {
+    /// The key after this one, or the first. `NotFound` if there is none.
+    pub(in crate::kernel) fn next_key(&self, after: Option<&K>) -> io::Result<K> {
         let mut key = K::default();
-        let first = ptr::from_mut(&mut key).expose_provenance() as u64;
-        let attributes = UpdateMap { map: number(self.0.as_fd())?, _pad: 0, key: 0, value: first, flags: 0 };
-        // SAFETY: the kernel writes a key of the map's size to `key`, which lives until the call returns and is `Plain`.
+        let after = after.map_or(0, |after| ptr::from_ref(after).expose_provenance() as u64);
+        let next = ptr::from_mut(&mut key).expose_provenance() as u64;
+        let attributes =
+            UpdateMap { map: number(self.0.as_fd())?, _pad: 0, key: after, value: next, flags: 0 };
+        // SAFETY: the kernel reads a key of the map's size at `after`, and writes one to `key`. Both live until the call
+        // returns, and are `Plain`.
         unsafe { call(MAP_NEXT_KEY, &attributes) }?;
-        self.remove(key).map(|()| key)
+        Ok(key)
     }
 
     fn call(&self, command: libc::c_long, key: K, value: Option<&mut V>, flags: u64) -> io::Result<()> {
