@@ -81,6 +81,7 @@ fn each_device_of_this_network_gets_its_programs() {
     );
     let ipip = places(true, &Others::default(), |devices| {
         (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false);
+        devices[DEVICE].filters.clear();
     });
     assert_eq!(at(&ipip, DEVICE), [Some((ArrivingBare, Link)), Some((LeavingBare, Link))]);
     assert!(ipip.needs_route && !found.needs_route);
