@@ -8,6 +8,7 @@ use netlink_sys::protocols::NETLINK_GENERIC;
 
 use super::answers::{attribute, attributes, number};
 use super::bulk::{ALL, ask};
+use super::requests::{NESTED, append};
 use super::wireguard::family;
 
 /// Virtual devices have these from the start. Without one, the kernel sums or cuts packets before the device gets them.
@@ -29,11 +30,15 @@ const WANTED: u16 = 3;
 
 /// For the index of each device that lacks one, the first offload that is turned off.
 pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
-    let found = ask(&Socket::new(NETLINK_GENERIC)?, [family("ethtool")?, ALL], GET_FEATURES, &[], |device| {
-        let has = |set, name: &str| attribute(device, 4, set).is_some_and(|set| is_set(set, name));
-        let off = OFFLOADS.into_iter().find(|name| !has(WANTED, name) && has(CHANGEABLE, name))?;
-        Some((number(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))
-    });
+    // Older kernels want a header, even if it names no device.
+    let mut header = Vec::new();
+    append(&mut header, &[(NESTED + HEADER, &[])]);
+    let found =
+        ask(&Socket::new(NETLINK_GENERIC)?, [family("ethtool")?, ALL], GET_FEATURES, &header, |device| {
+            let has = |set, name: &str| attribute(device, 4, set).is_some_and(|set| is_set(set, name));
+            let off = OFFLOADS.into_iter().find(|name| !has(WANTED, name) && has(CHANGEABLE, name))?;
+            Some((number(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))
+        });
     Ok(found?.into_iter().collect())
 }
 
