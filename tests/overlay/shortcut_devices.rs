@@ -9,6 +9,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, RUST, Scene, VXLAN};
 use weft_tests::shortcut::{for_a_second, in_a_second, tcx_programs, through, wait_named, wait_taken};
 use weft_tests::vxlan::Recorded;
+use weft_tests::wait::{SOON, wait_for};
 
 #[test]
 fn a_tc_filter_sees_every_packet() -> Result<()> {
@@ -50,6 +51,8 @@ fn sieves_hold<T>(
         for (device, faces_containers) in
             [(&*port, true), ("flannel.1", false), ("docker0", true), ("eth0", false)]
         {
+            // The kernel stops a device for a moment when it gets one, which overlayd would do under the flows.
+            host.sh("tc qdisc replace dev flannel.1 clsact; tc qdisc replace dev eth0 clsact")?;
             let pair = if faces_containers == (side == "ingress") { &leaving } else { &coming };
             let place = || format!("the sieve at the {side} of {device}");
             wait_taken(&through(&scene.nodes), || pair.exchange([sieve::BYTES; ENOUGH]))
@@ -72,7 +75,10 @@ fn an_ingress_queue_at_the_overlays_device_cuts_nobody_off() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let (host, flows) = (&fabric.hosts[A].ns, scene.flows_on_the_shortcut(Shape::default())?);
-    host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")?;
+    // overlayd may put its clsact back in between.
+    wait_for("the ingress queue", SOON, || {
+        host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")
+    })?;
     let since = in_a_second();
     flows[0].arrivals_after(since)?;
     scene.nodes[A].stop()?;
