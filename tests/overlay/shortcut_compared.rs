@@ -112,7 +112,9 @@ fn try_mixture(both: &[Trips<'_>; 2], changes: &[Change<'_>], dice: &mut Dice) -
             flow.connection.exchange(100_000).with_context(|| format!("{} with {datapath}", flow.name))?;
         }
     }
-    ends(&both[1]).try_for_each(checksums_were_right)?;
+    // With TEE in PREROUTING, the sensor gets wrong checksums without the shortcut too.
+    let sound = ends(&both[0]).zip(ends(&both[1])).filter(|(kernel, _)| checksums_were_right(kernel).is_ok());
+    sound.map(|(_, rust)| rust).try_for_each(checksums_were_right)?;
     // What was added twice is gone after the first time.
     changes.iter().try_for_each(|(ns, [_, remove])| ns.sh(&format!("set +e; {remove}; true")))?;
     Ok(counts.iter().map(|[shortcut, _]| shortcut).sum())
