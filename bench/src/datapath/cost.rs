@@ -1,10 +1,14 @@
 //! Measures what one exchange between two namespaces costs. One thread on one processor plays both ends. The kernel carries a packet
 //! through both hosts within the call that sends it, so that thread's time has all of the work, and no wake-up.
 //!
+//! The paths that are compared take turns every few milliseconds, because the machine's speed changes within a tenth of a second.
 //! The timed loops are bare system calls, so that a debug build gives the same figures.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::panic::resume_unwind;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -18,9 +22,7 @@ use weft_tests::flows::Path;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// So much fits into the sockets, since nobody reads while the thread writes.
 const BUFFER_BYTES: usize = 4 << 20;
-/// Exchanges between two looks at the clock.
-const BATCH: u32 = 100;
-/// The most connections of one turn. Each stays in conntrack's table until the turn ends, and all namespaces share that table.
+/// The most connections of one round. Each stays in conntrack's table until the round ends, and all namespaces share that table.
 const MOST_CONNECTIONS: u32 = 3000;
 
 /// What is repeated.
@@ -36,49 +38,70 @@ pub(super) enum Exchange {
     Connection,
 }
 
-/// Repeats `exchange` until `length` has passed on `clock`; returns the microseconds of one.
+/// Repeats `exchange` on each path, until `length` has passed on `clock` for one of them. Returns the microseconds of one
+/// exchange on each. The threads have the paths' names, for `perf report --comm`.
 ///
 /// # Errors
 /// When a socket cannot be made, or a packet is lost.
-pub(super) fn microseconds(
-    path: Path<'_>,
+pub(super) fn microseconds<'p>(
+    paths: [(&str, Path<'p>); 3],
     exchange: Exchange,
     clock: ClockId,
     length: Duration,
-) -> Result<f64> {
-    let timer = Timer { clock, length, warm_up: BATCH, most: u32::MAX };
-    path.from.enter(|| {
-        let mut here = CpuSet::new();
-        here.set(sched_getcpu()?)?;
-        sched_setaffinity(Pid::from_raw(0), &here)?;
-        match exchange {
-            Exchange::RoundTrip => {
-                let (mut ends, mut bytes) = (connect(path)?, [0; 64]);
-                timer.repeat(|| ask_and_answer(&mut ends, &mut bytes))
-            }
-            Exchange::Bulk => {
-                let ((mut client, mut server), mut bytes) = (connect(path)?, vec![0; 60 << 10]);
-                timer.repeat(|| client.write_all(&bytes).and_then(|()| server.read_exact(&mut bytes)))
-            }
-            Exchange::Datagram { bytes, flows } => datagrams(path, bytes, flows, timer),
-            Exchange::Connection => {
-                let listener = listen(path)?;
-                let (target, mut bytes) = ((path.address, listener.local_addr()?.port()), [0; 64]);
-                Timer { most: MOST_CONNECTIONS, ..timer }.repeat(|| {
-                    let client = TcpStream::connect(target)?;
-                    client.set_read_timeout(Some(PATIENCE))?;
-                    let mut ends = (client, listener.accept()?.0);
-                    ask_and_answer(&mut ends, &mut bytes)?;
-                    // The server closes first, so that the client's ports are free again at once.
-                    drop(ends.1);
-                    Ok(())
-                })
-            }
-        }
-    })?
+) -> Result<[f64; 3]> {
+    let mut processor = CpuSet::new();
+    processor.set(sched_getcpu()?)?;
+    let (mut nexts, turns): (Vec<_>, Vec<_>) = paths.iter().map(|_| channel()).unzip();
+    nexts[0].send(())?;
+    nexts.rotate_left(1);
+    let figures = thread::scope(|scope| {
+        let start = |((name, path), (turn, next)): ((&str, Path<'p>), _)| {
+            let timer = Timer { clock, length, turn, next, batch: 100, warm_up: 100, most: u32::MAX };
+            let pinned = move || {
+                sched_setaffinity(Pid::from_raw(0), &processor)?;
+                repeat(path, exchange, timer)
+            };
+            thread::Builder::new()
+                .name(name.to_owned())
+                .spawn_scoped(scope, move || path.from.enter(pinned)?)
+        };
+        let threads: Vec<_> = paths.into_iter().zip(turns.into_iter().zip(nexts)).map(start).collect();
+        let figure = |(thread, (name, _)): (io::Result<ScopedJoinHandle<'_, Result<f64>>>, (&str, _))| {
+            thread?.join().unwrap_or_else(|panic| resume_unwind(panic)).context(name.to_owned())
+        };
+        threads.into_iter().zip(paths).map(figure).collect::<Result<Vec<f64>>>()
+    })?;
+    Ok([figures[0], figures[1], figures[2]])
 }
 
-fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> std::io::Result<()> {
+fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
+    match exchange {
+        Exchange::RoundTrip => {
+            let (mut ends, mut bytes) = (connect(path)?, [0; 64]);
+            timer.repeat(|| ask_and_answer(&mut ends, &mut bytes))
+        }
+        Exchange::Bulk => {
+            let ((mut client, mut server), mut bytes) = (connect(path)?, vec![0; 60 << 10]);
+            timer.repeat(|| client.write_all(&bytes).and_then(|()| server.read_exact(&mut bytes)))
+        }
+        Exchange::Datagram { bytes, flows } => datagrams(path, bytes, flows, timer),
+        Exchange::Connection => {
+            let listener = listen(path)?;
+            let (target, mut bytes) = ((path.address, listener.local_addr()?.port()), [0; 64]);
+            Timer { batch: 20, most: MOST_CONNECTIONS, ..timer }.repeat(|| {
+                let client = TcpStream::connect(target)?;
+                client.set_read_timeout(Some(PATIENCE))?;
+                let mut ends = (client, listener.accept()?.0);
+                ask_and_answer(&mut ends, &mut bytes)?;
+                // The server closes first, so that the client's ports are free again at once.
+                drop(ends.1);
+                Ok(())
+            })
+        }
+    }
+}
+
+fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
     client.write_all(bytes)?;
     server.read_exact(bytes)?;
     server.write_all(bytes)?;
@@ -125,32 +148,41 @@ fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result
     })
 }
 
-#[derive(Clone, Copy)]
 struct Timer {
     clock: ClockId,
     length: Duration,
-    /// Exchanges that come first and do not count.
+    /// Says that it is this path's turn, and ends when the previous path has ended.
+    turn: Receiver<()>,
+    next: Sender<()>,
+    /// Exchanges of one turn.
+    batch: u32,
+    /// Those of the first turn, which does not count.
     warm_up: u32,
     /// After so many it ends early.
     most: u32,
 }
 
 impl Timer {
-    fn repeat(self, mut exchange: impl FnMut() -> std::io::Result<()>) -> Result<f64> {
-        let mut times = |count| -> Result<Duration> {
+    fn repeat(self, mut exchange: impl FnMut() -> io::Result<()>) -> Result<f64> {
+        let mut in_turn = |count| -> Result<Option<Duration>> {
+            let Ok(()) = self.turn.recv() else { return Ok(None) };
+            let begin = self.clock.now()?;
             for _ in 0..count {
                 exchange().context("a packet did not arrive")?;
             }
-            Ok(self.clock.now()?.into())
+            let taken = self.clock.now()? - begin;
+            // The next path may have ended.
+            let _ = self.next.send(());
+            Ok(Some(taken.into()))
         };
-        let begin = times(self.warm_up)?;
-        let mut count = 0;
-        loop {
-            let taken = times(BATCH)?.saturating_sub(begin);
-            count += BATCH;
-            if taken >= self.length || count >= self.most {
-                return Ok(taken.as_secs_f64() * 1e6 / f64::from(count));
-            }
+        in_turn(self.warm_up)?;
+        let (mut taken, mut count) = (Duration::ZERO, 0);
+        while taken < self.length
+            && count < self.most
+            && let Some(more) = in_turn(self.batch)?
+        {
+            (taken, count) = (taken + more, count + self.batch);
         }
+        Ok(taken.as_secs_f64() * 1e6 / f64::from(count))
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct DatapathBenchArgs {
     /// How often each path has its turn; the table shows medians.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// Length of one turn, such as 0.2. TCP streams and 1,000 flows take at least 1.
+    /// How long a path is measured in one round, such as 0.2. TCP streams and 1,000 flows take at least 1.
     #[arg(long, default_value = "1", value_parser = seconds)]
     seconds: Duration,
     /// Measure only these rows, separated by commas: METRIC or METRIC@ROUTE.
@@ -116,16 +116,13 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
 /// Measures each path once.
 fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: u32) -> Result<Sample> {
     let (metric, title, unit) = (row.metric, row.title(), row.metric.title_and_unit().1);
-    let (paths, mut figures) = (testbed.paths(row.route), [0.0; 3]);
+    let [flannel, rust, hosts] = testbed.paths(row.route);
     let before = testbed.packets()?;
-    // The order changes, because a turn may leave the machine in another state. flannel's stays next to both others.
-    for n in if round % 2 == 1 { [1, 0, 2] } else { [2, 0, 1] } {
-        not_interrupted()?;
-        figures[n] = measure(args, metric, paths[n])
-            .with_context(|| format!("round {round}, {title}, {}", ["flannel", "rust", "hosts alone"][n]))?;
-        if matches!(metric, Metric::Connect | Metric::Nginx) {
-            testbed.forget_connections()?;
-        }
+    not_interrupted()?;
+    let figures = measure(args, metric, [("flannel", flannel), ("rust", rust), ("hosts", hosts)], round)
+        .with_context(|| format!("round {round}, {title}"))?;
+    if matches!(metric, Metric::Connect | Metric::Nginx) {
+        testbed.forget_connections()?;
     }
     let after = testbed.packets()?;
     let [shortcut, ordinary] = [after[0] - before[0], after[1] - before[1]];
@@ -138,22 +135,39 @@ fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: 
     Ok(Sample { round, row, flannel, rust, hosts, share })
 }
 
-/// One turn, in the metric's unit.
-fn measure(args: &DatapathBenchArgs, metric: Metric, path: Path<'_>) -> Result<f64> {
+/// One figure for each path, in the metric's unit.
+fn measure(
+    args: &DatapathBenchArgs,
+    metric: Metric,
+    paths: [(&str, Path<'_>); 3],
+    round: u32,
+) -> Result<[f64; 3]> {
     let (length, whole_seconds) = (args.seconds, args.seconds.as_secs().max(1));
     // The time of workers is not that of the thread which sends.
     let clock = if args.workers { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_THREAD_CPUTIME_ID };
-    let cost = |exchange, length| cost::microseconds(path, exchange, clock, length);
+    let cost = |exchange, length| cost::microseconds(paths, exchange, clock, length);
+    let each = |run: &dyn Fn(Path<'_>) -> Result<f64>| {
+        let mut figures = [0.0; 3];
+        // The order changes, because a turn may leave the machine in another state. flannel's stays next to both others.
+        for n in if round % 2 == 1 { [1, 0, 2] } else { [2, 0, 1] } {
+            not_interrupted()?;
+            figures[n] = run(paths[n].1).context(paths[n].0.to_owned())?;
+        }
+        Ok(figures)
+    };
     // redis-benchmark takes no time limit, so it gets about as many requests as fit.
-    let redis = |clients, each_ms| Ok(traffic::redis_get(path, clients, length.as_millis() * each_ms)? / 1e3);
+    let redis = |clients, each_ms| {
+        each(&|path| Ok(traffic::redis_get(path, clients, length.as_millis() * each_ms)? / 1e3))
+    };
+    let tcp = |streams| each(&|path| traffic::tcp(path, streams, whole_seconds));
     match metric {
         Metric::Redis1 => redis(1, 15),
         Metric::Redis50 => redis(50, 50),
-        Metric::Tcp1 | Metric::Jumbo1 => traffic::tcp(path, 1, whole_seconds),
-        Metric::Tcp4 | Metric::Jumbo4 => traffic::tcp(path, 4, whole_seconds),
-        Metric::Tcp16 => traffic::tcp(path, 16, whole_seconds),
-        Metric::Nginx => Ok(traffic::nginx(path, length.as_millis() * 10)? / 1e3),
-        Metric::Ping => traffic::flood_ping_us(path),
+        Metric::Tcp1 | Metric::Jumbo1 => tcp(1),
+        Metric::Tcp4 | Metric::Jumbo4 => tcp(4),
+        Metric::Tcp16 => tcp(16),
+        Metric::Nginx => each(&|path| Ok(traffic::nginx(path, length.as_millis() * 10)? / 1e3)),
+        Metric::Ping => each(&traffic::flood_ping_us),
         Metric::Pingpong => cost(Exchange::RoundTrip, length),
         Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, length),
         Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, length),
@@ -176,7 +190,7 @@ fn method(args: &DatapathBenchArgs) -> Vec<String> {
         format!("rust: overlayd {} with {rights} capabilities{workers}", args.flags().join(" ")),
         format!("cost: {time} time of one thread that plays both ends"),
         format!(
-            "times as good as flannel's set-up: median and range of {rounds} rounds, turns of {seconds:?}"
+            "times as good as flannel's set-up: median and range of {rounds} rounds, {seconds:?} for a path in each"
         ),
     ]
 }
