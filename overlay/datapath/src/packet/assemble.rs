@@ -1,6 +1,8 @@
 //! Turns decapsulated frames into writes to the TAP: joins the packets of a flow ([`super::coalesce`]), marks what the
 //! sender's kernel left unsegmented as a super-frame, and passes on everything else unchanged.
 
+use overlay_types::Mtu;
+
 use super::chain::{Chain, Chains, SliceSource};
 use super::coalesce::{self, Checksum, Run};
 use super::frame::{Frame, Network, Transport, put16};
@@ -31,6 +33,13 @@ impl BufferRange {
     pub(crate) fn of<B: AsRef<[u8]>>(self, buffers: &[B]) -> &[u8] {
         &buffers[self.buffer as usize].as_ref()[self.start..self.start + self.bytes]
     }
+}
+
+/// The size of TCP segments that fit every path, in place of a guess. The receiver's MTU may be below the device's, as in a
+/// dual-stack network. The host would then refuse the whole super-frame, and tell the sender an MTU that it already keeps to.
+fn fitting_size(layout: &Frame, guess: usize) -> usize {
+    let room = usize::from(Mtu::IPV6_MIN.get()).checked_sub(layout.payload_at - layout.network_at);
+    room.filter(|room| (1..guess).contains(room)).unwrap_or(guess)
 }
 
 /// A run that may still grow. Its chain holds the payloads.
@@ -127,7 +136,7 @@ impl FrameAssembler {
             Transport::Udp => {
                 inner.map(usize::from).filter(|size| (1..layout.payload_bytes()).contains(size))
             }
-            // The original size is unknown; the device's MTU gives the size for a later segmentation.
+            // The original size is unknown, but no more than the device's MTU allows.
             Transport::Tcp if layout.network_bytes() > self.mtu_bytes => {
                 self.mtu_bytes.checked_sub(layout.payload_at - layout.network_at).filter(|size| *size > 0)
             }
@@ -199,7 +208,8 @@ impl FrameAssembler {
         let payload = layout.payload_bytes();
         let mut chain = Chain::EMPTY;
         self.chains.push(&mut chain, SliceSource::Buffer(at.buffer), at.start + layout.payload_at, payload);
-        self.joined(headers, layout, size, false, chain, payload.div_ceil(size));
+        let fitting = if layout.transport == Transport::Tcp { fitting_size(layout, size) } else { size };
+        self.joined(headers, layout, fitting, false, chain, payload.div_ceil(size));
     }
 
     /// Writes many packets as one super-frame: the headers of the first, the total length, the checksum left to the

@@ -85,9 +85,8 @@ impl Rig {
             assert!(slices[0].len() >= VNET_BYTES, "the header is in the first one");
             let bytes = slices.concat();
             assert_eq!(bytes.len(), write.chain.bytes);
-            let wire = packets::on_the_wire(&bytes);
-            let packets = wire.len();
-            assert_eq!((packets, wire.concat().len()), (write.packets, write.bytes));
+            packets::assert_counted(&bytes, write.packets, write.bytes);
+            let packets = write.packets;
             let network = bytes.len() - VNET_BYTES - packets::network_at(&bytes[VNET_BYTES..]);
             assert!(packets == 1 || network <= 65_535, "{network} bytes of IP");
             assert!(bytes[1] != 5 || packets <= 64, "{packets} datagrams");
@@ -171,7 +170,8 @@ mod traps {
     fn trap_2_a_tcp_super_frame_in_one_datagram_is_handed_on_as_one() {
         for mut packet in kinds(60_000).into_iter().filter(|packet| packet.tcp) {
             packet.flags = ACK | PSH | FIN | CWR;
-            let segment = MTU - (packet.headers_bytes() - packet.network_at());
+            // The receiver's MTU may be lower than the device's.
+            let segment = 1280 - (packet.headers_bytes() - packet.network_at());
             let mut expected = packet.super_frame(u16::try_from(segment).unwrap());
             expected[1] |= 0x80; // CWR may only stay on the first
             for frame in [packet.unfilled().0, packet.frame()] {

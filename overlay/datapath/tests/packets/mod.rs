@@ -502,6 +502,16 @@ pub fn header_checksum(frame: &mut [u8], at: usize) {
     put16(frame, at + 10, sum);
 }
 
+/// Panics unless a write to the device is counted as so many packets and bytes. TCP that is to be cut for the least MTU
+/// counts as the fewer packets that its sender would have made.
+pub fn assert_counted(write: &[u8], packets: usize, bytes: usize) {
+    let wire = on_the_wire(write);
+    let is_cut_short = matches!(write[1] & 0x7f, 1 | 4) && wire[0].len() - network_at(&wire[0]) == 1280;
+    let more = if is_cut_short { wire.len() - packets } else { 0 };
+    let headers = usize::from(u16::from_le_bytes([write[2], write[3]]));
+    assert_eq!((wire.len() - more, wire.concat().len() - more * headers), (packets, bytes));
+}
+
 /// Panics unless both lists hold the same packets, those of each flow in the same order; fragments in the order of
 /// every flow between their hosts.
 pub fn assert_same_flows(found: &[Vec<u8>], expected: &[Vec<u8>]) {

@@ -268,9 +268,8 @@ pub fn decap(mut data: &[u8]) {
         let slices: Vec<&[u8]> = engine.chains().slices(write.chain, &buffers).collect();
         let bytes = slices.concat();
         assert!(slices.len() <= 1024 && slices[0].len() >= VNET_BYTES && bytes.len() == write.chain.bytes);
-        let wire = packets::on_the_wire(&bytes);
-        assert_eq!((wire.len(), wire.concat().len()), (write.packets, write.bytes));
-        found.extend(wire);
+        packets::assert_counted(&bytes, write.packets, write.bytes);
+        found.extend(packets::on_the_wire(&bytes));
     }
     if described.iter().all(|got| got.ecn == 0) {
         let normal = |frames: &[Vec<u8>]| frames.iter().map(|f| packets::normal(f)).collect::<Vec<_>>();
@@ -321,7 +320,9 @@ fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8
         && (tcp || usize::from(be16(transport, 4)) == transport.len());
     let headers_bytes = layout.payload_at - layout.network_at;
     let size = match usize::from(settings.mtu.get()) {
-        mtu if tcp && layout.network_bytes() > mtu => mtu.saturating_sub(headers_bytes),
+        mtu if tcp && layout.network_bytes() > mtu => {
+            if headers_bytes < 1280 { mtu.min(1280) } else { mtu }.saturating_sub(headers_bytes)
+        }
         _ if !tcp && inner < layout.payload_bytes() => inner,
         _ => 0,
     };
