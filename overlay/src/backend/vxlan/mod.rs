@@ -22,8 +22,9 @@ use tracing::{info, warn};
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
-use super::{Backend, DataPath, DeviceError, HostSetup, Place};
+use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
 use crate::config::network::vxlan::{VxlanConfig, device_name};
+use crate::datapath::kernel::tunnel::Tunnel;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
@@ -74,6 +75,22 @@ impl Backend for Vxlan {
             Ok(Box::new(Routed::new(place, self.config.vni, way, Some(tunnel))) as Box<dyn DataPath>)
         })
     }
+
+    fn open_both(
+        &self,
+        ipv4: HostSetup,
+        mut ipv6: HostSetup,
+    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+        Box::pin(async move {
+            // The kernel's device for IPv4 would find its port taken by the workers for IPv6.
+            if ipv6.resumed.is_some()
+                && let (_, None | Some(Ok(_))) = choose(&ipv6.place, &self.config, &ipv6.local).await?
+            {
+                end(ipv6.resumed.take(), &ipv6.local);
+            }
+            open_each(self, ipv4, ipv6).await
+        })
+    }
 }
 
 /// Stops a resumed user-space data path, because something else replaces it.
@@ -110,16 +127,7 @@ pub async fn open(
     }
     // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
     service_manager::close("weft");
-    let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
-    let programs = match wanted {
-        DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => Some(KernelVxlan::programs(place).await),
-        // Check before changing the device, which may be the previous run's.
-        DatapathChoice::Auto if netlink.has_vxlan().await? => None,
-        DatapathChoice::Auto => {
-            Some(Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned()))
-        }
-    };
+    let (wanted, programs) = choose(place, config, &local).await?;
     free_port(&netlink, config.vni).await?;
     if let Some(Err(why)) = programs {
         log_lasting(&format!("overlayd carries the packets itself, which takes more processor time: {why}"));
@@ -137,6 +145,25 @@ pub async fn open(
     };
     info!(device = vxlan.device(), "data path {name} ({wanted} was asked for)");
     Ok(Box::new(vxlan))
+}
+
+/// The data path that is asked for. With it the programs for `rust`, or why workers have to carry the packets.
+async fn choose(
+    place: &Place,
+    config: &VxlanConfig,
+    local: &HostOptions,
+) -> Result<(DatapathChoice, Option<Result<Tunnel, String>>), DeviceError> {
+    let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
+    let programs = match wanted {
+        DatapathChoice::Kernel => None,
+        DatapathChoice::Rust => Some(KernelVxlan::programs(place).await),
+        // Check before changing the device, which may be the previous run's.
+        DatapathChoice::Auto if place.netlink.has_vxlan().await? => None,
+        DatapathChoice::Auto => {
+            Some(Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned()))
+        }
+    };
+    Ok((wanted, programs))
 }
 
 /// Takes down this network's `external` devices, which release 0.2.0 made. They hold the UDP port for both address
