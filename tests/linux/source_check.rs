@@ -225,6 +225,24 @@ fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
 }
 
 #[test]
+fn a_saved_firewall_that_the_table_keeps_from_loading_is_a_warning() {
+    let hosts = Hosts::new(PLAIN);
+    let loads = || hosts.try_exec(0, &["unshare", "--net", "nft", "-f", "/etc/nftables.conf"]).ok().is_ok();
+    let complaints = || hosts.try_exec(0, &["curl", "-s", "http://127.0.0.1:8080/metrics"]).stdout;
+    let has_complaints = |count| {
+        let line = format!("\noverlayd_complaints {count}\n");
+        eventually(&line, SOON, || complaints().contains(&line).then_some(()));
+    };
+    hosts.write_etc(0, "nftables.conf", include_str!("saved_by_nft_0.9.8.nft"));
+    let (first, _) = hosts.ready(0, &[RUST, &["-healthz-port=8080"]].concat());
+    has_complaints(1);
+    assert!(!loads() && first.log().contains("/etc/nftables.conf will not load"), "{}", first.log());
+    hosts.write_etc(0, "nftables.conf", &hosts.exec(0, &["nft", "list table", TABLE]));
+    has_complaints(0);
+    assert!(loads());
+}
+
+#[test]
 fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses() {
     let dual_stack = PLAIN.replacen('{', r#"{"EnableIPv6":true,"IPv6Network":"fd00:17::/48","#, 1);
     let devices = [("flannel.1", "02:11:22:33:44:04"), ("flannel-v6.1", "02:11:22:33:44:06")];

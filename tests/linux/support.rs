@@ -184,9 +184,14 @@ impl Hosts {
 
     /// Has the programs that are started on a host from now on know this name, and those that are running know its new address.
     pub(crate) fn name(&self, host: usize, address: &str, name: &str) {
+        self.write_etc(host, "hosts", &format!("127.0.0.1 localhost\n{address} {name}\n"));
+    }
+
+    /// Gives the programs that are started on a host from now on their own version of a file in `/etc`.
+    pub(crate) fn write_etc(&self, host: usize, file: &str, text: &str) {
         let dir = PathBuf::from("/etc/netns").join(&self.names[host]);
         std::fs::create_dir_all(&dir).unwrap();
-        std::fs::write(dir.join("hosts"), format!("127.0.0.1 localhost\n{address} {name}\n")).unwrap();
+        std::fs::write(dir.join(file), text).unwrap();
     }
 
     /// Starts overlayd on a host, with `args` added.

@@ -2,9 +2,9 @@
 //! netlink: that needs no program on the host, and is quick enough to come before each new peer's route.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::libc;
 use tokio::time::{Instant, sleep};
@@ -14,10 +14,13 @@ use super::reconciler::{self, Outcome, Record, Subject};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
 use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
 use crate::host::system::mutex::lock;
+use crate::problem::repeated_warning::Troubles;
 use crate::types::{Family, Peer, Subnet, Vni, VxlanPeer};
 
 /// How often the lapse is put off.
 const RENEWAL: Duration = Duration::from_secs(30);
+/// What `nftables.service` loads at boot.
+const SAVED_RULESETS: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
 /// The source check of one network and address family. It stays in the kernel when this is dropped.
 #[derive(Clone)]
@@ -30,6 +33,7 @@ struct State {
     /// As last read. A table that is written again counts on from here.
     drops: Drops,
     record: Record,
+    spoilt_rulesets: Troubles,
 }
 
 struct Written {
@@ -48,7 +52,13 @@ impl SourceCheck {
         known.extend(left.keys().filter_map(|key| sources::peer_of(key)));
         known.retain(|peer| Family::of(peer.public_ip) == family);
         let wanted = Sources { family, vni, port, peers: known };
-        let mut state = State { wanted, written: None, drops: Drops::default(), record: Record::default() };
+        let mut state = State {
+            wanted,
+            written: None,
+            drops: Drops::default(),
+            record: Record::default(),
+            spoilt_rulesets: Troubles::default(),
+        };
         state.check();
         Self(Arc::new(Mutex::new(state)))
     }
@@ -92,8 +102,12 @@ impl SourceCheck {
 }
 
 impl Subject for SourceCheck {
-    async fn check(&mut self, _is_reported: bool) {
-        lock(&self.0).check();
+    async fn check(&mut self, is_reported: bool) {
+        let mut state = lock(&self.0);
+        state.check();
+        if !is_reported {
+            state.check_saved_rulesets();
+        }
     }
 }
 
@@ -116,6 +130,21 @@ impl State {
         let check = format!("the source check for {family}");
         let repaired = format!("{check} was removed or changed: it is set again");
         self.record.note(result, &repaired, &format!("{check} is set"));
+    }
+
+    /// Warns before the next boot, which would leave the host without its firewall.
+    fn check_saved_rulesets(&mut self) {
+        let Sources { family, vni, .. } = self.wanted;
+        let is_spoilt = |file: &&str| {
+            fs::read_to_string(file).is_ok_and(|ruleset| sources::is_saved_unloadably(&ruleset, family, vni))
+        };
+        self.spoilt_rulesets.set(SAVED_RULESETS.into_iter().filter(is_spoilt).map(|file| {
+            format!(
+                "the firewall in {file} will not load, because an older nft has saved the {family} table {} there in a form \
+                 that it cannot read: delete that table from the file",
+                table_name(vni)
+            )
+        }));
     }
 
     fn ensure(&mut self) -> io::Result<Outcome> {

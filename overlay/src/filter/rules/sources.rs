@@ -34,6 +34,14 @@ pub(crate) fn table_name(vni: Vni) -> String {
     format!("{SOURCES}{vni}")
 }
 
+/// Whether a saved ruleset has the table as an `nft` lists it that knows no raw bytes as keys, such as Debian 11's. No
+/// `nft` loads that listing.
+pub(crate) fn is_saved_unloadably(ruleset: &str, family: Family, vni: Vni) -> bool {
+    let head = format!("table {} {} {{", if family == Family::V4 { "ip" } else { "ip6" }, table_name(vni));
+    let table = ruleset.lines().skip_while(|line| line.trim() != head);
+    table.take_while(|line| *line != "}").any(|line| line.ends_with("_addr . ether_addr"))
+}
+
 /// The datagrams that the check has dropped.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Drops {
