@@ -4,14 +4,18 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::fabric::{Fabric, ping};
+use weft_tests::fabric::{Fabric, HOSTS, ping};
 use weft_tests::flannel;
+use weft_tests::flows::connection::Connection;
 use weft_tests::flows::numbered::Numbered;
 use weft_tests::flows::pulse::Pulse;
 use weft_tests::flows::tcp::{Flow, both_ways};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene, TRIOS};
+use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene, TRIOS, VXLAN};
+use weft_tests::trips::{Trip, Trips, by_both_families};
 use weft_tests::wait::{SOON, wait_for};
+
+use crate::shortcut_rules::rule;
 
 /// Bytes that show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
@@ -98,6 +102,55 @@ fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Resu
         }
     }
     Ok(())
+}
+
+/// As those to a `NodePort`.
+#[test]
+fn masqueraded_connections_outlast_the_device() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut trips = Trips::new(&fabric, VXLAN, RUST)?;
+    rule(trips.host(), "-I DOCKER-USER -m conntrack --ctstate INVALID -j DROP")?;
+    for flags in [PORTABLE, RUST] {
+        let mut connections = Vec::new();
+        for (trip, family) in by_both_families(&[Trip::Masqueraded]) {
+            let (path, ports) = trips.open(trip, family)?;
+            connections.push(Connection::at(path, ports)?);
+        }
+        connections.iter().try_for_each(|connection| connection.exchange(1 << 20))?;
+        // The endpoints have gone, so only their entries lead the connections there.
+        trips.host().nft("flush table inet trips")?;
+        let before = index(trips.host())?;
+        trips.scene.nodes[A].stop()?;
+        trips.scene.nodes[A].start_with(flags)?;
+        ensure!(index(trips.host())? != before, "{flags:?}: the device is the same");
+        connections.iter().try_for_each(|it| it.exchange(1 << 20)).with_context(|| format!("{flags:?}"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn masqueraded_connections_outlast_the_device_of_release_0_2_0() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    scene.nodes[A].stop()?;
+    let (host, there) = (&fabric.hosts[A].ns, &fabric.hosts[B]);
+    let (own, peer) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    host.sh(&format!(
+        "ip link del flannel.1
+         ip link add flannel.1 address {} mtu 1450 up type vxlan external dstport 8472
+         ip address add {own}/32 dev flannel.1
+         ip neighbour add {peer} lladdr {} dev flannel.1
+         ip route add {peer}/24 encap ip id 1 dst {} via {peer} dev flannel.1 onlink
+         iptables -t nat -I POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999",
+        flannel::mac(host)?,
+        flannel::mac(&there.ns)?,
+        there.address
+    ))?;
+    let connection = Connection::open(scene.path(A, B))?;
+    ensure!(connection.far.peer_addr()? == (own, 999).into(), "{connection:?}");
+    host.sh("iptables -t nat -D POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999")?;
+    scene.nodes[A].start()?;
+    connection.exchange(1 << 20)
 }
 
 #[test]

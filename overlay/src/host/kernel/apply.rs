@@ -49,7 +49,10 @@ impl Netlink {
                     }
                 };
             }
-            Change::DeleteLink(_) => self.handle.link().del(index).execute().await,
+            Change::DeleteLink(_) => {
+                self.keep_masqueraded(index).await?;
+                self.handle.link().del(index).execute().await
+            }
             Change::SetMac(mac) => {
                 link(LinkUnspec::new_with_index(index).address(mac.octets().to_vec()).build()).await
             }

@@ -90,18 +90,22 @@ impl Bulk {
 pub(super) const ALL: u16 = 0x301;
 pub(super) const ONE: u16 = 5;
 
-/// Sends a request to netfilter or generic netlink, and returns what `read` finds in each answer. `subject` is the first
-/// byte of their headers: a family, or a command.
+/// A request to netfilter or generic netlink. `subject` is the first byte of their headers: a family, or a command.
+pub(super) fn request([kind, flags]: [u16; 2], subject: u8, attributes: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(20 + attributes.len()).unwrap_or(0).to_ne_bytes();
+    [&length[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &[subject, 0, 0, 0], attributes]
+        .concat()
+}
+
+/// Sends a [`request`], and returns what `read` finds in each answer.
 pub(super) fn ask<T>(
     socket: &Socket,
-    [request, flags]: [u16; 2],
+    kind_and_flags: [u16; 2],
     subject: u8,
     attributes: &[u8],
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> std::io::Result<Vec<T>> {
-    let length = u32::try_from(20 + attributes.len()).unwrap_or(0).to_ne_bytes();
-    let header = [&length[..], &request.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &[subject, 0, 0, 0]];
-    socket.send_to(&[&header.concat(), attributes].concat(), &SocketAddr::new(0, 0), 0)?;
+    socket.send_to(&request(kind_and_flags, subject, attributes), &SocketAddr::new(0, 0), 0)?;
     let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
     loop {
         answer.clear();

@@ -11,6 +11,8 @@ use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use rtnetlink::packet_core::Parseable;
 use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
+use tokio::task::spawn_blocking;
+use tracing::debug;
 
 use super::bulk::Bulk;
 use super::decode::{
@@ -18,7 +20,7 @@ use super::decode::{
 };
 use super::requests::List;
 use super::state::{KindState, LinkState, Observed};
-use super::{answers, sysctl};
+use super::{answers, conntrack, sysctl};
 use crate::host::underlay::iface::Interface;
 use crate::types::{Family, Subnet, VtepMac};
 
@@ -296,12 +298,24 @@ impl Netlink {
         }
     }
 
-    /// Takes down the device `name`, if it is there. Its UDP port is free then.
+    /// Keeps the connections that are masqueraded to the addresses of a device that is about to be replaced.
+    pub(super) async fn keep_masqueraded(&self, index: u32) -> Result<(), NetlinkError> {
+        for (address, _) in self.addresses_of(index).await?.iter().filter_map(local_address) {
+            // A kernel without connection tracking refuses, and has no such connections.
+            if let Ok(Err(error)) = spawn_blocking(move || conntrack::keep_masqueraded(address)).await {
+                debug!("connections that are masqueraded to {address} cannot be kept: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes down the device `name`, if it is there, before it is replaced. Its UDP port is free then.
     ///
     /// # Errors
     /// When the kernel refuses.
     pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
+        self.keep_masqueraded(link.index).await?;
         let down = LinkUnspec::new_with_index(link.index).down().build();
         self.handle.link().change(down).execute().await.map_err(failed(format!("take down {name}")))
     }
