@@ -124,6 +124,8 @@ modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/e
 start_both '"Backend":{"Type":"vxlan"}'; leased
 ip -n a -d link show flannel.1 | grep 'tun type tap'
 containers; flows 'to the workers' ${ipv4}2; remove_containers
+# No rule has needed connection tracking yet. The first one must find it ready for the shortcut.
+ip netns exec a grep -x 1 /proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal
 kill $a $b; wait $a $b
 rm /etc/modprobe.d/no-vxlan.conf
 

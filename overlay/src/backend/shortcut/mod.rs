@@ -27,6 +27,7 @@ use self::switch::Switch;
 use crate::datapath::kernel::shortcut::Programs;
 use crate::datapath::kernel::tunnel::PeerMap;
 use crate::datapath::status::Source;
+use crate::host::kernel::conntrack;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::kernel::traffic_control::{Side, Slot};
@@ -105,8 +106,11 @@ async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChan
         Reach::Device => (None, None),
         Reach::Uplink { end, peers } => (Some(end), Some(peers)),
     };
-    let loaded = tokio::task::spawn_blocking(move || Programs::load(peers)).await;
-    let programs = loaded.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+    let loading = tokio::task::spawn_blocking(move || {
+        conntrack::load();
+        Programs::load(peers)
+    });
+    let programs = loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
         format!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
     })?;
     let changes =

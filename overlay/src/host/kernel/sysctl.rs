@@ -106,16 +106,19 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
 /// Has connection tracking bear with TCP connections of which it sees a packet now and then. Returns what it has changed.
 ///
 /// # Errors
-/// Names the parameter that cannot be written. One that this kernel does not have, or not yet, is no error.
+/// Names the parameter that cannot be written. One that this kernel is too old for is no error. A missing module is one:
+/// the rule that loads it would meet the default values, and break connections.
 pub(crate) fn track_sampled_connections() -> Result<Vec<String>, String> {
     let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
+    let established = read("timeout_established")
+        .ok_or("connection tracking is not loaded, and so cannot be set up: run `modprobe nf_conntrack`")?;
     let least = [
         // A packet outside the window that it remembers would be INVALID, and so would a reset.
         ("be_liberal", 1),
         ("ignore_invalid_rst", 1),
         // It sees data but not their acknowledgement, and would forget an idle connection after five minutes.
-        ("timeout_unacknowledged", read("timeout_established").unwrap_or(0)),
+        ("timeout_unacknowledged", established),
     ];
     let too_low = least.into_iter().filter(|(name, least)| read(name).is_some_and(|now| now < *least));
     let raise = |(name, value): (&'static str, u64)| {
