@@ -11,7 +11,7 @@ use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
 use weft_tests::flows::udp::{SocketPair, datagrams};
 use weft_tests::flows::{Path, Ports};
 use weft_tests::scene::{A, B, HOST_GW, RUST, RUST_OUTSIDE, VXLAN, WIREGUARD};
-use weft_tests::shortcut::{counts_during, in_a_second, is_not_taken, sent_by, wait_taken};
+use weft_tests::shortcut::{counts_during, in_a_second, is_not_taken, sent_by, wait_listed, wait_taken};
 use weft_tests::trips::Trip::{
     self, Direct, Hairpin, Local, LocalService, Masqueraded, Outside, Published, Service,
 };
@@ -258,5 +258,18 @@ fn the_share_counts_each_packet_of_the_containers_once() -> Result<()> {
     for path in trips.scene.paths(A, B) {
         are_counted("ICMP", 1, &|| own.sh(&format!("ping -qfc {PACKETS} {}", path.address)))?;
     }
+
+    let port = trips.scene.boxes[A].port();
+    trips.host().sh(&format!("tc qdisc add dev {port} root pfifo limit 1000"))?;
+    wait_listed(&trips.scene.nodes[A], "shaped_ports", &port)?;
+    for (trip, times) in [(Direct, 1), (Local, 2)] {
+        are_counted(&format!("{trip:?}, from a port with a queue"), times, &|| {
+            datagrams(trips.path(trip, Family::V4), [64; PACKETS])
+        })?;
+    }
+    // The port sees only a few long packets of these.
+    let stream = Connection::open(trips.path(Direct, Family::V4))?;
+    let counts = counts_during(&trips.passages(Local), || stream.exchange(1450 * PACKETS * 10))?;
+    ensure!(counts.iter().all(|[_, ordinary]| *ordinary > 9 * PACKETS as u64), "a stream: {counts:?}");
     Ok(())
 }

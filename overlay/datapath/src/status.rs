@@ -69,7 +69,7 @@ pub struct ShortcutReport {
     pub ports: Vec<String>,
     /// Those that do not, because they have another program's queue, filter or chain.
     pub shaped_ports: Vec<String>,
-    /// All IP packets from the containers at `ports`.
+    /// All packets from the containers, also at ports that do not have it.
     pub sent: Share,
     /// All to them.
     pub received: Share,

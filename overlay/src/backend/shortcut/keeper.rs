@@ -225,16 +225,15 @@ impl Keeper {
             Err(why) => remarks.push(format!("TCP does not take it, because {why}")),
         }
         let is_placed = |port: &u32| Side::BOTH.iter().all(|side| self.placed.contains_key(&(*port, *side)));
+        let names = |with_programs: bool| {
+            let ports = self.places.ports.iter().filter(|(port, _)| is_placed(port) == with_programs);
+            ports.map(|(_, name)| name.clone()).collect()
+        };
+        let (ports, bare_ports) = (names(true), names(false));
         let report = ShortcutReport {
             on: self.places.obstacle.is_none(),
             reason: self.places.obstacle.clone().unwrap_or_else(|| remarks.join("; ")),
-            ports: self
-                .places
-                .ports
-                .iter()
-                .filter(|(port, _)| is_placed(port))
-                .map(|(_, name)| name.clone())
-                .collect(),
+            ports,
             shaped_ports: self.places.shaped_ports.clone(),
             ..ShortcutReport::default()
         };
@@ -259,7 +258,7 @@ impl Keeper {
             needs_route: self.places.needs_route.into(),
             ..self.programs.basis
         };
-        self.switch.confirm(&self.programs, Findings { settings, report });
+        self.switch.confirm(&self.programs, Findings { settings, report, bare_ports });
     }
 
     fn addresses(&self, family: Family) -> Addresses {

@@ -6,9 +6,11 @@
 //! | `expected` | says what must not be skipped |
 //! | `places` | decides at which devices the programs belong |
 //! | `keeper` | puts them there while containers come and go |
+//! | `bare_ports` | counts the packets at ports without programs |
 //! | `resets` | passes on the resets that they have seen |
 //! | `switch` | turns them on and off, and reports |
 
+mod bare_ports;
 mod expected;
 mod keeper;
 mod places;

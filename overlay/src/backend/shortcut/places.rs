@@ -41,7 +41,7 @@ pub(super) struct Places {
     /// By the index of the device.
     pub(super) programs: BTreeMap<(u32, Side), (Program, Hook)>,
     pub(super) bridges: Vec<u32>,
-    /// The ports that get programs, by their indexes.
+    /// The containers' ports by their indexes, with programs or without.
     pub(super) ports: BTreeMap<u32, String>,
     pub(super) shaped_ports: Vec<String>,
     /// Whether a port is to get programs once its container runs, of which the kernel says nothing.
@@ -116,6 +116,11 @@ impl Places {
 
     fn add_port(&mut self, port: &LinkInfo, facts: &Facts<'_>) {
         let is_container = port.kind == "veth" && port.leads_elsewhere;
+        // A network card in the bridge has the host's other traffic.
+        let is_guest = port.is_ethernet && ["veth", "tap"].contains(&port.kind.as_str());
+        if is_guest {
+            self.ports.insert(port.index, port.name.clone());
+        }
         let extras = facts.others.extras(port, &[]);
         let is_passed_over = |extra: &Extra| match extra {
             Extra::Filter(_) | Extra::Program(_) | Extra::Chain(_) => true,
@@ -131,8 +136,7 @@ impl Places {
             self.is_waiting = true;
             return;
         }
-        // A network card in the bridge has the host's other traffic.
-        if !port.is_ethernet || !["veth", "tap"].contains(&port.kind.as_str()) {
+        if !is_guest {
             return;
         }
         let hook = if facts.has_links { Hook::Link } else { Hook::Filter };
@@ -141,7 +145,6 @@ impl Places {
         let leaving = if may_skip_port { Program::ToContainer } else { Program::ToPort };
         self.programs.insert((port.index, Side::Arriving), (Program::FromContainer, hook));
         self.programs.insert((port.index, Side::Leaving), (leaving, hook));
-        self.ports.insert(port.index, port.name.clone());
     }
 
     /// The overlay's device, or the uplink.

@@ -168,7 +168,7 @@ fn rules_that_must_see_every_packet_keep_their_ports_or_all_flows() {
 #[test]
 fn filters_wait_until_the_container_runs_and_stay_clear_of_an_ingress_queue() {
     let new = places(false, &Others::default(), |_| {});
-    assert!(new.is_waiting && new.ports.values().eq(["mesh.1"]), "{new:?}");
+    assert!(new.is_waiting && at(&new, PORT) == [None; 2] && at(&new, PORT + 1)[0].is_some(), "{new:?}");
     let running = places(false, &Others::default(), |devices| {
         devices[PORT].received_packets = RUNNING;
         devices[UPLINK].has_ingress_queue = true;

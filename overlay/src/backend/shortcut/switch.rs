@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 use nix::time::{ClockId, clock_gettime};
 use overlay_bpf::shortcut::Settings;
 
+use super::bare_ports::BarePorts;
 use crate::datapath::capture::Capture;
 use crate::datapath::kernel::shortcut::Programs;
 use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
+use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 use crate::problem::repeated_warning::log_warn;
 
@@ -24,12 +26,15 @@ pub(super) struct Findings {
     pub(super) settings: Settings,
     /// Without counts. `on` says whether the host allows it.
     pub(super) report: ShortcutReport,
+    /// The containers' ports that have no programs.
+    pub(super) bare_ports: Vec<String>,
 }
 
 #[derive(Default)]
 struct State {
     programs: Option<Arc<Programs>>,
     findings: Findings,
+    bare_ports: BarePorts,
     /// Until when they count, by the programs' clock.
     trusted_until: Duration,
     paused_until: Option<Instant>,
@@ -40,6 +45,8 @@ struct State {
 /// A data path's status with its shortcut.
 pub(super) struct Switch {
     inner: Arc<dyn Source>,
+    /// That of the containers.
+    mtu: u16,
     state: Mutex<State>,
 }
 
@@ -51,7 +58,7 @@ fn now() -> Duration {
 impl Switch {
     /// Off, for this reason.
     pub(super) fn new(inner: Arc<dyn Source>, reason: &str) -> Self {
-        let switch = Self { inner, state: Mutex::default() };
+        let switch = Self { mtu: inner.report().mtu, inner, state: Mutex::default() };
         switch.turn_off(reason);
         switch
     }
@@ -67,12 +74,17 @@ impl Switch {
         let mut state = lock(&self.state);
         (state.programs, state.findings, state.trusted_until) =
             (Some(Arc::clone(programs)), findings, now() + TRUST);
+        self.count_bare_ports(&mut state);
         self.tell(&mut state, false);
     }
 
     /// Has all flows ask for their way again.
     pub(super) fn forget_ways(&self) {
         self.tell(&mut lock(&self.state), true);
+    }
+
+    fn count_bare_ports(&self, state: &mut State) {
+        state.bare_ports.count(&state.findings.bare_ports, self.mtu, device_counts::read);
     }
 
     /// Why it is off although the host allows it.
@@ -109,10 +121,13 @@ impl Source for Switch {
         let mut state = lock(&self.state);
         // A pause or a capture may have ended just now.
         self.tell(&mut state, false);
+        self.count_bare_ports(&mut state);
         let mut shortcut = state.findings.report.clone();
         if let Some(programs) = &state.programs {
             report.datapath = Kind::Rust;
             [shortcut.sent, shortcut.received] = programs.counted();
+            shortcut.sent.ordinary += state.bare_ports.sent;
+            shortcut.received.ordinary += state.bare_ports.received;
         }
         if let Some(hindrance) = self.hindrance(&state).filter(|_| shortcut.on) {
             (shortcut.on, shortcut.reason) = (false, hindrance.to_owned());

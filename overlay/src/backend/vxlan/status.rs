@@ -5,7 +5,6 @@
     reason = "a shell: it reads the clock to say for how long it has counted"
 )]
 
-use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -16,6 +15,7 @@ use crate::datapath::counters::{DropReason, Snapshot};
 use crate::datapath::engine::{Engine, Queue};
 use crate::datapath::packet::forwarding::{ForwardingTable, Shared};
 use crate::datapath::status::{self, Feature, Report, Source};
+use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 
 /// The status of our own data path. It holds everything that survives a restart of the engine.
@@ -143,35 +143,17 @@ impl Source for EngineStatus {
 /// The kernel's count of packets to peers that the device has dropped; `None` if there is no such device in this thread's
 /// network namespace.
 fn kernel_drops(device: &str) -> Option<u64> {
-    counted_by(&fs::read_to_string("/proc/thread-self/net/dev").ok()?, device, 8 + 3)
+    Some(device_counts::read().get(device)?.left.dropped)
 }
 
 /// The same for packets from peers that a router has marked although they forbid it.
 pub(super) fn wrong_marks(device: &str) -> Option<u64> {
-    counted_by(&fs::read_to_string("/proc/thread-self/net/dev").ok()?, device, 5)
-}
-
-/// `name: 8 numbers for what came in (bytes packets errs drop fifo frame ...), then 8 for what went out`.
-fn counted_by(table: &str, device: &str, place: usize) -> Option<u64> {
-    let mut rows = table.lines().filter_map(|line| line.split_once(':'));
-    let (_, numbers) = rows.find(|(name, _)| name.trim() == device)?;
-    numbers.split_whitespace().nth(place)?.parse().ok()
+    Some(device_counts::read().get(device)?.frame_errors)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_devices_row_is_found() {
-        let table = "Inter-|   Receive                                                |  Transmit\n \
-             face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed\n\
-             flannel.10: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n\
-               flannel.1: 1 2 3 4 5 6 7 8 9 10 11 77 13 14 15 16\n";
-        assert_eq!(counted_by(table, "flannel.1", 11), Some(77));
-        assert_eq!(counted_by(table, "flannel", 11), None);
-        assert_eq!(counted_by("", "flannel.1", 11), None);
-    }
 
     #[test]
     fn a_device_made_anew_counts_from_zero_and_we_go_on() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::host::kernel::device_counts;
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What the kernel has counted up to a moment.
@@ -38,15 +39,11 @@ impl Counts {
         self.0.insert("connections".to_owned(), counts.sum());
     }
 
-    /// Reads `/proc/net/dev`: after the name of a device 8 numbers about what came in, the fourth of which counts drops, and 8 about
-    /// what was to leave.
+    /// Reads the drops in `/proc/net/dev`.
     pub(crate) fn add_devices(&mut self, text: &str) {
-        for (device, counts) in text.lines().filter_map(|line| line.split_once(':')) {
-            let counts: Vec<u64> = counts.split_whitespace().filter_map(|count| count.parse().ok()).collect();
-            for (way, place) in [("in", 3), ("out", 11)] {
-                let key = format!("{way} {}", device.trim());
-                self.0.extend(counts.get(place).map(|count| (key, *count)));
-            }
+        for (device, counts) in device_counts::parse(text) {
+            self.0.insert(format!("in {device}"), counts.arrived.dropped);
+            self.0.insert(format!("out {device}"), counts.left.dropped);
         }
     }
 

@@ -6,7 +6,7 @@
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
 //! | [`notifications`], [`hooks`] | changes that others make to devices and to the packet filter |
 //! | [`host`], [`arp`] | the host's own networks and addresses |
-//! | [`bridge`], [`cni_bridge`], [`wiring`] | the containers' bridges and ports |
+//! | [`bridge`], [`cni_bridge`], [`wiring`], [`device_counts`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | what the BPF programs need |
 //! | [`nftables`], [`probe_table`], [`trace`] | which rule drops a probe |
 
@@ -19,6 +19,7 @@ mod bulk;
 pub(crate) mod cni_bridge;
 pub(crate) mod conntrack;
 mod decode;
+pub(crate) mod device_counts;
 pub(crate) mod hooks;
 mod host;
 pub(crate) mod netlink;

@@ -1,0 +1,61 @@
+//! Reads what the kernel has counted at each device. Unlike netlink, `/proc/net/dev` never waits while another program
+//! changes a device.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+/// What a device has counted in one direction. Segments that are still joined count as one packet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Passed {
+    pub bytes: u64,
+    pub packets: u64,
+    pub dropped: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct DeviceCounts {
+    pub arrived: Passed,
+    pub left: Passed,
+    pub frame_errors: u64,
+}
+
+/// Those of this thread's network namespace, by the devices' names.
+pub(crate) fn read() -> BTreeMap<String, DeviceCounts> {
+    parse(&String::from_utf8_lossy(&fs::read("/proc/thread-self/net/dev").unwrap_or_default()))
+}
+
+/// `name: 8 numbers for what came in (bytes packets errs drop fifo frame ...), then 8 for what went out`.
+pub(crate) fn parse(table: &str) -> BTreeMap<String, DeviceCounts> {
+    let row = |line: &str| {
+        let (name, numbers) = line.split_once(':')?;
+        let numbers: Vec<u64> = numbers.split_whitespace().map_while(|number| number.parse().ok()).collect();
+        let numbers = numbers.first_chunk::<16>()?;
+        let passed =
+            |at: usize| Passed { bytes: numbers[at], packets: numbers[at + 1], dropped: numbers[at + 3] };
+        Some((
+            name.trim().to_owned(),
+            DeviceCounts { arrived: passed(0), left: passed(8), frame_errors: numbers[5] },
+        ))
+    };
+    table.lines().filter_map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_devices_row_is_found() {
+        let table = "Inter-|   Receive                                                |  Transmit\n \
+             face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed\n\
+             flannel.10: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n\
+               flannel.1: 1 2 3 4 5 6 7 8 9 10 11 77 13 14 15 16\n";
+        let counts = DeviceCounts {
+            arrived: Passed { bytes: 1, packets: 2, dropped: 4 },
+            left: Passed { bytes: 9, packets: 10, dropped: 77 },
+            frame_errors: 6,
+        };
+        assert_eq!((parse(table).len(), parse(table)["flannel.1"]), (2, counts));
+        assert!(parse("").is_empty());
+    }
+}
