@@ -45,7 +45,7 @@ impl OperatorShell {
     fn start(&self, name: &str, settings: &str) -> Result<Process> {
         std::fs::write(self.dir.path().join("store.env"), settings)?;
         let data = tempfile::tempdir_in(self.dir.path())?.keep();
-        let line = format!("set -a; . ./store.env; exec store --data-dir={}", data.join("data").display());
+        let line = format!("set -a; . ./store.env; exec store --data-dir='{}'", data.join("data").display());
         let mut member =
             Process::spawn(name, self.shell(&line), &self.dir.path().join(format!("{name}.log")))?;
         let url = settings.lines().find_map(|line| line.strip_prefix("ETCD_ADVERTISE_CLIENT_URLS="));

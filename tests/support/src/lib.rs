@@ -5,6 +5,7 @@
 //! | [`programs`] | where our programs and Debian's are |
 //! | [`command`] | one bounded run of a command, with its output |
 //! | [`process`] | a daemon with its log; killed on drop |
+//! | `environment` | keeps the user's variables and umask from the tests |
 //! | [`held_port`] | a port for one server, or for nobody |
 //! | [`wait`] | wait for a condition with a deadline; nothing here sleeps to synchronise |
 //! | [`linear`], [`key_model`] | is a history linearizable? |
@@ -12,6 +13,7 @@
 
 pub mod command;
 pub mod corpus;
+mod environment;
 pub mod held_port;
 pub mod key_model;
 pub mod linear;

@@ -1,0 +1,44 @@
+//! Gives every test program the same environment, whatever its user has exported. The programs that a test starts inherit
+//! it: with the user's `ETCD_DATA_DIR`, a member would write into real data.
+
+use nix::sys::stat::{Mode, umask};
+
+/// The beginnings of the variables that change what our programs, etcd's or a shell do or print.
+const REMOVED: [&str; 19] = [
+    "ETCD_",
+    "ETCDCTL_",
+    "FLANNELD_",
+    "CNI_",
+    "WEFT_CA_FILE",
+    "WEFT_CERT_FILE",
+    "WEFT_ENDPOINTS",
+    "WEFT_KEY_FILE",
+    "WEFT_NAMES",
+    "WEFT_NETWORK",
+    "WEFT_PASSWORD",
+    "WEFT_USERNAME",
+    "KUBECONFIG",
+    "NOTIFY_SOCKET",
+    "RUST_LOG",
+    "CLICOLOR",
+    "NO_COLOR",
+    "LANG",
+    "LC_",
+];
+
+/// The C library calls this before `main`, which is the test harness's.
+#[used]
+#[allow(unsafe_code, reason = "the section holds pointers to functions, as this is")]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = reset;
+
+#[allow(unsafe_code, reason = "no safe function changes the environment")]
+extern "C" fn reset() {
+    umask(Mode::from_bits_truncate(0o022));
+    for (name, _) in std::env::vars_os() {
+        if REMOVED.iter().any(|start| name.as_encoded_bytes().starts_with(start.as_bytes())) {
+            // SAFETY: there is no other thread before `main`.
+            unsafe { std::env::remove_var(name) };
+        }
+    }
+}
