@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
 //! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
-//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; without a lease only as the ID `+services` |
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
@@ -194,7 +194,13 @@ impl Node<'_> {
                     return Err(NodeRefusal::Write);
                 }
             }
-            NodeKey::Names(subnet) => self.check_names(subnet, keyspace)?,
+            NodeKey::Names(subnet) => {
+                self.check_names(subnet, keyspace)?;
+                // The list of a host's services outlasts the host. It has no addresses.
+                if put.lease == 0 && put.key.ends_with(b"/+services") {
+                    return Ok(());
+                }
+            }
             NodeKey::Refused(address) => {
                 self.check_address(address.parse().map_err(|_| NodeRefusal::Write)?)?;
             }

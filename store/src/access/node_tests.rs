@@ -222,7 +222,11 @@ fn a_node_publishes_names_for_its_own_subnet_only() {
         }
     }
     let name = "names/172.17.1.0-24&fd00:1::-64";
-    for op in [put(name, "{}", 0), put(name, "{}", others), delete(name, "names0")] {
+    let services = format!("{name}/+services");
+    assert!(ask(at(&one, 1), &mut keyspace, always(put(&services, "{}", 0))).is_ok());
+    assert!(ask(at(&two, 2), &mut keyspace, always(put(&services, "{}", 0))).is_err());
+    let container = put(&format!("{name}/abc"), "{}", 0);
+    for op in [put(name, "{}", 0), container, put(name, "{}", others), delete(name, "names0")] {
         assert!(ask(at(&one, 1), &mut keyspace, always(op)).is_err());
     }
 }
