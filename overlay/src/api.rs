@@ -24,7 +24,7 @@ pub mod daemon {
 pub mod engine {
     pub use crate::names::containers::engine::{
         ApiVersion, FullId, InvalidAnswer, Running, concerned, created_services, inspected, listed,
-        listed_services, negotiate,
+        listed_services, negotiate, signalled,
     };
 }
 
@@ -58,8 +58,11 @@ pub mod mailbox {
 
 pub mod names {
     pub use crate::names::client::DnsClient;
+    pub use crate::names::known::{HostServices, project_of};
     pub use crate::names::resolvers::Resolvers;
-    pub use crate::names::{ENV_VARIABLE, HostContainers, SEARCH_DOMAIN, ZONE, free_port, read};
+    pub use crate::names::{
+        ENV_VARIABLE, HostContainers, Published, SEARCH_DOMAIN, ZONE, forget, forget_host, free_port, read,
+    };
 }
 
 pub mod registry {

@@ -8,7 +8,7 @@ use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use overlay::api::containers::{Container, List, Writer};
-use overlay::api::names::DnsClient;
+use overlay::api::names::{DnsClient, SEARCH_DOMAIN};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::nodes::{Node, Overlay};
@@ -139,6 +139,11 @@ fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Proc
     Ok(process)
 }
 
+fn cli(fabric: &Fabric, args: &[&str]) -> Result<String> {
+    let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+    Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?.ok()?.to_owned())
+}
+
 #[test]
 fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -228,12 +233,7 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     dying.node.kill9()?;
 
     // No other host hears of a restart, and a query waits for the next process.
-    let cli = |args: &[&str]| -> Result<String> {
-        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?
-            .ok()?
-            .to_owned())
-    };
+    let cli = |args: &[&str]| cli(&fabric, args);
     let key = format!("/coreos.com/network/names/{}-24", b.node.env.base);
     let published = || -> Result<Value> {
         Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"]
@@ -270,6 +270,64 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     b.node.process()?.wait_for_log("publishing this host's containers again", SOON)?;
     b.run(&[("db", 3)])?;
     a.wait_for("db", &[b.address(3)])
+}
+
+#[test]
+fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut overlay = Overlay::new(&fabric, CONFIG)?;
+    let outside =
+        "--local=/#/ --host-record=db.shop,1.db.shop,db.corp.example,db.shop.corp.example,192.0.2.1";
+    let _upstream = name_server(&overlay, &fabric.outside, outside)?;
+    let (mut a, mut b) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?);
+    let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
+    fs::write(
+        &resolvers.resolv_conf,
+        format!("nameserver {}\nsearch {SEARCH_DOMAIN} corp.example\n", a.address(1)),
+    )?;
+    let client = Container { asks_overlayd: true, ..a.container("shop/web/1", 2)? };
+    a.list.write(&List::new(vec![client, a.container("db", 3)?], Vec::new()))?;
+    b.run(&[("shop/db/1", 2)])?;
+    resolvers.wait_for(&web.ns, "db", &b.address(2))?;
+    let (running, forget) = (cli(&fabric, &["containers"])?, ["containers", "--forget", "db.shop"]);
+    ensure!(!running.contains("without an address") && cli(&fabric, &forget).is_err(), "{running}");
+
+    let host = cli(
+        &fabric,
+        &["kv", "get", &format!("/coreos.com/network/names/{}-24", b.node.env.base), "-w", "json"],
+    )?;
+    let lease = serde_json::from_str::<Value>(&host)?["kvs"][0]["lease"].as_i64().unwrap_or_default();
+    wait_for("the record of the services", SOON, || {
+        ensure!(
+            fs::read_to_string(overlay.file(&format!("overlayd-saved-{A}.names.json")))?.contains("db.shop")
+        );
+        Ok(())
+    })?;
+    b.node.kill9()?;
+    cli(&fabric, &["lease", "revoke", &format!("{lease:x}")])?;
+    a.wait_for("db.shop", &[])?;
+    let leads_nowhere = || {
+        for name in ["db", "db.shop", "1.db.shop"] {
+            let found = resolvers.resolve(&web.ns, name)?;
+            ensure!(found == ["unknown"; 2], "{name} leads to {found:?}");
+        }
+        Ok(())
+    };
+    leads_nowhere()?;
+
+    // This host reboots while the store is away.
+    overlay.store.members[0].kill9()?;
+    a.node.stop()?;
+    fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
+    a.node.spawn()?;
+    a.wait_for("web.shop", &[a.address(2)])?;
+    leads_nowhere()?;
+
+    overlay.store.start()?;
+    let listed = wait_for("the store", SOON, || cli(&fabric, &["containers"]))?;
+    ensure!(listed.contains("\n  db.shop has run on "), "{listed}");
+    ensure!(cli(&fabric, &forget)? == "db.shop is forgotten\n");
+    resolvers.wait_for(&web.ns, "db.shop", &"192.0.2.1")
 }
 
 #[test]

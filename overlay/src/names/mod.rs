@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`containers`] | the list of this host's containers, and their names | except for `file` |
 //! | [`records`] | the keys and values in the store | yes |
+//! | [`known`] | which services exist, also without an address | yes |
 //! | [`table`] | which addresses a name has, and which name an address | yes |
 //! | `private` | the same for networks outside the overlay | yes |
 //! | [`message`] | reads queries and writes replies | yes |
@@ -22,8 +23,12 @@ pub(crate) mod answer;
 pub(crate) mod client;
 pub(crate) mod containers;
 mod forward;
+pub(crate) mod known;
 mod listener;
 pub(crate) mod message;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod model;
 mod port_holder;
 mod private;
 pub(crate) mod records;
@@ -41,7 +46,7 @@ pub(crate) use self::listener::Role;
 pub use self::listener::free_port;
 pub use self::records::HostContainers;
 pub(crate) use self::service::Names;
-pub use self::store::{Publisher, follow, read};
+pub use self::store::{Published, Publisher, follow, forget, forget_host, read};
 pub(crate) use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.

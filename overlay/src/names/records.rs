@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `LEASE` | the host's name, how complete its list is, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
+//! | `LEASE/+services` | [the services that exist there](super::known). It alone outlasts the host |
 //!
 //! `LEASE` is the name of the host's key below `PREFIX/subnets/`, so it says which addresses the host may publish.
 
@@ -13,6 +14,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
+use super::known;
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
@@ -74,12 +76,12 @@ pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Record
     containers.chain([(lease.to_string(), json(&host))]).collect()
 }
 
-/// Those of `records` that the host with this lease has published.
+/// Those of `records` that the host with this lease has published, and that expire with it.
 pub(crate) fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
     // `0` follows the slash.
     let near = records.range(lease.clone()..format!("{lease}0"));
-    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()));
+    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !known::is_key(key));
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
@@ -110,7 +112,7 @@ pub fn hosts(records: &Records) -> Vec<HostContainers> {
     for (key, value) in records.iter().filter(|(key, _)| !key.contains('/')) {
         let (Some(lease), Ok(host)) = (LeaseName::parse(key), serde_json::from_str(value)) else { continue };
         let HostRecord { hostname, has_list, unreachable, left_out, services } = host;
-        let list = has_list.then_some(List { containers: Vec::new(), unreachable, left_out, services });
+        let list = has_list.then_some(List { unreachable, left_out, services, ..List::default() });
         let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };
         hosts.insert(lease, host);
     }

@@ -1,7 +1,7 @@
 //! Keeps the other hosts' records in a file, so that their names are known when overlayd starts while the store is away.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,11 +26,20 @@ struct Saved<P, R> {
     records: R,
 }
 
+fn read(path: &Path) -> io::Result<Saved<BTreeSet<Subnet>, Records>> {
+    Ok(serde_json::from_str(&file::read(path, true)?)?)
+}
+
+/// Takes only the services from the file. [`restore`] says what is wrong with it.
+pub(super) fn recall_services(path: &Path, table: &watch::Sender<Table>) {
+    if let Ok(saved) = read(path) {
+        table.send_modify(|table| table.recall_services(&saved.records));
+    }
+}
+
 /// Fills the table from the file, unless the store has answered by now.
 pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
-    let saved = file::read(path, true)
-        .and_then(|text| Ok(serde_json::from_str::<Saved<BTreeSet<Subnet>, Records>>(&text)?));
-    match saved {
+    match read(path) {
         Ok(Saved { peers, records }) => table.send_modify(|table| {
             if !table.is_complete() {
                 info!("answering with the names in {} until the store answers", path.display());

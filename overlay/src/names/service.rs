@@ -25,7 +25,7 @@ use super::message::Transport;
 use super::resolvers::Resolvers;
 use super::saved::{self, Saver};
 use super::server::Server;
-use super::store::{Publisher, follow};
+use super::store::{Publisher, follow, keep_services};
 use super::table::Table;
 use super::{PORT, records, server_address};
 use crate::config::{Config, NamesOptions};
@@ -77,6 +77,7 @@ impl Names {
         if config.subnet_file.exists() {
             saved::restore(&path, &server.table);
         } else {
+            saved::recall_services(&path, &server.table);
             let (path, table) = (path.clone(), server.table.clone());
             tasks.spawn(async move {
                 sleep(STORE_PATIENCE).await;
@@ -114,6 +115,12 @@ impl Names {
         let (table, mut list) = (self.server.table.clone(), self.list.clone());
         async move {
             let (wanted, to_publish) = watch::channel(None);
+            let listed = list.clone();
+            let change = |table: &Table| match &*listed.borrow() {
+                LocalList::Present(list) => table.change_of_services(&lease, &sysctl::hostname(), list),
+                LocalList::Awaited | LocalList::Missing => None,
+            };
+            let keep = keep_services(&client, &prefix, table.subscribe(), change);
             let render = async {
                 loop {
                     let host = |list| Some(records::of_host(&lease, &sysctl::hostname(), list));
@@ -136,7 +143,7 @@ impl Names {
                 }
                 tokio::join!(follow_peers(peers, &table), follow(&client, &prefix, &table));
             };
-            tokio::join!(render, publish, subscribe);
+            tokio::join!(render, publish, keep, subscribe);
         }
     }
 

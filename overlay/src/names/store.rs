@@ -1,14 +1,16 @@
 //! Publishes this host's [`records`] in the store, and follows those of all hosts.
 //!
 //! They are in the v3 keyspace also where the network is in that of v2. All keys of a host are bound to one lease, so one renewal keeps
-//! them all, no watch hears of it, and they go together when the host dies.
+//! them all, no watch hears of it, and they go together when the host dies. Only that of its [services](super::known) has none.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use store_client::ClientError;
+use store_client::v3::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use store_client::v3::proto::etcdserverpb::request_op::Request;
 use store_client::v3::proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest,
 };
 use store_client::v3::proto::mvccpb::event::EventType;
@@ -18,6 +20,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info};
 
+use super::containers::Name;
+use super::known::{self, HostServices};
 use super::records::{self, Change, HostContainers, Records};
 use super::table::Table;
 use crate::problem::repeated_warning::Troubles;
@@ -28,16 +32,139 @@ const TTL_S: i64 = 24;
 const RENEWAL: Duration = Duration::from_secs(8);
 /// After the store has not answered.
 const RETRY: Duration = Duration::from_secs(1);
+/// The least time between two looks at this host's services. Every host's containers change the table.
+const SERVICES_SPACING: Duration = Duration::from_millis(100);
 /// What one transaction takes. etcd's defaults allow 128 operations and 1.5 MiB.
 const BATCH_CHANGES: usize = 100;
 const BATCH_BYTES: usize = 512 << 10;
 
-/// The containers of all hosts that publish them.
+/// What the hosts have published.
+#[derive(Debug, Default)]
+pub struct Published {
+    pub hosts: Vec<HostContainers>,
+    /// By the keys of their records. Hosts that are down have one too.
+    pub services: BTreeMap<String, HostServices>,
+}
+
+/// Reads what all hosts have published.
 ///
 /// # Errors
 /// When the store refuses or does not answer.
-pub async fn read(client: &Client, prefix: &str) -> Result<Vec<HostContainers>, ClientError> {
-    Ok(records::hosts(&list(client, &records::dir(prefix)).await?.0))
+pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientError> {
+    let (records, _) = list(client, &records::dir(prefix)).await?;
+    let services = records.iter().filter_map(|(key, it)| Some((key.clone(), HostServices::parse(key, it)?)));
+    Ok(Published { hosts: records::hosts(&records), services: services.collect() })
+}
+
+/// Takes services out of all hosts' records. A host puts back those that run there.
+///
+/// # Errors
+/// When the store refuses or does not answer.
+pub async fn forget(client: &Client, prefix: &str, goes: impl Fn(&Name) -> bool) -> Result<(), ClientError> {
+    let dir = records::dir(prefix);
+    loop {
+        let mut is_done = true;
+        for (key, stored) in list(client, &dir).await?.0 {
+            if let Some(mut host) = HostServices::parse(&key, &stored).filter(|host| host.all().any(&goes)) {
+                host.retain(|service| !goes(service));
+                is_done &= replace(client, &dir, (key, host.value()), Some(stored)).await?;
+            }
+        }
+        if is_done {
+            return Ok(());
+        }
+    }
+}
+
+/// Deletes the record of the services of a host that has left the cluster. Its other records expire.
+///
+/// # Errors
+/// When the store refuses or does not answer.
+pub async fn forget_host(client: &Client, prefix: &str, lease: &LeaseName) -> Result<(), ClientError> {
+    let success = vec![operation(&records::dir(prefix), (known::key(lease), None), 0)];
+    client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
+}
+
+/// Changes a record that has no lease, if it has the `stored` value. Returns whether it had.
+async fn replace(
+    client: &Client,
+    dir: &str,
+    change: Change,
+    stored: Option<String>,
+) -> Result<bool, ClientError> {
+    let (target, value) = match stored {
+        Some(value) => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        None => (CompareTarget::Version, TargetUnion::Version(0)),
+    };
+    let compare = vec![Compare {
+        key: format!("{dir}{}", change.0).into(),
+        result: CompareResult::Equal.into(),
+        target: target.into(),
+        target_union: Some(value),
+        ..Compare::default()
+    }];
+    let success = vec![operation(dir, change, 0)];
+    Ok(client.txn(TxnRequest { compare, success, ..TxnRequest::default() }).await?.succeeded)
+}
+
+/// Keeps the record of this host's services as `change` wants it, for ever. That also gives the value that the table has, so a
+/// table that lags undoes nothing.
+pub(super) async fn keep_services(
+    client: &Client,
+    prefix: &str,
+    mut table: watch::Receiver<Table>,
+    change: impl Fn(&Table) -> Option<(Change, Option<String>)>,
+) {
+    let (dir, mut trouble) = (records::dir(prefix), Troubles::default());
+    loop {
+        let wanted = change(&table.borrow_and_update());
+        let outcome = match wanted {
+            Some((change, stored)) => replace(client, &dir, change, stored).await.map(drop),
+            None => Ok(()),
+        };
+        match outcome {
+            Ok(()) => {
+                trouble.set(None);
+                sleep(SERVICES_SPACING).await;
+                if table.changed().await.is_err() {
+                    return;
+                }
+            }
+            Err(error) if error.is_unavailable() => sleep(RETRY).await,
+            Err(error) => {
+                trouble.set([format!(
+                    "other hosts forget this host's services while it is down, {}",
+                    refusal(&dir, &error)
+                )]);
+                sleep(RENEWAL).await;
+            }
+        }
+    }
+}
+
+fn operation(dir: &str, (key, value): Change, lease: i64) -> RequestOp {
+    let key = format!("{dir}{key}").into();
+    let request = match value {
+        Some(value) => {
+            Request::RequestPut(PutRequest { key, value: value.into(), lease, ..PutRequest::default() })
+        }
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+    };
+    RequestOp { request: Some(request) }
+}
+
+/// The end of a sentence about a write that the store has refused.
+fn refusal(dir: &str, error: &ClientError) -> String {
+    let cure = if error.to_string().contains("a node's certificate") {
+        "; members of earlier releases do not let nodes write there: upgrade them".to_owned()
+    } else if error.is_permission_denied() {
+        format!(
+            "; if overlayd's role there is `overlay`, run: cli role grant-permission overlay readwrite {dir} --prefix"
+        )
+    } else {
+        String::new()
+    };
+    format!("because the store refuses keys below {dir}: {error}{cure}")
 }
 
 /// All records, and the store's revision.
@@ -203,22 +330,12 @@ impl Publisher {
         let wanted = wanted
             .unwrap_or_else(|| stored.clone().into_iter().filter(|(_, value)| !value.is_empty()).collect());
         for batch in batches(records::changes(&stored, &wanted)) {
-            let success = batch.into_iter().map(|change| self.operation(change)).collect();
+            let lease = self.lease.unwrap_or_default();
+            let success = batch.into_iter().map(|change| operation(&self.dir, change, lease)).collect();
             self.client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
         }
         self.stored = Some(wanted);
         Ok(())
-    }
-
-    fn operation(&self, (key, value): Change) -> RequestOp {
-        let (key, lease) = (format!("{}{key}", self.dir).into(), self.lease.unwrap_or_default());
-        let request = match value {
-            Some(value) => {
-                Request::RequestPut(PutRequest { key, value: value.into(), lease, ..PutRequest::default() })
-            }
-            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
-        };
-        RequestOp { request: Some(request) }
     }
 
     /// Returns whether it is a refusal that trying again will not end.
@@ -240,19 +357,7 @@ impl Publisher {
     }
 
     fn explain(&self, error: &ClientError) -> String {
-        let dir = &self.dir;
-        let cure = if error.to_string().contains("a node's certificate") {
-            "; members of earlier releases do not let nodes write there: upgrade them".to_owned()
-        } else if error.is_permission_denied() {
-            format!(
-                "; if overlayd's role there is `overlay`, run: cli role grant-permission overlay readwrite {dir} --prefix"
-            )
-        } else {
-            String::new()
-        };
-        format!(
-            "other hosts do not know the names of this host's containers, because the store refuses keys below {dir}: {error}{cure}"
-        )
+        format!("other hosts do not know the names of this host's containers, {}", refusal(&self.dir, error))
     }
 }
 

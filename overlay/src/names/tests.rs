@@ -24,7 +24,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn container(name: &str, addresses: &[&str]) -> Container {
+pub(super) fn container(name: &str, addresses: &[&str]) -> Container {
     let networks = json!([{"name": "weft", "addresses": addresses}]);
     serde_json::from_value(
         json!({"id": format!("id-{name}"), "runtime": "docker", "name": name, "networks": networks}),
@@ -32,14 +32,14 @@ fn container(name: &str, addresses: &[&str]) -> Container {
     .unwrap()
 }
 
-fn replica(project: &str, service: &str, number: u32, address: &str) -> Container {
+pub(super) fn replica(project: &str, service: &str, number: u32, address: &str) -> Container {
     let compose =
         serde_json::from_value(json!({"project": project, "service": service, "replica": number})).unwrap();
     Container { compose: Some(compose), ..container(&format!("{project}-{service}-{number}"), &[address]) }
 }
 
 /// The lease of host 2 is `10.1.2.0/24` with `fd00:2::/64`.
-fn lease(host: u8) -> LeaseName {
+pub(super) fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
 }
 
@@ -98,7 +98,7 @@ fn told(table: &Table, client: &str, name: &str, kind: TYPE, upstream: Option<RC
     }
 }
 
-fn a(table: &Table, client: &str, name: &str) -> String {
+pub(super) fn a(table: &Table, client: &str, name: &str) -> String {
     told(table, client, name, TYPE::A, Some(RCODE::NameError))
 }
 
@@ -258,23 +258,84 @@ fn a_service_is_that_of_the_clients_project() {
     }
 }
 
+/// The record of a host on which these containers have run, and nothing else of it.
+fn services_of(host: u8, containers: Vec<Container>) -> Records {
+    let mut own = table(&[], vec![]);
+    own.set_local(&[lease(host).subnet], &containers);
+    let ((key, value), _) =
+        own.change_of_services(&lease(host), "web", &List::new(containers, vec![])).unwrap();
+    [(key, value.unwrap())].into()
+}
+
 #[test]
-fn a_service_that_is_down_does_not_lead_to_a_stranger() {
-    let (web, stranger) = (
-        replica("shop", "web", 1, "10.1.1.2"),
-        vec![container("db", &["10.1.3.9"]), container("mq", &["10.1.3.8"])],
-    );
-    let local = [web.clone(), replica("shop", "mq", 1, "10.1.1.3")];
-    let mut table =
-        table(&local, vec![(2, vec![replica("shop", "db", 1, "10.1.2.2")]), (3, stranger.clone())]);
-    table.set_records(&published(3, stranger));
-    table.set_local(&[lease(1).subnet], &local[..1]);
-    for name in ["db", "mq"] {
-        assert_eq!(a(&table, "10.1.1.2", name), "forwarded: NameError");
+fn a_service_that_is_down_leads_neither_to_a_stranger_nor_outside() {
+    let web = replica("shop", "web", 1, "10.1.1.2");
+    let local = [
+        Container { asks_overlayd: true, ..web },
+        replica("shop", "api", 1, "10.1.1.3"),
+        replica("com", "web", 1, "10.1.1.4"),
+    ];
+    let mut table = table(&local, vec![]);
+    let mut all = published(3, vec![container("db", &["10.1.3.9"]), container("db.shop", &["10.1.3.8"])]);
+    let private = replica("dev", "web", 1, "172.19.0.2");
+    all.extend(services_of(
+        2,
+        vec![replica("shop", "db", 1, "10.1.2.2"), replica("com", "db", 1, "10.1.2.3"), private],
+    ));
+    table.set_records(&all);
+    for (client, name, wanted) in [
+        ("10.1.1.2", "db", "NoError"),
+        ("10.1.1.2", "db.weft-short.internal", "NoError"),
+        ("10.1.1.2", "db.corp.example", "NameError"),
+        // Its search domains come first also while the service runs.
+        ("10.1.1.3", "db.corp.example", "forwarded: NameError"),
+        ("10.1.1.3", "db", "NoError"),
+        (HOST, "db", "10.1.3.9"),
+        (HOST, "db.shop", "NoError"),
+        (HOST, "2.db.shop", "NoError"),
+        (HOST, "db.shop.weft.internal", "NoError"),
+        (HOST, "db.shop.corp.example", "NameError"),
+        (HOST, "www.db.shop", "forwarded: NameError"),
+        (HOST, "web.dev", "forwarded: NameError"),
+        (HOST, "db.com", "forwarded: NameError"),
+        ("10.1.1.4", "db", "NoError"),
+    ] {
+        assert_eq!(a(&table, client, name), wanted, "{name} for {client}");
     }
-    // The project was changed, and its containers were made anew.
-    table.set_local(&[lease(1).subnet], &[Container { id: container("new", &[]).id, ..web }]);
-    assert_eq!(a(&table, "10.1.1.2", "db"), "10.1.3.9");
+    assert!(is_early(&query("db", TYPE::A), ip("10.1.1.9"), &table));
+}
+
+#[test]
+fn a_host_keeps_no_more_services_than_its_limit() {
+    let many =
+        |project| (0..400).map(|n| replica(project, &format!("s{n}"), 1, "10.1.1.2")).collect::<Vec<_>>();
+    let mut table = table(&[], vec![]);
+    table.set_records(&services_of(1, many("z")));
+    let list = List::new([many("a"), many("z")].concat(), vec![]);
+    table.apply(table.change_of_services(&lease(1), "web", &list).unwrap().0);
+    let kept =
+        |project| (0..400).filter(|n| a(&table, HOST, &format!("s{n}.{project}")) == "NoError").count();
+    assert_eq!([kept("z"), kept("a")], [400, 100]);
+    assert_eq!(table.change_of_services(&lease(1), "web", &list), None);
+}
+
+#[test]
+fn replicas_on_several_hosts_have_names_of_their_own() {
+    let mq = |host: u8, project: &str| {
+        let mut container = replica(project, "mq", 1, &format!("10.1.{host}.{}", project.len()));
+        container.local.hostname = format!("rabbit{host}").parse().ok();
+        Container { id: Text::lossy(&format!("{project}{host}")), asks_overlayd: true, ..container }
+    };
+    let mut table =
+        table(&[mq(1, "shop")], vec![(2, vec![mq(2, "shop"), mq(2, "forum")]), (3, vec![mq(3, "forum")])]);
+    assert_eq!(a(&table, "10.1.1.4", "rabbit2"), "10.1.2.4");
+    assert_eq!(a(&table, "10.1.1.4", "rabbit3"), "forwarded: NameError");
+    let reversed =
+        |table: &Table| ["10.1.1.4", "10.1.2.4"].map(|it| table.name_of(ip(it)).map(ToString::to_string));
+    assert_eq!(reversed(&table), [Some("shop1".into()), Some("shop2".into())]);
+    table.set_records(&Records::new());
+    assert_eq!(reversed(&table), [Some("shop-mq-1".into()), None]);
+    assert_eq!(a(&table, "10.1.1.4", "rabbit2"), "forwarded: NameError");
 }
 
 #[test]
@@ -288,7 +349,7 @@ fn a_service_that_has_never_run_does_not_lead_to_a_stranger() {
         let mut all = stranger.clone();
         all.extend(hosts.iter().flat_map(|host| records::of_host(&lease(*host), "web", Some(&list))));
         table.set_records(&all);
-        assert_eq!(a(&table, "10.1.1.2", "db"), "forwarded: NameError");
+        assert_eq!(a(&table, "10.1.1.2", "db"), "NoError");
         assert_eq!(a(&table, "10.1.1.3", "db"), "10.1.3.9");
         assert!(is_early(&query("db", TYPE::A), ip("10.1.1.9"), &table));
     }

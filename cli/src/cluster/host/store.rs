@@ -18,9 +18,10 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::{join_all, select_ok};
 use overlay::api::{
     config::EtcdApi,
+    names,
     registry::{self, Keys},
     wire::{
-        lease::{LeaseValue, leases_dir},
+        lease::{LeaseName, LeaseValue, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},
     },
 };
@@ -217,7 +218,15 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     };
     let (leases, reports) =
         (list(leases_dir(&network.prefix)).await?, list(reports_dir(&network.prefix)).await?);
-    for key in keys_of_host(&leases, &reports, address, certificates) {
+    let keys = keys_of_host(&leases, &reports, address, certificates);
+    // First, because only its leases tell which services are the host's.
+    let dir = leases_dir(&network.prefix);
+    for lease in
+        keys.iter().filter_map(|key| LeaseName::parse(key.strip_prefix(&dir)?.trim_start_matches('/')))
+    {
+        names::forget_host(store, &network.prefix, &lease).await?;
+    }
+    for key in keys {
         match network.keys.delete_all(key).await {
             Err(error) if !error.is_key_not_found() => return Err(error.into()),
             Ok(()) | Err(_) => {}

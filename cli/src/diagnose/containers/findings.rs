@@ -37,7 +37,7 @@ impl Findings {
             outside: entries.len() - in_overlay,
             problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
             notes: [
-                with_hosts(shadowed(&inventory.hosts, &entries)),
+                with_hosts(shadowed(inventory, &entries)),
                 names_of_several_hosts(&entries),
                 nameless,
                 with_hosts(entries.iter().filter_map(may_lack_a_server)),

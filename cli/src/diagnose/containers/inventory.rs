@@ -1,10 +1,10 @@
 //! All hosts that have a lease, each with its containers if it has published them. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay::api::containers::{Container, List};
-use overlay::api::names::HostContainers;
+use overlay::api::containers::{Container, List, Name};
+use overlay::api::names::{HostContainers, Published};
 use overlay::api::wire::lease::Lease;
 use overlay::types::Subnet;
 
@@ -15,6 +15,8 @@ pub(super) struct Inventory {
     pub(super) hosts: Vec<Host>,
     /// Whether `cli cluster` has made the cluster, whose hosts have the network `weft`.
     pub(super) is_managed: bool,
+    /// The Compose services that exist, each with the hosts where it has run.
+    pub(super) services: BTreeMap<Name, BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -35,9 +37,18 @@ pub(super) struct Entry<'a> {
 }
 
 impl Inventory {
-    pub(super) fn new(leases: &[Lease], published: Vec<HostContainers>, listed: &[hosts::Host]) -> Self {
+    pub(super) fn new(leases: &[Lease], published: Published, listed: &[hosts::Host]) -> Self {
+        let mut services: BTreeMap<Name, BTreeSet<String>> = BTreeMap::new();
+        for host in published.services.values() {
+            for service in host.all() {
+                services
+                    .entry(service.clone())
+                    .or_default()
+                    .extend(host.hostname.iter().map(ToString::to_string));
+            }
+        }
         let mut published: BTreeMap<Subnet, _> =
-            published.into_iter().map(|host| (host.subnet, host)).collect();
+            published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
         let names =
             host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
         // A reservation has no backend until its host takes it.
@@ -50,12 +61,19 @@ impl Inventory {
         };
         let mut hosts: Vec<Host> = taken.map(host).collect();
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { hosts, is_managed: !listed.is_empty() }
+        Self { hosts, is_managed: !listed.is_empty(), services }
     }
 
     /// Whether any host gives names.
     pub(super) fn has_names(&self) -> bool {
         self.hosts.iter().any(|host| host.published.is_some())
+    }
+
+    /// The services of which no container runs in the overlay, as far as the hosts tell.
+    pub(super) fn services_down(&self) -> Vec<(&Name, &BTreeSet<String>)> {
+        let inside = self.entries().into_iter().filter_map(|entry| entry.inside);
+        let running: BTreeSet<Name> = inside.filter_map(|it| it.compose?.service_name()).collect();
+        self.services.iter().filter(|(service, _)| !running.contains(*service)).collect()
     }
 
     /// By host, and then by name.

@@ -1,9 +1,11 @@
 //! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
 //!
 //! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
-//! health`, [`shadowed`] finds names that resolve to the wrong container, and [`show`] prints.
+//! health`, [`shadowed`] finds names that resolve to the wrong container, [`forget`] chooses what `--forget` ends, and [`show`]
+//! prints.
 
 pub(crate) mod findings;
+mod forget;
 mod inventory;
 mod shadowed;
 mod show;
@@ -16,6 +18,7 @@ use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use overlay::api::{
     config::EtcdApi,
+    containers::Name,
     names,
     registry::{self, Registry},
     wire::lease::Lease,
@@ -26,7 +29,7 @@ use self::{findings::Findings, inventory::Inventory};
 use crate::{
     common::{
         exit::Exit,
-        output::{OutputFormat, say},
+        output::{OutputFormat, print_json, say},
     },
     connect::{self, ConnectError, StoreArgs},
     hosts,
@@ -38,15 +41,19 @@ use crate::{
 Examples:
   cli containers
   cli containers -o json | jq -r '.containers[] | select(.service == \"db\") | .addresses[]'
+  cli containers --forget db.shop
 
-Below the list are the containers outside the overlay, with how to bring them in, the names that several hosts use, and the \
+Below the list are the services that have no address, the containers outside the overlay, with how to bring them in, the names that several hosts use, and the \
 hosts whose containers are not known.
 
-Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not; 2 usage")]
+Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not, or --forget names no service that is down; 2 usage")]
 pub(crate) struct ContainersArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
+    /// Ends a Compose service (db.shop) or project (shop) that no longer runs. Its names may then lead to other containers, or to the internet
+    #[arg(long, value_name = "NAME")]
+    forget: Option<Name>,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
 }
@@ -77,6 +84,18 @@ pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> 
     let (leases, published, prefix) = tokio::time::timeout(limit, read).await.map_err(slow)??;
     let inventory = Inventory::new(&leases, published, &hosts::of_cluster(&store, &prefix).await);
     let out = &mut Printable::lines(out);
+    if let Some(name) = &args.forget {
+        let services = forget::choose(&inventory, name)?;
+        let forgetting = names::forget(&store, &prefix, |service| services.contains(service));
+        let done = tokio::time::timeout(limit, forgetting).await.map_err(slow)?;
+        done.with_context(|| format!("cannot change the v3 keys under {prefix}/names"))?;
+        if args.store.output == OutputFormat::Json {
+            print_json(out, &serde_json::json!({"forgotten": services}))?;
+        } else {
+            services.iter().try_for_each(|service| writeln!(out, "{service} is forgotten"))?;
+        }
+        return Ok(Exit::Success);
+    }
     match args.store.output {
         OutputFormat::Json => show::json(out, &inventory)?,
         OutputFormat::Simple | OutputFormat::Extended => show::text(out, &inventory)?,

@@ -2,21 +2,22 @@
 //!
 //! In the network `weft`, the DNS of Docker or podman answers before overlayd, unless the asker has mounted our `resolv.conf`. It
 //! knows only its own host, and takes the name of a Compose service for that of the container, whichever project asks. overlayd knows
-//! the asker's project, but its services only while a host that has them is up.
+//! the asker's project, but the services of a host with an earlier release only while that host is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay::api::containers::{Container, Name, RESOLV_CONF};
 use overlay::api::names::ZONE;
 
-use super::inventory::{Entry, Host, is_in};
+use super::inventory::{Entry, Host, Inventory, is_in};
 use crate::diagnose::section::several;
 
 /// The containers that one runtime's DNS knows in the overlay, and so its clients.
 type Neighbours<'a> = Vec<(&'a Entry<'a>, &'a Container)>;
 
 /// A line for each such name on each host.
-pub(super) fn shadowed<'a>(hosts: &[Host], entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> {
+pub(super) fn shadowed<'a>(inventory: &Inventory, entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> {
+    let Inventory { hosts, services, .. } = inventory;
     let mut all: BTreeSet<Name> =
         hosts.iter().filter_map(Host::list).flat_map(|list| list.services.clone()).collect();
     let mut networks: BTreeMap<_, Neighbours<'a>> = BTreeMap::new();
@@ -27,15 +28,17 @@ pub(super) fn shadowed<'a>(hosts: &[Host], entries: &'a [Entry<'a>]) -> Vec<(Str
             networks.entry((entry.host.subnet, inside.runtime)).or_default().push((entry, inside));
         }
     }
+    let forgotten = all.iter().filter(|name| !services.contains_key(*name)).cloned().collect();
+    all.extend(services.keys().cloned());
     networks
         .values()
         .flat_map(|neighbours| among(neighbours, &all))
-        .chain(while_away(entries, &all))
+        .chain(while_away(entries, &forgotten))
         .collect()
 }
 
-/// The services that a project has only on other hosts, and whose short name a stranger has too.
-fn while_away<'a>(entries: &[Entry<'a>], all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
+/// Those services among `forgotten` that a project has only on other hosts, and whose short name a stranger has too.
+fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
     let mut words: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
     let (mut askers, mut at_hand) = (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
     for (host, inside) in entries.iter().filter_map(|entry| Some((entry.host, entry.inside.as_ref()?))) {
@@ -48,7 +51,7 @@ fn while_away<'a>(entries: &[Entry<'a>], all: &BTreeSet<Name>) -> Vec<(String, &
         }
     }
     let mut lines = Vec::new();
-    for own in all {
+    for own in forgotten {
         let Some((word, project)) = own.as_str().split_once('.') else { continue };
         let is_stranger = |holder: &Option<Name>| holder.as_ref().is_none_or(|it| it.as_str() != project);
         if !words.get(word).is_some_and(|holders| holders.iter().any(is_stranger)) {

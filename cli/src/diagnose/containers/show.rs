@@ -1,15 +1,17 @@
 //! Prints the containers as a table or as JSON. Pure.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::IpAddr;
 
-use overlay::api::containers::{Health, Runtime, Text};
+use overlay::api::containers::{Health, Name, Runtime, Text};
 use overlay::types::Subnet;
 use serde::Serialize;
 
 use super::findings::Findings;
 use super::inventory::{Entry, Host, Inventory};
 use crate::common::output::{print_json, text_table};
+use crate::diagnose::section::several;
 
 pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
     let entries = inventory.entries();
@@ -17,6 +19,13 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
         let heading = ["HOST", "CONTAINER", "ADDRESSES", "NAMES"].map(str::to_owned);
         let rows: Vec<_> = std::iter::once(heading).chain(entries.iter().map(row)).collect();
         text_table(&rows).iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    }
+    let down = inventory.services_down();
+    if !down.is_empty() {
+        writeln!(out, "services without an address, which `cli containers --forget NAME` ends for good:")?;
+    }
+    for (service, hosts) in down {
+        writeln!(out, "  {service} has run on {}", several(hosts.iter().map(String::as_str)))?;
     }
     if inventory.hosts.is_empty() {
         return writeln!(out, "no containers: no host has a lease under this --prefix");
@@ -44,8 +53,15 @@ fn row(entry: &Entry<'_>) -> [String; 4] {
 struct InventoryJson<'a> {
     containers: Vec<ContainerJson<'a>>,
     hosts: Vec<HostJson<'a>>,
+    services_without_address: Vec<ServiceJson<'a>>,
     problems: Vec<String>,
     notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct ServiceJson<'a> {
+    name: &'a Name,
+    hosts: &'a BTreeSet<String>,
 }
 
 #[derive(Serialize)]
@@ -76,7 +92,9 @@ pub(super) fn json(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
     let Findings { problems, notes, .. } = Findings::of(inventory);
     let containers = inventory.entries().iter().map(container_json).collect();
     let hosts = inventory.hosts.iter().map(host_json).collect();
-    print_json(out, &InventoryJson { containers, hosts, problems, notes })
+    let services_without_address =
+        inventory.services_down().into_iter().map(|(name, hosts)| ServiceJson { name, hosts }).collect();
+    print_json(out, &InventoryJson { containers, hosts, services_without_address, problems, notes })
 }
 
 fn container_json<'a>(entry: &Entry<'a>) -> ContainerJson<'a> {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay::api::containers::Text;
-use overlay::api::names::HostContainers;
+use overlay::api::names::{HostContainers, Published};
 use serde_json::{Value, json};
 
 use super::inventory::Inventory;
@@ -27,6 +27,11 @@ fn published(number: u8, list: Value) -> HostContainers {
     }
 }
 
+/// As hosts of release 0.2.0 publish it.
+fn of(hosts: Vec<HostContainers>) -> Published {
+    Published { hosts, ..Published::default() }
+}
+
 fn inventory(listed: &[crate::hosts::Host]) -> Inventory {
     let first = json!({"containers": [
         container("cache", "bridge", Some("172.17.1.2"), None),
@@ -42,7 +47,7 @@ fn inventory(listed: &[crate::hosts::Host]) -> Inventory {
         container("stray", "mine", Some("172.17.1.9"), None),
     ]});
     let published = vec![published(1, first), published(2, second), published(3, Value::Null)];
-    Inventory::new(&[1, 2, 3, 4].map(lease), published, listed)
+    Inventory::new(&[1, 2, 3, 4].map(lease), of(published), listed)
 }
 
 fn text(inventory: &Inventory) -> String {
@@ -110,7 +115,7 @@ fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
 fn a_container_in_the_right_network_is_not_told_to_join_it() {
     for (network, cure) in [("bridge", "default network does not have"), ("weft", "`cli network show`")] {
         let list = json!({"containers": [container("db", network, Some("172.17.9.2"), Some("shop"))]});
-        let text = text(&Inventory::new(&[lease(1)], vec![published(1, list)], &[host(1)]));
+        let text = text(&Inventory::new(&[lease(1)], of(vec![published(1, list)]), &[host(1)]));
         assert!(text.contains(cure) && !text.contains("compose.yaml"), "{text}");
     }
 }
@@ -119,7 +124,8 @@ fn a_container_in_the_right_network_is_not_told_to_join_it() {
 fn our_resolv_conf_outside_the_overlay_is_noted() {
     let mut private = container("worker", "shop_back", Some("172.19.0.2"), Some("shop"));
     private["asks_overlayd"] = json!(true);
-    let text = text(&Inventory::new(&[lease(1)], vec![published(1, json!({"containers": [private]}))], &[]));
+    let text =
+        text(&Inventory::new(&[lease(1)], of(vec![published(1, json!({"containers": [private]}))]), &[]));
     assert!(text.contains("note: web1: worker finds no names if its networks are internal"), "{text}");
 }
 
@@ -141,7 +147,7 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
     ]});
     let notes = |second: &Value| {
         let lists = vec![published(1, first.clone()), published(2, second.clone())];
-        super::Findings::of(&Inventory::new(&[1, 2].map(lease), lists, &[])).notes
+        super::Findings::of(&Inventory::new(&[1, 2].map(lease), of(lists), &[])).notes
     };
     let wanted = [
         "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name, \
@@ -155,4 +161,25 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
         container["asks_overlayd"] = json!(true);
     }
     assert_eq!(notes(&second), wanted[2..]);
+}
+
+#[test]
+fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgotten() {
+    let services =
+        json!({"hostname": "web2", "services": ["db.shop", "mq.shop", "db.blog"], "former": ["old.blog"]});
+    let list = json!({"containers": [container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop"))]});
+    let services = [("key".to_owned(), serde_json::from_value(services).unwrap())].into();
+    let inventory = Inventory::new(&[lease(1)], Published { hosts: vec![published(1, list)], services }, &[]);
+    let down = "for good:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
+    assert!(text(&inventory).contains(down), "{}", text(&inventory));
+    for (name, wanted) in [
+        ("mq.shop", r#"["mq.shop"]"#),
+        ("blog", r#"["db.blog","old.blog"]"#),
+        ("shop", "db.shop still runs"),
+        ("db", "no service or project is called db"),
+    ] {
+        let chosen = super::forget::choose(&inventory, &name.parse().unwrap());
+        let told = chosen.map_or_else(|error| error.to_string(), |services| json!(services).to_string());
+        assert!(told.starts_with(wanted), "{name}: {told}");
+    }
 }

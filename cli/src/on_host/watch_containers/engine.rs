@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use overlay::api::containers::{Name, Runtime};
+use overlay::api::containers::{Container, Health, Name, Runtime};
 use overlay::api::engine::{self, ApiVersion, FullId, Running};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -39,7 +39,8 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part
         runtime,
         report,
         known: BTreeMap::new(),
-        services: BTreeSet::new(),
+        stopping: BTreeMap::new(),
+        services: None,
         logged: String::new(),
     };
     loop {
@@ -66,8 +67,10 @@ struct Follower<'a> {
     runtime: Runtime,
     report: &'a dyn Fn(Part),
     known: BTreeMap<FullId, Running>,
+    /// Those that have been told to stop, each with the process that it had then.
+    stopping: BTreeMap<FullId, u32>,
     /// One whose containers were removed stays until the next listing.
-    services: BTreeSet<Name>,
+    services: Option<BTreeSet<Name>>,
     logged: String,
 }
 
@@ -99,8 +102,9 @@ impl Follower<'_> {
                     if let Ok(line) = line {
                         queue.changed.extend(engine::concerned(&line));
                         for service in engine::created_services(&line) {
-                            has_changed |= self.services.insert(service);
+                            has_changed |= self.services.get_or_insert_default().insert(service);
                         }
+                        has_changed |= self.note_signal(&line);
                     } else {
                         // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
                         (events, pause) = (None, SECOND_LISTING);
@@ -124,9 +128,17 @@ impl Follower<'_> {
 
     /// The containers that run, and those that ran. Also reads the services anew.
     async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
-        self.services = engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?;
+        self.services = Some(engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?);
         let listed = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
         Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
+    }
+
+    /// Returns whether the event tells a container to stop. Inspecting it would not show that until it has ended.
+    fn note_signal(&mut self, event: &[u8]) -> bool {
+        let Some((id, signal)) = engine::signalled(event) else { return false };
+        let Some(running) = self.known.get(&id).filter(|it| it.is_stopped_by(signal)) else { return false };
+        self.stopping.insert(id, running.pid);
+        true
     }
 
     /// Returns whether the answer changes anything. Fails unless the fault can be that of this container alone.
@@ -146,8 +158,13 @@ impl Follower<'_> {
         })
     }
 
-    fn report(&self, is_unreachable: bool) {
-        let containers = self.known.values().map(|running| running.container.clone()).collect();
+    fn report(&mut self, is_unreachable: bool) {
+        self.stopping.retain(|id, pid| self.known.get(id).is_some_and(|running| running.pid == *pid));
+        let container = |(id, Running { container, .. }): (&FullId, &Running)| {
+            let health = if self.stopping.contains_key(id) { Health::Unhealthy } else { container.health };
+            Container { health, ..container.clone() }
+        };
+        let containers = self.known.iter().map(container).collect();
         (self.report)(Part { containers, services: self.services.clone(), is_unreachable });
     }
 

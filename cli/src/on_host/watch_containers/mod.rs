@@ -59,7 +59,8 @@ pub(crate) struct WatchContainersArgs {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Part {
     containers: Vec<Container>,
-    services: BTreeSet<Name>,
+    /// `None` until the runtime has listed them.
+    services: Option<BTreeSet<Name>>,
     is_unreachable: bool,
 }
 
@@ -125,8 +126,15 @@ fn merge(parts: &Parts) -> List {
         .into_iter()
         .zip(parts)
         .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
-    List::new(containers, silent.map(|(runtime, _)| runtime).collect())
-        .with_services(parts.iter().flatten().flat_map(|part| part.services.iter().cloned()))
+    let listed = || {
+        RUNTIMES
+            .into_iter()
+            .zip(parts)
+            .filter_map(|(runtime, part)| Some((runtime, part.as_ref()?.services.as_ref()?)))
+    };
+    let list = List::new(containers, silent.map(|(runtime, _)| runtime).collect());
+    List { answered: listed().map(|(runtime, _)| runtime).collect(), ..list }
+        .with_services(listed().flat_map(|(_, services)| services.iter().cloned()))
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use nix::libc;
+use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -32,6 +34,15 @@ pub struct Running {
     pub container: Container,
     /// Its first process.
     pub pid: u32,
+    /// The signal by which its runtime tells it to stop.
+    stop_signal: Option<i32>,
+}
+
+impl Running {
+    /// Whether this signal ends it. Others, such as SIGHUP, only have it read its settings again.
+    pub fn is_stopped_by(&self, signal: i32) -> bool {
+        signal == libc::SIGKILL || self.stop_signal == Some(signal)
+    }
 }
 
 /// The version to speak, given the answer to `GET /version`: the nearest to ours that the server has.
@@ -105,6 +116,23 @@ pub fn concerned(line: &[u8]) -> Option<FullId> {
     id.as_str()?.to_owned().try_into().ok()
 }
 
+/// The container that was sent a signal, and that signal, given such a line.
+pub fn signalled(line: &[u8]) -> Option<(FullId, i32)> {
+    let event: serde_json::Value = serde_json::from_slice(line).ok()?;
+    (event["Action"] == "kill").then_some(())?;
+    Some((concerned(line)?, signal(event["Actor"]["Attributes"]["signal"].as_str()?)?))
+}
+
+/// Reads `15`, `SIGTERM`, `TERM` or `SIGRTMIN+3`.
+fn signal(text: &str) -> Option<i32> {
+    let name = text.to_ascii_uppercase();
+    let name = name.trim_start_matches("SIG");
+    // Runtimes count as glibc does.
+    let real_time = || 34_i32.checked_add(name.strip_prefix("RTMIN+")?.parse().ok()?);
+    let named = || format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32);
+    name.parse().ok().or_else(real_time).or_else(named)
+}
+
 /// The container in the answer to `GET /containers/ID/json`, if it runs.
 ///
 /// # Errors
@@ -119,7 +147,13 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
         ("running", _) => Health::Unchecked,
         _ => return Ok(None),
     };
-    let Config { hostname, labels } = config.unwrap_or_default();
+    let Config { hostname, labels, stop_signal } = config.unwrap_or_default();
+    let stop_signal = match stop_signal {
+        serde_json::Value::String(name) if !name.is_empty() => signal(&name),
+        // Older versions of podman.
+        serde_json::Value::Number(number) => signal(&number.to_string()),
+        _ => Some(libc::SIGTERM),
+    };
     let (name, compose) = (name.trim_start_matches('/'), compose(&labels.unwrap_or_default()));
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
     // podman shows the other container's networks and aliases.
@@ -147,6 +181,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     Ok(Some(Running {
         container: Container { id, runtime, name, compose, health, asks_overlayd, local, networks },
         pid: state.pid,
+        stop_signal,
     }))
 }
 
@@ -209,6 +244,8 @@ struct HealthCheck {
 struct Config {
     hostname: Option<String>,
     labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    stop_signal: serde_json::Value,
 }
 
 #[derive(Deserialize)]

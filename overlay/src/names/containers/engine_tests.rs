@@ -24,7 +24,7 @@ fn answers<'a>(recorded: &'a str, kind: &str) -> Vec<&'a [u8]> {
 }
 
 fn summary(answer: &[u8]) -> String {
-    let Some(Running { container, pid }) = inspected(answer, Runtime::Docker).unwrap() else {
+    let Some(Running { container, pid, .. }) = inspected(answer, Runtime::Docker).unwrap() else {
         return "stopped".to_owned();
     };
     assert!(pid > 1);
@@ -67,6 +67,29 @@ fn services_are_known_before_they_run() {
         |action| json!({"Type": "container", "Action": action, "Actor": {"Attributes": labels}}).to_string();
     assert_eq!(created_services(event("create").as_bytes()), wanted);
     assert!(created_services(event("destroy").as_bytes()).is_empty());
+}
+
+#[test]
+fn only_a_containers_own_stop_signal_stops_it() {
+    let mut answer: Value = serde_json::from_slice(answers(DOCKER_20, "inspect")[0]).unwrap();
+    let id = answer["Id"].clone();
+    let sent = |action: &str, signal: i32| {
+        let actor = json!({"ID": id, "Attributes": {"signal": signal.to_string()}});
+        signalled(json!({"Type": "container", "Action": action, "Actor": actor}).to_string().as_bytes())
+    };
+    assert_eq!(sent("start", 15), None);
+    for (setting, stopping) in [
+        (json!(null), [9, 15]),
+        (json!("SIGQUIT"), [3, 9]),
+        (json!("int"), [2, 9]),
+        (json!("SIGRTMIN+3"), [9, 37]),
+        (json!(3), [3, 9]),
+    ] {
+        answer["Config"]["StopSignal"] = setting.clone();
+        let running = inspected(answer.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
+        let found = (1..64).filter(|signal| running.is_stopped_by(sent("kill", *signal).unwrap().1));
+        assert_eq!(found.collect::<Vec<_>>(), stopping, "{setting}");
+    }
 }
 
 #[test]

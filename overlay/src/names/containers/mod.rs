@@ -55,6 +55,9 @@ pub struct List {
     /// mean them by `db`, and never another container.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<Name>,
+    /// The runtimes that have listed their services. One that has not started yet is neither here nor `unreachable`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub answered: BTreeSet<Runtime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -119,7 +122,7 @@ pub struct Compose {
 pub enum Health {
     Starting,
     Healthy,
-    /// Includes a paused container.
+    /// Includes a paused container, and one that has been told to stop.
     Unhealthy,
     #[default]
     #[serde(other)]
@@ -170,7 +173,7 @@ impl List {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
             room.checked_sub(size).inspect(|left| room = *left).is_some()
         });
-        Self { left_out: all - containers.len(), containers, unreachable, services: BTreeSet::new() }
+        Self { left_out: all - containers.len(), containers, unreachable, ..Self::default() }
     }
 
     /// The list with as many of these services as its limits allow.

@@ -9,6 +9,9 @@ use crate::names::below;
 use crate::names::private::NetworkId;
 
 impl Found {
+    /// A service that exists, and has no address now.
+    pub(super) const DOWN: Self = Self { addresses: Vec::new(), is_service: true };
+
     /// For a name that hides one of the outside; `None` without addresses.
     fn hiding(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
         let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
@@ -27,7 +30,7 @@ impl Table {
     }
 
     /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
-    /// that service does not run it means nothing, lest the client log in to another application's database.
+    /// that service does not run it has no address, lest the client log in to another application's database.
     pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
         let client = self.client(client);
         let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
@@ -36,9 +39,9 @@ impl Table {
         let service = format!("{name}.{project}");
         let is_service = self.local_services.contains(service.as_str())
             || self.remote_services.contains_key(service.as_str())
-            || client.is_some_and(|client| client.former_services.contains(service.as_str()));
+            || self.known.has(&service);
         let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
-        if in_project.is_some() || is_service { in_project } else { self.find(name) }
+        in_project.or_else(|| if is_service { Some(Found::DOWN) } else { self.find(name) })
     }
 
     /// What `name` means without the zone. After the project's services, a neighbour in a private network comes before the strangers in
@@ -54,7 +57,7 @@ impl Table {
         // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
         let is_in_overlay = self.is_in_overlay(client);
         let found = self.lookup(name, client).filter(|_| is_in_overlay);
-        if found.as_ref().is_some_and(|found| found.is_service) {
+        if found.as_ref().is_some_and(|found| found.is_service && *found != Found::DOWN) {
             return found;
         }
         let own = self.client(client).filter(|own| is_in_overlay || own.asks_overlayd);
@@ -72,9 +75,10 @@ impl Table {
         };
         let by_hostname = |name: &str| {
             let all = self.hostnames.get(name).into_iter().flatten().copied();
-            Found::hiding(
-                all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == own.project())),
-            )
+            let here = all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == own.project()));
+            let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
+            let elsewhere = key.and_then(|key| self.remote.hostnames.get(&key)).into_iter().flatten();
+            Found::hiding(here.chain(elsewhere.filter(|it| self.is_peer(it)).map(|it| it.address)))
         };
         let in_network = |network: &NetworkId| {
             let name = below(name, &network.1.as_str().to_ascii_lowercase())?;
@@ -96,6 +100,12 @@ impl Table {
             .or_else(|| by_hostname(name))
             .or(other)
             .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
+    }
+
+    /// Whether `name` is a service that is down, and the client would not have tried a search domain with it otherwise.
+    pub fn ends_search(&self, name: &str, client: IpAddr) -> bool {
+        let asks_us_first = name.contains('.') || self.client(client).is_some_and(|own| own.asks_overlayd);
+        asks_us_first && self.lookup_short(name, client) == Some(Found::DOWN)
     }
 
     /// Whether this is neither the host nor a container in its list.
@@ -124,6 +134,7 @@ impl Table {
         let longer =
             [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
         longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
+            || self.known.has_any(range)
             || self.local_services.range::<str, _>(range).next().is_some()
             || self.remote_services.range::<str, _>(range).next().is_some()
     }

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::containers::{Compose, Container, Name, NameKind, Text};
+use super::containers::{Compose, Container, List, Name, NameKind, Text};
+use super::known::{self, HostServices, Known};
 use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
 use crate::types::Subnet;
@@ -17,9 +18,6 @@ use crate::wire::lease::LeaseName;
 
 /// Top-level domains that a Compose project of the same name does not hide: `github` in the project `com` would be `github.com` for all.
 const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
-
-/// How many services that are gone are remembered for one container.
-const MOST_FORMER_SERVICES: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Table {
@@ -42,6 +40,7 @@ pub struct Table {
     remote: Index,
     /// Those of all hosts' records, each with how many have it.
     remote_services: BTreeMap<Name, usize>,
+    known: Known,
     peers: BTreeSet<Subnet>,
     /// Whether the other hosts' records have been read.
     is_complete: bool,
@@ -59,14 +58,12 @@ struct LocalClient {
     joined: BTreeSet<NetworkId>,
     /// Its networks outside the overlay.
     private: BTreeSet<NetworkId>,
-    /// The services of its project that have lost a container while it ran.
-    former_services: BTreeSet<Name>,
 }
 
 /// The addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Sorted, and at least one.
+    /// Sorted. A service that is down has none.
     pub addresses: Vec<IpAddr>,
     /// Whether it is a name such as `db.shop`, or one that the runtime would have answered, which hides a name of the outside.
     pub is_service: bool,
@@ -81,7 +78,10 @@ impl LocalClient {
 #[derive(Debug, Default)]
 struct Index {
     names: BTreeMap<Name, Vec<Target>>,
-    reverse: BTreeMap<IpAddr, Vec<(Target, Name)>>,
+    /// With the container's name, and its ID.
+    reverse: BTreeMap<IpAddr, Vec<(Target, [Name; 2])>>,
+    /// By the project, and the host name that a container of it was given.
+    hostnames: BTreeMap<(Text, Name), Vec<Target>>,
 }
 
 /// One address of one name.
@@ -116,8 +116,15 @@ impl Index {
                 let targets = self.names.entry(name.clone()).or_insert_with(|| Vec::with_capacity(1));
                 targets.push(Target { is_ready, is_service, ..target.clone() });
             }
+            if let Some(hostname) = hostname_in_project(&container) {
+                self.hostnames.entry(hostname).or_default().push(target.clone());
+            }
             if let Some(name) = container.own_name() {
-                self.reverse.entry(address).or_insert_with(|| Vec::with_capacity(1)).push((target, name));
+                let id = container.id.as_str().parse().unwrap_or_else(|_| name.clone());
+                self.reverse
+                    .entry(address)
+                    .or_insert_with(|| Vec::with_capacity(1))
+                    .push((target, [name, id]));
             }
         }
     }
@@ -133,6 +140,9 @@ impl Index {
         for name in container.names_and_id().keys() {
             retain(&mut self.names, name, |target| *target.key != *key);
         }
+        if let Some(hostname) = hostname_in_project(container) {
+            retain(&mut self.hostnames, &hostname, |target| *target.key != *key);
+        }
         for address in container.addresses() {
             retain(&mut self.reverse, &address, |(target, _)| *target.key != *key);
         }
@@ -143,7 +153,7 @@ impl Table {
     /// Replaces this host's subnets and containers.
     pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
         (self.own, self.local, self.private) = (subnets.to_vec(), Index::default(), PrivateNames::default());
-        let mut before = std::mem::take(&mut self.clients);
+        self.clients.clear();
         self.ids.clear();
         self.hostnames.clear();
         let networks =
@@ -164,16 +174,9 @@ impl Table {
                 asks_overlayd: container.asks_overlayd,
                 private: private.unwrap_or_default(),
                 compose: container.compose.clone(),
-                former_services: before
-                    .remove(&container.id)
-                    .map(|it| it.former_services)
-                    .unwrap_or_default(),
             };
             self.clients.insert(container.id.clone(), client);
             self.ids.extend(container.addresses().map(|address| (address, container.id.clone())));
-        }
-        for gone in before.into_values().filter_map(|client| client.compose) {
-            self.remember(&gone);
         }
     }
 
@@ -182,15 +185,26 @@ impl Table {
         self.local_services = services;
     }
 
-    /// Notes for the containers of its project that there was such a service.
-    fn remember(&mut self, gone: &Compose) {
-        let Some(service) = gone.service_name() else { return };
-        for client in self.clients.values_mut() {
-            let is_in_project = client.project() == Some(&gone.project);
-            if is_in_project && client.former_services.len() < MOST_FORMER_SERVICES {
-                client.former_services.insert(service.clone());
-            }
+    /// Takes only the services from the records of before a reboot. Their addresses may be other containers' by now.
+    pub(super) fn recall_services(&mut self, records: &Records) {
+        for (key, value) in records.iter().filter(|(key, _)| known::is_key(key)) {
+            self.apply((key.clone(), Some(value.clone())));
         }
+    }
+
+    /// How this host's record of its services has to change, if at all, and the value that it has now.
+    pub(super) fn change_of_services(
+        &self,
+        lease: &LeaseName,
+        hostname: &str,
+        list: &List,
+    ) -> Option<(Change, Option<String>)> {
+        let key = known::key(lease);
+        let stored = self.records.get(&key).cloned();
+        let mut host = stored.as_ref().and_then(|it| HostServices::parse(&key, it)).unwrap_or_default();
+        host.hostname = Some(Text::lossy(hostname));
+        let wanted = host.next(list, |address| self.is_own(address), &self.known).value();
+        (self.is_complete && wanted != stored).then_some(((key, wanted), stored))
     }
 
     /// Sets the subnets of the hosts that this one sends packets to.
@@ -216,11 +230,13 @@ impl Table {
                 self.remote_services.insert(service, count - 1);
             }
         }
+        for (value, is_added) in [(&old, false), (&value, true)] {
+            if let Some(host) = value.as_ref().and_then(|value| HostServices::parse(&key, value)) {
+                self.known.count(&host, is_added);
+            }
+        }
         if let Some((_, old)) = old.and_then(|old| records::container(&key, &old)) {
             self.remote.remove(&key, &old);
-            if let Some(compose) = &old.compose {
-                self.remember(compose);
-            }
         }
         let Some(value) = value else { return };
         if let Some((lease, container)) = records::container(&key, &value) {
@@ -255,31 +271,44 @@ impl Table {
         self.own.iter().any(|subnet| subnet.contains(address))
     }
 
-    /// The name of the container with this address.
+    /// A name of the container with this address that leads to no other: its ID, if others have its name too.
     pub fn name_of(&self, address: IpAddr) -> Option<&Name> {
         let local = self.local.reverse.get(&address).into_iter().flatten();
         let remote = self.remote.reverse.get(&address).into_iter().flatten();
-        local.chain(remote.filter(|(target, _)| self.is_peer(target))).map(|(_, name)| name).min()
+        let all = local.chain(remote.filter(|(target, _)| self.is_peer(target)));
+        let (own, [name, id]) = all.min_by_key(|(_, names)| names)?;
+        Some(if self.targets(name.as_str()).all(|target| target.key == own.key) { name } else { id })
     }
 
-    fn find(&self, name: &str) -> Option<Found> {
+    fn targets(&self, name: &str) -> impl Iterator<Item = &Target> + use<'_> {
         let local = self.local.names.get(name).into_iter().flatten();
-        let remote = self.remote.names.get(name).into_iter().flatten().filter(|target| self.is_peer(target));
-        let mut targets: Vec<&Target> = local.chain(remote).collect();
+        local.chain(self.remote.names.get(name).into_iter().flatten().filter(|target| self.is_peer(target)))
+    }
+
+    /// What a name means to all.
+    fn find(&self, name: &str) -> Option<Found> {
+        let mut targets: Vec<&Target> = self.targets(name).collect();
         // Without any address a client such as nginx would exit, instead of trying again.
         if targets.iter().any(|target| target.is_ready) {
             targets.retain(|target| target.is_ready);
         }
+        let is_service = targets.iter().any(|target| target.is_service);
+        if !is_service && self.known.has(name) && !PUBLIC_DOMAINS.contains(&known::project_of(name)) {
+            return Some(Found::DOWN);
+        }
         let mut addresses: Vec<IpAddr> = targets.iter().map(|target| target.address).collect();
         addresses.sort_unstable();
         addresses.dedup();
-        let is_service = targets.iter().any(|target| target.is_service);
         (!addresses.is_empty()).then_some(Found { addresses, is_service })
     }
 
     fn is_peer(&self, target: &Target) -> bool {
         self.peers.contains(&target.subnet) && !self.is_own(target.address)
     }
+}
+
+fn hostname_in_project(container: &Container) -> Option<(Text, Name)> {
+    Some((container.compose.as_ref()?.project.clone(), container.local.hostname.clone()?))
 }
 
 fn subnets(lease: &LeaseName) -> Vec<Subnet> {

@@ -1,0 +1,23 @@
+//! Chooses the services that `cli containers --forget` ends. Pure.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use overlay::api::containers::Name;
+use overlay::api::names::project_of;
+
+use super::inventory::Inventory;
+
+/// The service with this name, or all of the project with it.
+pub(super) fn choose(inventory: &Inventory, name: &Name) -> Result<BTreeSet<Name>> {
+    let is_meant = |service: &&Name| *service == name || project_of(service.as_str()) == name.as_str();
+    let meant: BTreeSet<Name> = inventory.services.keys().filter(is_meant).cloned().collect();
+    ensure!(!meant.is_empty(), "no service or project is called {name}: `cli containers` lists them");
+    let down: BTreeSet<&Name> = inventory.services_down().into_iter().map(|(service, _)| service).collect();
+    if let Some(service) = meant.iter().find(|service| !down.contains(service)) {
+        bail!(
+            "{service} still runs, so nothing is forgotten: remove its containers first, or name one service that is down"
+        );
+    }
+    Ok(meant)
+}

@@ -1,0 +1,177 @@
+//! A seeded model of hosts whose containers, runtimes, power and store come and go in any order. Several projects have
+//! services of the same names, and no answer may lead from one into another, or to the outside.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::containers::{Container, List, Name, Runtime};
+use super::known;
+use super::records::{self, Records};
+use super::table::Table;
+use super::tests::{a, container, lease, replica};
+
+const HOSTS: [u8; 3] = [1, 2, 3];
+const PROJECTS: [&str; 2] = ["shop", "blog"];
+const SERVICES: [&str; 2] = ["db", "web"];
+
+type Service = (&'static str, &'static str);
+
+#[derive(Default)]
+struct Host {
+    /// Each container with whether it runs.
+    containers: BTreeMap<Service, bool>,
+    /// Those that the store has seen running. A project without any has been removed.
+    published: BTreeSet<Service>,
+    /// `None` while the host is off.
+    table: Option<Table>,
+    has_docker: bool,
+    saved: Records,
+    /// The services that it has heard of, and whose projects have had a container ever since.
+    heard: BTreeSet<Service>,
+}
+
+#[derive(Default)]
+struct Cluster {
+    hosts: BTreeMap<u8, Host>,
+    store: Records,
+    has_store: bool,
+}
+
+/// The tens of an address tell its project.
+fn address(host: u8, (project, service): Service) -> String {
+    let place = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
+    format!("10.1.{host}.{}{}", 10 + place(PROJECTS, project), place(SERVICES, service))
+}
+
+fn name((project, service): Service) -> Name {
+    format!("{service}.{project}").parse().unwrap()
+}
+
+impl Host {
+    fn list(&self, number: u8) -> List {
+        if !self.has_docker {
+            return List::default();
+        }
+        let running = self.containers.iter().filter(|(_, runs)| **runs).map(|(service, _)| Container {
+            asks_overlayd: number != 3,
+            ..replica(service.0, service.1, 1, &address(number, *service))
+        });
+        let strangers = SERVICES.map(|name| container(name, &[&format!("10.1.{number}.9")]));
+        let list = List::new(running.chain(strangers).collect(), Vec::new());
+        List {
+            answered: [Runtime::Docker].into(),
+            ..list.with_services(self.containers.keys().copied().map(name))
+        }
+    }
+}
+
+impl Cluster {
+    fn step(&mut self, random: &mut StdRng) {
+        let number = HOSTS[random.random_range(..HOSTS.len())];
+        let service = (PROJECTS[random.random_range(..2usize)], SERVICES[random.random_range(..2usize)]);
+        let host = self.hosts.entry(number).or_default();
+        match random.random_range(..16u8) {
+            0..3 if host.has_docker => drop(host.containers.insert(service, true)),
+            3 if host.has_docker => drop(host.containers.entry(service).and_modify(|runs| *runs = false)),
+            4 if host.has_docker => drop((host.containers.remove(&service), host.published.remove(&service))),
+            5 => {
+                (host.table, host.has_docker) = (None, false);
+                host.containers.values_mut().for_each(|runs| *runs &= random.random_bool(0.7));
+            }
+            6 | 7 if host.table.is_none() => host.table.insert(Table::default()).recall_services(&host.saved),
+            8 | 9 => host.has_docker = host.table.is_some(),
+            10 => self.has_store = random.random_bool(0.7),
+            11 if self.has_store && host.table.is_none() => {
+                for key in records::published_by(&lease(number), &self.store).keys() {
+                    self.store.remove(key);
+                }
+            }
+            12.. if self.has_store => self.talk_to_store(number),
+            _ => {}
+        }
+        let projects: BTreeSet<&str> =
+            self.hosts.values().flat_map(|host| &host.published).map(|it| it.0).collect();
+        for (number, host) in &mut self.hosts {
+            host.heard.retain(|(project, _)| projects.contains(project));
+            let list = host.list(*number);
+            if let Some(table) = &mut host.table {
+                table.set_local(&[lease(*number).subnet], &list.containers);
+                table.set_services(list.services);
+            }
+        }
+    }
+
+    /// A host reads all records, and writes its own.
+    fn talk_to_store(&mut self, number: u8) {
+        let host = self.hosts.get_mut(&number).unwrap();
+        let (list, lease) = (host.list(number), lease(number));
+        let Some(table) = &mut host.table else { return };
+        table.set_peers(HOSTS.map(|host| super::tests::lease(host).subnet).into());
+        table.set_records(&self.store);
+        let stored = records::published_by(&lease, &self.store);
+        let mut changes = records::changes(&stored, &records::of_host(&lease, "web", Some(&list)));
+        changes.extend(table.change_of_services(&lease, "web", &list).map(|(change, _)| change));
+        for (key, value) in changes {
+            self.store.remove(&key);
+            self.store.extend(value.map(|value| (key, value)));
+        }
+        table.set_records(&self.store);
+        host.saved = self.store.clone();
+        host.published
+            .extend(host.containers.iter().filter(|(_, runs)| **runs && host.has_docker).map(|it| it.0));
+        let published = records::hosts(&self.store).into_iter().filter_map(|host| host.list);
+        for compose in published.flat_map(|list| list.containers).filter_map(|it| it.compose) {
+            let project = PROJECTS.into_iter().find(|it| *it == compose.project.as_str()).unwrap();
+            host.heard.extend(
+                SERVICES.into_iter().find(|it| *it == compose.service.as_str()).map(|it| (project, it)),
+            );
+        }
+    }
+
+    /// Has each running container ask for the services of its project. Returns how many had no address.
+    fn ask(&self) -> Result<usize, String> {
+        let mut without_address = 0;
+        for (number, host) in self.hosts.iter().filter(|(_, host)| host.has_docker) {
+            let table = host.table.as_ref().unwrap();
+            for (client, _) in host.containers.iter().filter(|(_, runs)| **runs) {
+                for service @ (project, word) in host.heard.iter().filter(|it| it.0 == client.0) {
+                    let own = HOSTS.map(|host| address(host, *service));
+                    for asked in
+                        [(*word).to_owned(), format!("{word}.{project}"), format!("1.{word}.{project}")]
+                    {
+                        let told = a(table, &address(*number, *client), &asked);
+                        without_address += usize::from(told == "NoError");
+                        if told != "NoError" && !told.split(' ').all(|it| own.iter().any(|own| own == it)) {
+                            return Err(format!("on host {number}, {asked} leads {client:?} to {told}"));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(without_address)
+    }
+}
+
+#[test]
+fn no_answer_leads_into_another_project_or_outside() {
+    let mut without_address = 0;
+    for seed in 0..20 {
+        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), Cluster::default());
+        for step in 0..300 {
+            cluster.step(&mut random);
+            without_address +=
+                cluster.ask().unwrap_or_else(|wrong| panic!("seed {seed}, step {step}: {wrong}"));
+        }
+
+        // Nothing is left of projects that are removed.
+        for number in [HOSTS, HOSTS, HOSTS].concat() {
+            let table = Some(Table::default());
+            cluster.hosts.insert(number, Host { table, has_docker: true, ..Host::default() });
+            cluster.talk_to_store(number);
+        }
+        assert!(!cluster.store.keys().any(|key| known::is_key(key)), "seed {seed}: {:?}", cluster.store);
+    }
+    assert!(without_address > 1000, "only {without_address} queries were for a service that was down");
+}
