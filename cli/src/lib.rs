@@ -33,6 +33,9 @@ use std::{
 };
 
 use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::ContextKind};
+// Tests that parse a command line would read the user's variables too.
+#[cfg(test)]
+use weft_test_support as _;
 
 use args::{Cli, Command};
 use common::{
