@@ -181,7 +181,14 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let back = site.types("cli cluster up root@192.168.31.66 --restart-docker")?;
         says(&back, "web3: put aside what it has from its earlier time in the cluster")?;
         says(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        // Its service goes with the host. Until then overlayd keeps it, because that runtime does not answer.
+        let service = r#". /run/flannel/subnet.env
+            cli kv put /coreos.com/network/names/${FLANNEL_SUBNET%.*}.0-24/+services '{"services":["db.shop"],"runtimes":["podman"]}'"#;
+        machines[1].run(service)?.ok()?;
+        let has_service = || anyhow::Ok(machines[0].run("cli containers")?.ok()?.contains("db.shop"));
+        ensure!(has_service()?, "web2 has no service");
         site.goes_on("cli cluster remove web2 --restart-docker")?;
+        ensure!(!has_service()?, "the service of web2 is left");
         has_nothing_left(&machines[1])?;
 
         becomes_a_cluster_of_its_own((&machines[1], &site.disks[1]), site)

@@ -76,12 +76,16 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     wait_for("the first echo", SOON, || ping(&boxes[A].ns, boxes[B].address, 56))?;
     // Both hosts read this list, and each answers with the address in its publisher's subnet.
     let networks = serde_json::json!([{"name": "weft", "addresses": [boxes[A].address]}]);
-    let container = serde_json::json!({"id": "box0", "runtime": "docker", "networks": networks});
+    let compose = serde_json::json!({"project": "shop", "service": "db", "replica": 1});
+    let container =
+        serde_json::json!({"id": "box0", "runtime": "docker", "compose": compose, "networks": networks});
     list.write(&List::new(vec![serde_json::from_value(container)?], Vec::new()))?;
     let server = Ipv4Addr::from_bits(second.env.base.to_bits() + 1);
     let client = boxes[B].ns.enter(|| DnsClient::new(server.into(), SOON))??;
     wait_for("the name of the first container", SOON, || {
         ensure!(client.lookup("box0.weft.internal")? == [boxes[A].address]);
+        let keys = cli(&fabric, certs, "b", &["kv", "get", "--prefix", "/coreos.com/network/names/"])?;
+        ensure!(keys.ok()?.contains("/+services"), "{keys}");
         Ok(())
     })?;
     for (command, words) in
