@@ -306,6 +306,7 @@ fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> 
     b.node.kill9()?;
     cli(&fabric, &["lease", "revoke", &format!("{lease:x}")])?;
     a.wait_for("db.shop", &[])?;
+    resolvers.wait_for(&web.ns, "db.corp.example.", &"192.0.2.1")?;
     let leads_nowhere = || {
         for name in ["db", "db.shop", "1.db.shop"] {
             let found = resolvers.resolve(&web.ns, name)?;

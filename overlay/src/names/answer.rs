@@ -8,7 +8,8 @@
 //! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
 //! | a reversed address | its container's name | forwarded |
 //!
-//! A service that exists is in the table also while it has no address. Containers outside the overlay get only the zone and reversed addresses.
+//! A service that exists is in the table also while it has no address. Containers outside the overlay get only the
+//! zone and reversed addresses.
 //!
 //! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records.
 
@@ -91,13 +92,8 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     if in_zone.is_some() {
         return Decision::Reply(query.reply_with_code(absent));
     }
-    let searched = || search.iter().filter_map(|domain| below(name, domain));
-    // After an empty answer for `db`, glibc and Go go on to `db.corp.example`.
-    if searched().any(|name| table.ends_search(name, client)) {
-        return Decision::Reply(query.reply_with_code(RCODE::NameError));
-    }
     // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
-    if searched().any(|name| short(name).is_some()) {
+    if search.iter().filter_map(|domain| below(name, domain)).any(|name| short(name).is_some()) {
         return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
     }
     // systemd-resolved fails for any single word, where a name server would not know it.

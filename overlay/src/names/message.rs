@@ -220,6 +220,11 @@ pub(crate) fn code(reply: &[u8]) -> RCODE {
     header_buffer::rcode(reply).unwrap_or(RCODE::ServerFailure)
 }
 
+/// Whether a reply of ours has no records.
+pub(super) fn is_empty(reply: &[u8]) -> bool {
+    header_buffer::answers(reply).is_ok_and(|count| count == 0)
+}
+
 /// Where the only question of a message ends. Its name has no pointer, since there is nothing before it to point to.
 fn question_end(message: &[u8]) -> Option<usize> {
     let mut at = (header_buffer::questions_unchecked(message) == 1).then_some(HEADER_BYTES)?;

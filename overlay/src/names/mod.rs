@@ -10,6 +10,7 @@
 //! | `private` | the same for networks outside the overlay | yes |
 //! | [`message`] | reads queries and writes replies | yes |
 //! | [`answer`] | which queries are answered here and how, and which are forwarded | yes |
+//! | `searches` | keeps a search for a service that is down from the search domains | yes |
 //! | [`resolvers`] | the host's name servers and search domains | yes |
 //! | `service` | starts the rest, and follows the host's files | |
 //! | `store` | publishes this host's records and follows all | |
@@ -34,6 +35,7 @@ mod private;
 pub(crate) mod records;
 pub(crate) mod resolvers;
 mod saved;
+mod searches;
 mod server;
 mod service;
 mod store;

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::admission::{LocalNetworks, Quota};
@@ -20,7 +20,9 @@ use super::answer::{Decision, decide, is_early};
 use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
 use super::resolvers::Resolvers;
+use super::searches::Searches;
 use super::table::Table;
+use crate::host::system::mutex::lock;
 use crate::problem::repeated_warning::log_warn;
 
 /// How many queries may wait for the host's name servers or for the list: in all, and of one client.
@@ -48,6 +50,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Server {
     pub(super) table: watch::Sender<Table>,
     pub(super) resolvers: watch::Sender<Resolvers>,
+    searches: Mutex<Searches>,
     networks: LocalNetworks,
     forwarder: Forwarder,
     waiting: Quota,
@@ -62,6 +65,7 @@ impl Server {
         Self {
             table: watch::Sender::default(),
             resolvers: watch::Sender::default(),
+            searches: Mutex::default(),
             networks: LocalNetworks::default(),
             forwarder: Forwarder::default(),
             waiting,
@@ -170,7 +174,9 @@ impl Server {
     }
 
     fn decide(&self, query: &Query, client: IpAddr) -> Decision {
-        decide(query, client, &self.table.borrow(), &self.resolvers.borrow().search)
+        let (table, resolvers) = (self.table.borrow(), self.resolvers.borrow());
+        let decision = decide(query, client, &table, &resolvers.search);
+        lock(&self.searches).review(decision, (query, client), (&table, &resolvers.search), Instant::now())
     }
 
     fn answer_at_once(&self, query: &Query, client: IpAddr) -> Option<Vec<u8>> {

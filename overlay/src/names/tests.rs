@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use tokio::time::Instant;
 
 use super::admission::Quota;
 use super::answer::{Decision, decide, is_early};
@@ -15,6 +17,7 @@ use super::containers::{Container, Health, List, Text};
 use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;
+use super::searches::Searches;
 use super::table::Table;
 use crate::wire::lease::LeaseName;
 
@@ -286,15 +289,11 @@ fn a_service_that_is_down_leads_neither_to_a_stranger_nor_outside() {
     for (client, name, wanted) in [
         ("10.1.1.2", "db", "NoError"),
         ("10.1.1.2", "db.weft-short.internal", "NoError"),
-        ("10.1.1.2", "db.corp.example", "NameError"),
-        // Its search domains come first also while the service runs.
-        ("10.1.1.3", "db.corp.example", "forwarded: NameError"),
         ("10.1.1.3", "db", "NoError"),
         (HOST, "db", "10.1.3.9"),
         (HOST, "db.shop", "NoError"),
         (HOST, "2.db.shop", "NoError"),
         (HOST, "db.shop.weft.internal", "NoError"),
-        (HOST, "db.shop.corp.example", "NameError"),
         (HOST, "www.db.shop", "forwarded: NameError"),
         (HOST, "web.dev", "forwarded: NameError"),
         (HOST, "db.com", "forwarded: NameError"),
@@ -303,6 +302,31 @@ fn a_service_that_is_down_leads_neither_to_a_stranger_nor_outside() {
         assert_eq!(a(&table, client, name), wanted, "{name} for {client}");
     }
     assert!(is_early(&query("db", TYPE::A), ip("10.1.1.9"), &table));
+}
+
+#[test]
+fn only_the_client_that_searches_for_such_a_service_loses_its_name_in_a_search_domain() {
+    let mut table =
+        table(&[replica("shop", "web", 1, "10.1.1.2"), replica("shop", "api", 1, "10.1.1.3")], vec![]);
+    table.set_records(&services_of(2, vec![replica("shop", "db", 1, "10.1.2.2")]));
+    let (mut searches, domains, start) = (Searches::default(), ["corp.example".to_owned()], Instant::now());
+    for (second, client, name, is_forwarded) in [
+        (0, "10.1.1.2", "db.corp.example", true),
+        (0, "10.1.1.2", "db.weft-short.internal", false),
+        (5, "10.1.1.2", "db.corp.example", false),
+        (5, "10.1.1.3", "db.corp.example", true),
+        (11, "10.1.1.2", "db.corp.example", true),
+        (11, HOST, "db.shop", false),
+        (11, HOST, "db.shop.corp.example", false),
+        // It runs, and only lacks an address of this family.
+        (11, "10.1.1.2", "api", false),
+        (11, "10.1.1.2", "api.corp.example", true),
+    ] {
+        let (query, now) = (query(name, TYPE::AAAA), start + Duration::from_secs(second));
+        let decision = decide(&query, ip(client), &table, &domains);
+        let decision = searches.review(decision, (&query, ip(client)), (&table, &domains), now);
+        assert_eq!(matches!(decision, Decision::Forward(_)), is_forwarded, "{name} for {client} at {second}");
+    }
 }
 
 #[test]

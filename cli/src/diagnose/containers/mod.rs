@@ -43,8 +43,8 @@ Examples:
   cli containers -o json | jq -r '.containers[] | select(.service == \"db\") | .addresses[]'
   cli containers --forget db.shop
 
-Below the list are the services that have no address, the containers outside the overlay, with how to bring them in, the names that several hosts use, and the \
-hosts whose containers are not known.
+Below the list are the services that have no address, the containers outside the overlay, with how to bring them in, the names \
+that several hosts use, and the hosts whose containers are not known.
 
 Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not, or --forget names no service that is down; 2 usage")]
 pub(crate) struct ContainersArgs {

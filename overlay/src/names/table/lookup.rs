@@ -102,12 +102,6 @@ impl Table {
             .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
     }
 
-    /// Whether `name` is a service that is down, and the client would not have tried a search domain with it otherwise.
-    pub fn ends_search(&self, name: &str, client: IpAddr) -> bool {
-        let asks_us_first = name.contains('.') || self.client(client).is_some_and(|own| own.asks_overlayd);
-        asks_us_first && self.lookup_short(name, client) == Some(Found::DOWN)
-    }
-
     /// Whether this is neither the host nor a container in its list.
     pub fn is_unknown(&self, client: IpAddr) -> bool {
         let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
