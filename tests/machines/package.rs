@@ -315,7 +315,7 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     machine.run(start)?.ok()?;
     list_has(r#""name":"db""#)?;
     machine.run("systemctl stop docker.service")?.ok()?;
-    list_has(r#"{"containers":[]}"#)?;
+    list_has(r#"{"containers":[],"answered":["docker"]}"#)?;
     machine.run("systemctl restart weft-containers")?.ok()?;
     list_has(r#"{"containers":[]}"#)?;
     let states = machine.run("systemctl is-active docker.socket docker.service")?;
