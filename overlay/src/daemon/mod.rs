@@ -37,7 +37,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 pub(crate) use self::error::DaemonError;
@@ -56,6 +56,8 @@ use crate::wire::mesh::node_report::{ENDED, STOPPED};
 
 /// Before a start that may fail as the last one has.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long the daemon's end waits for a task that hangs in a system call.
+const TIDYING: Duration = Duration::from_secs(5);
 
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
 ///
@@ -71,13 +73,15 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     let names = Names::start(&config, Role::Daemon, &mut files);
     drop(files);
     let mut stop = Stop::new().map_err(DaemonError::Signal)?;
+    let mut tasks = JoinSet::new();
     let outcome = tokio::select! {
-        outcome = run_with_restarts(&config, &waiting, names.as_ref()) => outcome,
+        outcome = run_with_restarts(&config, &waiting, names.as_ref(), &mut tasks) => outcome,
         name = stop.wait() => {
             info!(signal = name, "shutdownHandler sent cancel signal...");
             Ok(())
         }
     };
+    tasks.abort_all();
     // The data path has ended: packets wait from now on.
     waiting.iter().for_each(Waiting::hand_over);
     let _ = tell(&[NotifyState::Stopping], &[]);
@@ -88,6 +92,8 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
     if let Some(names) = names {
         names.stop().await;
     }
+    // A task tidies up when it is dropped. Otherwise the kernel closes each port's links while the process ends, which takes seconds.
+    let _ = timeout(TIDYING, tasks.shutdown()).await;
     if outcome.is_ok() {
         info!("Exiting cleanly...");
     }
@@ -131,16 +137,15 @@ async fn run_with_restarts(
     config: &Config,
     waiting: &[Waiting; 2],
     names: Option<&Names>,
+    tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
     // The device is deleted with its parent interface. The next device gets the same VTEP address, so that it matches the
     // lease.
     let mut mac = rand::random();
     loop {
-        // A signal cancels this future, which drops the set and aborts every task.
-        let mut tasks = JoinSet::new();
         recent_warnings::withdraw_lasting();
-        let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, &mut tasks)).await;
+        let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {
