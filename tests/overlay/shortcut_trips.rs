@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::slice;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
@@ -95,6 +96,7 @@ fn forget(trips: &Trips<'_>, protocol: &str, ports: Ports) -> Result<()> {
 
 /// When an endpoint goes, kube-proxy changes its rule and then deletes the entries of conntrack.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the flow has real time")]
 fn a_flow_stays_with_its_endpoint_as_long_as_its_entry() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
@@ -114,9 +116,9 @@ fn a_flow_stays_with_its_endpoint_as_long_as_its_entry() -> Result<()> {
         (&connection.near).write_all(b"?")?;
         let answer = (&connection.near).read(&mut [0]).map_err(|error| error.kind());
         ensure!(answer == Err(ErrorKind::ConnectionReset), "{family:?}: {answer:?} instead of a reset");
-        wait_taken(&[sent_by(&trips.scene.nodes[A])], || {
-            Ok((0..ENOUGH).try_for_each(|_| successor.recv(&mut [0]).map(drop))?)
-        })?;
+        (0..ENOUGH).try_for_each(|_| successor.recv(&mut [0]).map(drop))?;
+        // Receiving would not wait for new datagrams, because earlier ones are queued.
+        wait_taken(&[sent_by(&trips.scene.nodes[A])], || flow.wait_sent_after(Instant::now()))?;
     }
     Ok(())
 }
