@@ -19,6 +19,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
+use crate::access::node::NETWORK;
 use crate::bolt::{Bolt, BoltError, Bucket, Layout, Take};
 use crate::machine::Machine;
 use crate::mvcc::Keyspace;
@@ -307,7 +308,14 @@ pub enum BackupError {
     Keep(#[from] ArchiveError),
 }
 
-/// Reads a backup. The records of the v3 keyspace go to `keep`, in order.
+/// Whether this key tells where a host's containers are. Other containers may have those addresses by the time of a restore, and a
+/// restored lease would keep the key alive. Each host writes such keys again.
+fn has_addresses_of_containers(key: &[u8]) -> bool {
+    let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
+    below.is_some_and(|key| !key.contains(&b'+'))
+}
+
+/// Reads a backup. The records of the v3 keyspace go to `keep`, in order, but for those with containers' addresses.
 ///
 /// Leases begin anew with the next leader, as they do whenever the leader changes.
 ///
@@ -341,9 +349,12 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
         if is_delete {
             kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
         }
+        last = at.main.max(last);
+        if has_addresses_of_containers(&kv.key) {
+            return Ok(());
+        }
         let record = KeyRecord { kv, is_delete };
         restoring.add(at, &record);
-        last = at.main.max(last);
         Ok::<_, BackupError>(keep(at, record)?)
     })?;
     restoring.reach(last);

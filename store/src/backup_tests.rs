@@ -50,6 +50,17 @@ fn there_and_back(machine: &Machine) -> Restored {
 }
 
 #[test]
+fn containers_addresses_do_not_come_back() {
+    let key = |end: &str| format!("{NETWORK}/names/10.1.2.0-24{end}");
+    let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
+    let machine =
+        machine([lease, put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 7)]);
+    let keyspace = there_and_back(&machine).keyspace;
+    assert_eq!((keyspace.len(), keyspace.leases().get(7).unwrap().keys().count()), (1, 0));
+    assert_eq!(keyspace.revision(), machine.keyspace.revision());
+}
+
+#[test]
 fn both_keyspaces_come_back_with_their_history() {
     let set = |n: u32| {
         let (path, value) = (format!("/1/d/{n}"), "v".repeat(3000));
