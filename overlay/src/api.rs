@@ -10,9 +10,10 @@ pub mod config {
 }
 
 pub mod containers {
-    pub use crate::names::containers::file::Writer;
+    pub use crate::names::containers::file::{Writer, leaving_file};
     pub use crate::names::containers::{
-        Container, Health, List, LocalNames, MOST_CONTAINERS, Name, Network, RESOLV_CONF, Runtime, Text, UNIT,
+        Compose, Container, Health, List, LocalNames, MOST_CONTAINERS, Name, Network, RESOLV_CONF, Runtime,
+        Text, UNIT,
     };
 }
 
@@ -24,7 +25,7 @@ pub mod daemon {
 pub mod engine {
     pub use crate::names::containers::engine::{
         ApiVersion, FullId, InvalidAnswer, Running, concerned, created_services, inspected, listed,
-        listed_services, negotiate, signalled,
+        listed_names, listed_services, negotiate, signalled,
     };
 }
 
@@ -58,10 +59,12 @@ pub mod mailbox {
 
 pub mod names {
     pub use crate::names::client::DnsClient;
+    pub use crate::names::drain::Drain;
     pub use crate::names::known::{HostServices, project_of};
     pub use crate::names::resolvers::Resolvers;
     pub use crate::names::{
-        ENV_VARIABLE, HostContainers, Published, SEARCH_DOMAIN, ZONE, forget, forget_host, free_port, read,
+        ENV_VARIABLE, HostContainers, Published, SEARCH_DOMAIN, ZONE, change_drain, forget, forget_host,
+        free_port, read,
     };
 }
 

@@ -8,17 +8,19 @@
 //! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
 //! | a reversed address | its container's name | forwarded |
 //!
-//! A service that exists is in the table also while it has no address. Containers outside the overlay get only the
+//! A name that exists is in the table also while it has no address. Containers outside the overlay get only the
 //! zone and reversed addresses.
 //!
-//! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records.
+//! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records. So does a
+//! name in the zone that only has names below it (RFC 8020).
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use simple_dns::{RCODE, TYPE};
 
 use super::message::{Query, code};
-use super::table::Table;
+use super::table::{Claim, Table};
 use super::{SEARCH_DOMAIN, ZONE, below};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +64,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     };
     let name = query.name.as_str();
     let in_zone = below(name, ZONE);
-    if name == ZONE || in_zone.is_some() && !query.is_internet() {
+    if name == ZONE || name == SEARCH_DOMAIN || in_zone.is_some() && !query.is_internet() {
         return Decision::Reply(query.reply_with_code(RCODE::NoError));
     }
     if !query.is_internet() {
@@ -73,8 +75,8 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     }
     let short = |name| table.lookup_short(name, client);
     if let Some(name) = below(name, SEARCH_DOMAIN) {
-        // Any other name is the outside's first, and the client goes on to ask for it.
-        let found = short(name).filter(|found| found.is_service);
+        // Any other name is the outside's first, and the client goes on to ask for it. It would only come back for a single word.
+        let found = short(name).filter(|found| found.is_service || search.is_empty() && !name.contains('.'));
         let unknown = || query.reply_with_code(RCODE::NameError);
         return Decision::Reply(
             found.map_or_else(unknown, |found| query.reply_with_addresses(&found.addresses)),
@@ -89,8 +91,9 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         return Decision::Forward(Fallback { if_unknown: Some(reply), ..fallback(RCODE::ServerFailure) });
     }
     let absent = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
-    if in_zone.is_some() {
-        return Decision::Reply(query.reply_with_code(absent));
+    if let Some(name) = in_zone {
+        let code = if table.has_names_below(name) { RCODE::NoError } else { absent };
+        return Decision::Reply(query.reply_with_code(code));
     }
     // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
     if search.iter().filter_map(|domain| below(name, domain)).any(|name| short(name).is_some()) {
@@ -103,6 +106,21 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         is_for_links,
         ..fallback(if is_for_links { absent } else { RCODE::ServerFailure })
     })
+}
+
+/// The reply to another host, which asks whether a container of this one still has its address.
+pub(super) fn tell_other_host(query: &Query, table: &Table) -> Vec<u8> {
+    match below(&query.name, ZONE).map(|id| table.own_addresses(id)) {
+        Some(Some(addresses)) => query.reply_with_addresses(&addresses),
+        Some(None) => query.reply_with_code(RCODE::ServerFailure),
+        None => query.reply_with_code(RCODE::Refused),
+    }
+}
+
+/// The containers on other hosts whose addresses the answer may have.
+pub(super) fn claims<'a>(query: &Query, client: IpAddr, table: &'a Table) -> Vec<&'a Arc<Claim>> {
+    let name = [ZONE, SEARCH_DOMAIN].into_iter().find_map(|domain| below(&query.name, domain));
+    table.claims(name.unwrap_or(&query.name), client)
 }
 
 /// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.

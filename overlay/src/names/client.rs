@@ -1,4 +1,4 @@
-//! Asks one name server, for `cli demo` and for measurements.
+//! Asks one name server, for `cli demo` and for measurements. The [`checker`](super::checker) shares its messages.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -31,31 +31,43 @@ impl DnsClient {
     /// # Errors
     /// When the server fails, refuses or is silent.
     pub fn lookup(&self, name: &str) -> io::Result<Vec<Ipv4Addr>> {
-        let mut query = Packet::new_query(rand::random());
-        query.set_flags(PacketFlag::RECURSION_DESIRED);
-        query.questions.push(Question::new(
-            Name::new_unchecked(name),
-            TYPE::A.into(),
-            CLASS::IN.into(),
-            false,
-        ));
-        self.0.send(&query.build_bytes_vec().map_err(io::Error::other)?)?;
+        let (id, message) = question(name, Family::V4)?;
+        self.0.send(&message)?;
         let mut buffer = [0; 512];
         loop {
             let length = self.0.recv(&mut buffer)?;
-            let reply = Packet::parse(&buffer[..length]).map_err(io::Error::other)?;
-            if reply.id() != query.id() {
-                continue;
+            if let Some(addresses) = addresses_in(&buffer[..length], id)? {
+                let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
+                return Ok(addresses.into_iter().filter_map(ipv4).collect());
             }
-            if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
-                return Err(io::Error::other(format!("the name server answers {:?}", reply.rcode())));
-            }
-            let address =
-                |data: &RData<'_>| if let RData::A(a) = data { Some(a.address.into()) } else { None };
-            let mut addresses: Vec<Ipv4Addr> =
-                reply.answers.iter().filter_map(|it| address(&it.rdata)).collect();
-            addresses.sort_unstable();
-            return Ok(addresses);
         }
     }
+}
+
+/// A query for a name's addresses, with its random ID.
+pub(super) fn question(name: &str, family: Family) -> io::Result<(u16, Vec<u8>)> {
+    let mut query = Packet::new_query(rand::random());
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    let kind = if family == Family::V4 { TYPE::A } else { TYPE::AAAA };
+    query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
+    Ok((query.id(), query.build_bytes_vec().map_err(io::Error::other)?))
+}
+
+/// The sorted addresses in a reply. `None` if it has another ID, and an error if the server has failed or refused.
+pub(super) fn addresses_in(reply: &[u8], id: u16) -> io::Result<Option<Vec<IpAddr>>> {
+    let reply = Packet::parse(reply).map_err(io::Error::other)?;
+    if reply.id() != id {
+        return Ok(None);
+    }
+    if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
+        return Err(io::Error::other(format!("the name server answers {:?}", reply.rcode())));
+    }
+    let addresses = reply.answers.iter().filter_map(|record| match &record.rdata {
+        RData::A(data) => Some(IpAddr::V4(data.address.into())),
+        RData::AAAA(data) => Some(IpAddr::V6(data.address.into())),
+        _ => None,
+    });
+    let mut addresses: Vec<IpAddr> = addresses.collect();
+    addresses.sort_unstable();
+    Ok(Some(addresses))
 }

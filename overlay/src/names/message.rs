@@ -2,10 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use simple_dns::rdata::{OPT, PTR, RData};
+use simple_dns::rdata::{OPT, PTR, RData, SOA};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE, header_buffer,
 };
+
+use super::{ZONE, below};
 
 const HEADER_BYTES: usize = 12;
 /// A question ends with its type and class.
@@ -91,8 +93,9 @@ impl Query {
         let after_question = self.edns_bytes.map(|_| &self.bytes[self.question_end..])?;
         // The root's name, the type OPT, the size, the upper bits of the response code, the version.
         let [0, 0, 41, _, _, _, 1..=u8::MAX, ..] = after_question else { return None };
-        let mut reply = self.reply_with_code(RCODE::NoError);
-        reply[self.question_end + 5] = 1;
+        // Its code is split: the header has the lower bits, which are 0.
+        let mut reply = self.reply_with_code(RCODE::Refused);
+        (reply[3], reply[self.question_end + 5]) = (reply[3] & 0xf0, 1);
         Some(reply)
     }
 
@@ -149,7 +152,7 @@ impl Query {
         })
     }
 
-    /// A reply without records.
+    /// A reply without an answer, unless the question is for the zone's SOA record.
     pub fn reply_with_code(&self, code: RCODE) -> Vec<u8> {
         self.reply(code, Vec::new(), false)
     }
@@ -208,11 +211,32 @@ impl Query {
         packet.questions.push(Question::new(self.asked.clone(), TYPE::A.into(), CLASS::IN.into(), false));
         let record = |data| ResourceRecord::new(self.asked.clone(), CLASS::IN, TTL_S, data);
         packet.answers.extend(records.into_iter().map(record));
+        let is_in_zone = self.is_internet() && (self.name == ZONE || below(&self.name, ZONE).is_some());
+        if is_in_zone && flags.contains(PacketFlag::AUTHORITATIVE_ANSWER) && packet.answers.is_empty() {
+            let is_answer = self.name == ZONE && self.wants(TYPE::SOA);
+            if is_answer { &mut packet.answers } else { &mut packet.name_servers }.push(start_of_zone());
+        }
         let mut reply = packet.build_bytes_vec_compressed().expect("a vector takes any length");
         reply[self.question_end - TYPE_AND_CLASS_BYTES..self.question_end]
             .copy_from_slice(self.type_and_class());
         reply
     }
+}
+
+/// The zone's SOA record. It tells caches how long a negative answer holds (RFC 2308).
+fn start_of_zone() -> ResourceRecord<'static> {
+    let zone = || Name::new_unchecked(ZONE);
+    // Nobody transfers the zone, so the other numbers do not matter.
+    let data = SOA {
+        mname: zone(),
+        rname: zone(),
+        serial: 1,
+        refresh: 3600,
+        retry: 600,
+        expire: 86400,
+        minimum: TTL_S,
+    };
+    ResourceRecord::new(zone(), CLASS::IN, TTL_S, RData::SOA(data))
 }
 
 /// The response code of a message that has a whole header.

@@ -5,7 +5,8 @@
 //! |---|---|---|
 //! | [`containers`] | the list of this host's containers, and their names | except for `file` |
 //! | [`records`] | the keys and values in the store | yes |
-//! | [`known`] | which services exist, also without an address | yes |
+//! | [`known`] | which names exist, also without an address | yes |
+//! | [`drain`] | what `cli drain` has asked of a host | yes |
 //! | [`table`] | which addresses a name has, and which name an address | yes |
 //! | `private` | the same for networks outside the overlay | yes |
 //! | [`message`] | reads queries and writes replies | yes |
@@ -14,6 +15,7 @@
 //! | [`resolvers`] | the host's name servers and search domains | yes |
 //! | `service` | starts the rest, and follows the host's files | |
 //! | `store` | publishes this host's records and follows all | |
+//! | `checker` | asks other hosts whether their containers are alive | |
 //! | `listener`, `port_holder` | opens the sockets; says who has the port instead | |
 //! | `server`, `admission`, `forward` | serves them; decides who may ask; asks the host's name servers | |
 //! | [`client`] | asks a name server | |
@@ -21,8 +23,11 @@
 
 mod admission;
 pub(crate) mod answer;
+mod checker;
 pub(crate) mod client;
 pub(crate) mod containers;
+mod counts;
+pub(crate) mod drain;
 mod forward;
 pub(crate) mod known;
 mod listener;
@@ -48,7 +53,7 @@ pub(crate) use self::listener::Role;
 pub use self::listener::free_port;
 pub use self::records::HostContainers;
 pub(crate) use self::service::Names;
-pub use self::store::{Published, Publisher, follow, forget, forget_host, read};
+pub use self::store::{Published, Publisher, change_drain, follow, forget, forget_host, read};
 pub(crate) use crate::wire::dns::{PORT, server_address};
 
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.

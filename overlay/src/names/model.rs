@@ -1,16 +1,18 @@
 //! A seeded model of hosts whose containers, runtimes, power and store come and go in any order. Several projects have
-//! services of the same names, and no answer may lead from one into another, or to the outside.
+//! services of the same names, their containers swap addresses, and no answer may lead from one into another, or to the outside.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use simple_dns::TYPE;
 
-use super::containers::{Container, List, Name, Runtime};
-use super::known;
+use super::answer::tell_other_host;
+use super::containers::{Container, List, Name, Runtime, Text};
 use super::records::{self, Records};
-use super::table::Table;
-use super::tests::{a, container, lease, replica};
+use super::table::{Table, Verdict};
+use super::tests::{a, container, in_words, lease, query, replica};
 
 const HOSTS: [u8; 3] = [1, 2, 3];
 const PROJECTS: [&str; 2] = ["shop", "blog"];
@@ -27,6 +29,8 @@ struct Host {
     /// `None` while the host is off.
     table: Option<Table>,
     has_docker: bool,
+    /// How often its containers have passed their addresses on.
+    turns: usize,
     saved: Records,
     /// The services that it has heard of, and whose projects have had a container ever since.
     heard: BTreeSet<Service>,
@@ -37,12 +41,7 @@ struct Cluster {
     hosts: BTreeMap<u8, Host>,
     store: Records,
     has_store: bool,
-}
-
-/// The tens of an address tell its project.
-fn address(host: u8, (project, service): Service) -> String {
-    let place = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
-    format!("10.1.{host}.{}{}", 10 + place(PROJECTS, project), place(SERVICES, service))
+    backup: Records,
 }
 
 fn name((project, service): Service) -> Name {
@@ -50,15 +49,23 @@ fn name((project, service): Service) -> Name {
 }
 
 impl Host {
+    fn address(&self, number: u8, (project, service): Service) -> String {
+        let place = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
+        let own = 2 * place(PROJECTS, project) + place(SERVICES, service);
+        format!("10.1.{number}.{}", 10 + (own + self.turns) % 4)
+    }
+
     fn list(&self, number: u8) -> List {
         if !self.has_docker {
             return List::default();
         }
         let running = self.containers.iter().filter(|(_, runs)| **runs).map(|(service, _)| Container {
             asks_overlayd: number != 3,
-            ..replica(service.0, service.1, 1, &address(number, *service))
+            id: Text::lossy(&format!("{}{}{number}", service.0, service.1)),
+            ..replica(service.0, service.1, 1, &self.address(number, *service))
         });
-        let strangers = SERVICES.map(|name| container(name, &[&format!("10.1.{number}.9")]));
+        let strangers = SERVICES
+            .map(|name| Container { is_temporary: true, ..container(name, &[&format!("10.1.{number}.9")]) });
         let list = List::new(running.chain(strangers).collect(), Vec::new());
         List {
             answered: [Runtime::Docker].into(),
@@ -72,7 +79,7 @@ impl Cluster {
         let number = HOSTS[random.random_range(..HOSTS.len())];
         let service = (PROJECTS[random.random_range(..2usize)], SERVICES[random.random_range(..2usize)]);
         let host = self.hosts.entry(number).or_default();
-        match random.random_range(..16u8) {
+        match random.random_range(..19u8) {
             0..3 if host.has_docker => drop(host.containers.insert(service, true)),
             3 if host.has_docker => drop(host.containers.entry(service).and_modify(|runs| *runs = false)),
             4 if host.has_docker => drop((host.containers.remove(&service), host.published.remove(&service))),
@@ -80,7 +87,11 @@ impl Cluster {
                 (host.table, host.has_docker) = (None, false);
                 host.containers.values_mut().for_each(|runs| *runs &= random.random_bool(0.7));
             }
-            6 | 7 if host.table.is_none() => host.table.insert(Table::default()).recall_services(&host.saved),
+            6 | 7 if host.table.is_none() => {
+                let table = host.table.insert(Table::default());
+                table.set_peers(HOSTS.map(|host| lease(host).subnet).into());
+                table.recall(host.saved.clone());
+            }
             8 | 9 => host.has_docker = host.table.is_some(),
             10 => self.has_store = random.random_bool(0.7),
             11 if self.has_store && host.table.is_none() => {
@@ -88,7 +99,14 @@ impl Cluster {
                     self.store.remove(key);
                 }
             }
-            12.. if self.has_store => self.talk_to_store(number),
+            12 => host.turns += 1,
+            13 => self.backup = self.store.clone(),
+            // Worse than a restore, which leaves these records out.
+            14 => {
+                self.store.retain(|key, _| records::is_lasting(key));
+                self.store.extend(self.backup.clone().into_iter().filter(|it| !records::is_lasting(&it.0)));
+            }
+            15.. if self.has_store => self.talk_to_store(number),
             _ => {}
         }
         let projects: BTreeSet<&str> =
@@ -98,7 +116,7 @@ impl Cluster {
             let list = host.list(*number);
             if let Some(table) = &mut host.table {
                 table.set_local(&[lease(*number).subnet], &list.containers);
-                table.set_services(list.services);
+                table.set_present(&list);
             }
         }
     }
@@ -130,23 +148,56 @@ impl Cluster {
         }
     }
 
-    /// Has each running container ask for the services of its project. Returns how many had no address.
-    fn ask(&self) -> Result<usize, String> {
-        let mut without_address = 0;
+    /// Has a host ask the others about the containers that a name may mean, as the checker does.
+    fn check(&mut self, number: u8, name: &str, client: &str) {
+        let table = self.hosts[&number].table.as_ref().unwrap();
+        let claims: Vec<_> =
+            table.claims(name, client.parse().unwrap()).into_iter().map(Arc::clone).collect();
+        for claim in claims {
+            let other = self.hosts.iter().find(|(number, _)| lease(**number).subnet == claim.host);
+            let question =
+                query(&format!("{}.weft.internal", claim.key.rsplit('/').next().unwrap()), TYPE::A);
+            let told = other.and_then(|it| it.1.table.as_ref()).map(|it| tell_other_host(&question, it));
+            let verdict = match told.as_deref().map(in_words) {
+                Some(told) if told == claim.address.to_string() => Verdict::Confirmed,
+                Some(_) => Verdict::Denied,
+                None => Verdict::Unknown,
+            };
+            let table = self.hosts.get_mut(&number).unwrap().table.as_mut().unwrap();
+            table.set_answering(claim.host, told.is_some());
+            table.set_verdict(&claim, Some(verdict));
+        }
+    }
+
+    /// Each running container, as its host and address, with the services of its project that it knows of.
+    fn questions(&self) -> Vec<(u8, String, Service)> {
+        let mut all = Vec::new();
         for (number, host) in self.hosts.iter().filter(|(_, host)| host.has_docker) {
-            let table = host.table.as_ref().unwrap();
             for (client, _) in host.containers.iter().filter(|(_, runs)| **runs) {
-                for service @ (project, word) in host.heard.iter().filter(|it| it.0 == client.0) {
-                    let own = HOSTS.map(|host| address(host, *service));
-                    for asked in
-                        [(*word).to_owned(), format!("{word}.{project}"), format!("1.{word}.{project}")]
-                    {
-                        let told = a(table, &address(*number, *client), &asked);
-                        without_address += usize::from(told == "NoError");
-                        if told != "NoError" && !told.split(' ').all(|it| own.iter().any(|own| own == it)) {
-                            return Err(format!("on host {number}, {asked} leads {client:?} to {told}"));
-                        }
-                    }
+                let known = host.heard.iter().filter(|service| service.0 == client.0);
+                all.extend(known.map(|service| (*number, host.address(*number, *client), *service)));
+            }
+        }
+        all
+    }
+
+    /// Asks all those questions. Returns how many got no address.
+    fn ask(&mut self) -> Result<usize, String> {
+        let mut without_address = 0;
+        for (number, client, service @ (project, word)) in self.questions() {
+            // An address of a host that is off leads nowhere.
+            let is_harmless = |cluster: &Self, address: &str| {
+                cluster.hosts.iter().any(|(number, host)| match host.table {
+                    Some(_) => address == host.address(*number, service),
+                    None => address.starts_with(&format!("10.1.{number}.1")),
+                })
+            };
+            for asked in [word.to_owned(), format!("{word}.{project}"), format!("1.{word}.{project}")] {
+                self.check(number, &asked, &client);
+                let told = a(self.hosts[&number].table.as_ref().unwrap(), &client, &asked);
+                without_address += usize::from(told == "NoError");
+                if told != "NoError" && !told.split(' ').all(|address| is_harmless(self, address)) {
+                    return Err(format!("on host {number}, {asked} leads {client} of {project} to {told}"));
                 }
             }
         }
@@ -171,7 +222,11 @@ fn no_answer_leads_into_another_project_or_outside() {
             cluster.hosts.insert(number, Host { table, has_docker: true, ..Host::default() });
             cluster.talk_to_store(number);
         }
-        assert!(!cluster.store.keys().any(|key| known::is_key(key)), "seed {seed}: {:?}", cluster.store);
+        assert!(
+            !cluster.store.keys().any(|key| records::is_lasting(key)),
+            "seed {seed}: {:?}",
+            cluster.store
+        );
     }
     assert!(without_address > 1000, "only {without_address} queries were for a service that was down");
 }

@@ -4,9 +4,10 @@
 //! |---|---|
 //! | `LEASE` | the host's name, how complete its list is, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
-//! | `LEASE/+services` | [the services that exist there](super::known). It alone outlasts the host |
+//! | `LEASE/+services` | [the names that exist there](super::known) |
+//! | `LEASE/+drain` | [what `cli drain` has asked of the host](super::drain) |
 //!
-//! `LEASE` is the name of the host's key below `PREFIX/subnets/`, so it says which addresses the host may publish.
+//! The last two outlast the host. `LEASE` is the name of the host's key below `PREFIX/subnets/`, so it says which addresses the host may publish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +15,6 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
-use super::known;
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
@@ -76,12 +76,17 @@ pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Record
     containers.chain([(lease.to_string(), json(&host))]).collect()
 }
 
+/// Whether the record with this key has no lease. No container's ID has a `+`.
+pub(crate) fn is_lasting(key: &str) -> bool {
+    key.contains("/+")
+}
+
 /// Those of `records` that the host with this lease has published, and that expire with it.
 pub(crate) fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
     // `0` follows the slash.
     let near = records.range(lease.clone()..format!("{lease}0"));
-    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !known::is_key(key));
+    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !is_lasting(key));
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 

@@ -24,27 +24,44 @@ const BYTES_PER_SPACING: usize = 32 << 10;
 struct Saved<P, R> {
     peers: P,
     records: R,
+    lapsed: Option<R>,
+    /// The hosts whose silence counts.
+    #[serde(default)]
+    answered: BTreeSet<Subnet>,
 }
 
 fn read(path: &Path) -> io::Result<Saved<BTreeSet<Subnet>, Records>> {
     Ok(serde_json::from_str(&file::read(path, true)?)?)
 }
 
-/// Takes only the services from the file. [`restore`] says what is wrong with it.
-pub(super) fn recall_services(path: &Path, table: &watch::Sender<Table>) {
-    if let Ok(saved) = read(path) {
-        table.send_modify(|table| table.recall_services(&saved.records));
+fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
+    for host in hosts {
+        table.set_answering(host, table.is_answering(host).unwrap_or(true));
+    }
+}
+
+/// Takes the names from the file, but no address that its host does not confirm. [`restore`] says what is wrong with the file.
+pub(super) fn recall(path: &Path, table: &watch::Sender<Table>) {
+    if let Ok(Saved { peers, records, lapsed, answered }) = read(path) {
+        table.send_modify(|table| {
+            table.set_peers(peers);
+            table.recall(records);
+            table.add_lapsed(lapsed.unwrap_or_default());
+            add_answered(table, answered);
+        });
     }
 }
 
 /// Fills the table from the file, unless the store has answered by now.
 pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
     match read(path) {
-        Ok(Saved { peers, records }) => table.send_modify(|table| {
+        Ok(Saved { peers, records, lapsed, answered }) => table.send_modify(|table| {
             if !table.is_complete() {
                 info!("answering with the names in {} until the store answers", path.display());
                 table.set_peers(peers);
                 table.set_records(&records);
+                table.add_lapsed(lapsed.unwrap_or_default());
+                add_answered(table, answered);
             }
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -83,7 +100,13 @@ impl Saver {
         if !table.is_complete() || std::mem::replace(&mut self.version, table.version()) == table.version() {
             return 0;
         }
-        let text = serde_json::to_string(&Saved { peers: table.peers(), records: table.records() });
+        let saved = Saved {
+            peers: table.peers(),
+            records: table.records(),
+            lapsed: Some(table.lapsed()),
+            answered: table.hosts_that_have_answered(),
+        };
+        let text = serde_json::to_string(&saved);
         drop(table);
         let text = text.expect("its keys are strings");
         self.trouble.set(file::write_secret(&self.path, &text).err().map(|error| {

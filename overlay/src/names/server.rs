@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::admission::{LocalNetworks, Quota};
-use super::answer::{Decision, decide, is_early};
+use super::answer::{Decision, claims, decide, is_early, tell_other_host};
+use super::checker::{Checker, SILENCE};
 use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
 use super::resolvers::Resolvers;
@@ -50,6 +51,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Server {
     pub(super) table: watch::Sender<Table>,
     pub(super) resolvers: watch::Sender<Resolvers>,
+    pub(super) checker: Checker,
     searches: Mutex<Searches>,
     networks: LocalNetworks,
     forwarder: Forwarder,
@@ -65,6 +67,7 @@ impl Server {
         Self {
             table: watch::Sender::default(),
             resolvers: watch::Sender::default(),
+            checker: Checker::default(),
             searches: Mutex::default(),
             networks: LocalNetworks::default(),
             forwarder: Forwarder::default(),
@@ -179,10 +182,21 @@ impl Server {
         lock(&self.searches).review(decision, (query, client), (&table, &resolvers.search), Instant::now())
     }
 
+    /// Whether the hosts have been asked about the containers that the answer may have.
+    fn is_checked(&self, query: &Query, client: IpAddr, table: &Table) -> bool {
+        self.checker.uses(claims(query, client, table), table)
+    }
+
     fn answer_at_once(&self, query: &Query, client: IpAddr) -> Option<Vec<u8>> {
-        if !self.is_known(client) || is_early(query, client, &self.table.borrow()) {
+        if !self.is_known(client) {
+            let table = self.table.borrow();
+            return table.is_other_host(client).then(|| tell_other_host(query, &table));
+        }
+        let table = self.table.borrow();
+        if is_early(query, client, &table) || !self.is_checked(query, client, &table) {
             return None;
         }
+        drop(table);
         match self.decide(query, client) {
             Decision::Reply(reply) => Some(reply),
             Decision::Forward(_) => None,
@@ -195,6 +209,8 @@ impl Server {
             let mut table = self.table.subscribe();
             let is_listed = async { table.wait_for(|table| !is_early(query, client, table)).await.is_ok() };
             let _ = timeout(LIST_PATIENCE, is_listed).await;
+            let is_checked = async { table.wait_for(|it| self.is_checked(query, client, it)).await.is_ok() };
+            let _ = timeout(SILENCE + PAUSE, is_checked).await;
         }
         let fallback = match self.decide(query, client) {
             Decision::Reply(reply) => return reply,

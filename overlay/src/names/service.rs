@@ -18,8 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::containers::List;
-use super::containers::file::{Follower, NoList};
+use super::containers::file::{Follower, NoList, leaving_file};
+use super::containers::{Container, List, Text};
+use super::drain::Drain;
 use super::listener::{Listener, Role};
 use super::message::Transport;
 use super::resolvers::Resolvers;
@@ -46,7 +47,7 @@ const LIST_PATIENCE: Duration = Duration::from_secs(5);
 const STORE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// What is known of this host's containers.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum LocalList {
     /// overlayd has only just started, and so may the list's writer.
     #[default]
@@ -77,7 +78,7 @@ impl Names {
         if config.subnet_file.exists() {
             saved::restore(&path, &server.table);
         } else {
-            saved::recall_services(&path, &server.table);
+            saved::recall(&path, &server.table);
             let (path, table) = (path.clone(), server.table.clone());
             tasks.spawn(async move {
                 sleep(STORE_PATIENCE).await;
@@ -85,6 +86,8 @@ impl Names {
             });
         }
         tasks.spawn(Saver::new(path, server.table.subscribe()).run());
+        let checking = Arc::clone(&server);
+        tasks.spawn(async move { checking.checker.run(&checking.table).await });
         let (sender, list) = watch::channel(LocalList::Awaited);
         let host = HostFiles {
             subnet_env: FileWatch::new(&config.subnet_file),
@@ -92,6 +95,9 @@ impl Names {
             follower: Follower::new(&options.containers_file),
             options,
             subnets: Vec::new(),
+            read: LocalList::Awaited,
+            is_leaving: false,
+            withdrawn: Withdrawn::default(),
             list: sender,
             listed: Instant::now(),
             list_trouble: Troubles::default(),
@@ -172,12 +178,25 @@ async fn follow_peers(
     }
 }
 
+/// Which of this host's containers are to get no new clients.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Withdrawn {
+    all: bool,
+    ids: BTreeSet<Text>,
+}
+
 struct HostFiles {
     options: NamesOptions,
     subnet_env: FileWatch,
     /// What it says; the first is where the server answers.
     subnets: Vec<Subnet>,
     follower: Follower,
+    /// The list as its writer has it.
+    read: LocalList,
+    /// Whether the host is about to stop its containers.
+    is_leaving: bool,
+    withdrawn: Withdrawn,
+    /// The list as it is answered and published.
     list: watch::Sender<LocalList>,
     /// When there was a list last.
     listed: Instant,
@@ -197,13 +216,8 @@ impl HostFiles {
                 self.subnets =
                     Family::ALL.iter().filter_map(|family| Previous::of(*family, &text).subnet).collect();
             }
-            if self.poll_list() || has_moved {
-                let list = self.list.borrow();
-                let list = if let LocalList::Present(list) = &*list { list } else { &List::default() };
-                self.server.table.send_modify(|table| {
-                    table.set_local(&self.subnets, &list.containers);
-                    table.set_services(list.services.clone());
-                });
+            if self.poll_list() | self.poll_withdrawn() || has_moved {
+                self.apply_list();
             }
             let address = self.subnets.first().map(|subnet| SocketAddr::new(server_address(*subnet), PORT));
             if self.resolv_conf.has_changed() || has_moved {
@@ -220,11 +234,39 @@ impl HostFiles {
         }
     }
 
+    fn apply_list(&mut self) {
+        let (mut list, Withdrawn { all, ids }) = (self.read.clone(), &self.withdrawn);
+        if let LocalList::Present(list) = &mut list {
+            list.containers
+                .iter_mut()
+                .filter(|it| *all || ids.contains(&it.id))
+                .for_each(Container::withdraw);
+        }
+        self.server.table.send_modify(|table| {
+            let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
+            table.set_local(&self.subnets, &present.containers);
+            if list != LocalList::Awaited {
+                table.set_present(present);
+            }
+        });
+        self.list.send_replace(list);
+    }
+
+    /// Returns whether other containers are withdrawn now.
+    fn poll_withdrawn(&mut self) -> bool {
+        let Drain { host, containers } = self.server.table.borrow().drain(&self.subnets).unwrap_or_default();
+        let all = self.is_leaving || host.is_some_and(|host| host == Text::lossy(&sysctl::hostname()));
+        let before = std::mem::replace(&mut self.withdrawn, Withdrawn { all, ids: containers });
+        before != self.withdrawn
+    }
+
     /// Returns whether the list has changed.
     fn poll_list(&mut self) -> bool {
+        // Before the list, because systemd deletes this file when the list's writer has ended.
+        let is_leaving = leaving_file(&self.options.containers_file).exists();
         let list = match self.follower.poll() {
             Ok(list) => {
-                self.listed = Instant::now();
+                (self.listed, self.is_leaving) = (Instant::now(), is_leaving);
                 self.list_trouble.set(None);
                 list.map(LocalList::Present)
             }
@@ -234,15 +276,14 @@ impl HostFiles {
                 let text = format!("this host's containers have no names, because {error} ({path})");
                 if !matches!(error, NoList::NoWriter) {
                     self.list_trouble.set([text]);
-                } else if *self.list.borrow() != LocalList::Missing {
+                } else if self.read != LocalList::Missing {
                     // `cli health` sees that in the host's record.
                     log_only(&text);
                 }
                 Some(LocalList::Missing)
             }
         };
-        let new = list.filter(|list| *list != *self.list.borrow());
-        new.map(|list| self.list.send_replace(list)).is_some()
+        list.filter(|list| *list != self.read).map(|list| self.read = list).is_some()
     }
 
     fn read_resolvers(&mut self, own: Option<SocketAddr>) {

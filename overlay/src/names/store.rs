@@ -1,7 +1,7 @@
 //! Publishes this host's [`records`] in the store, and follows those of all hosts.
 //!
 //! They are in the v3 keyspace also where the network is in that of v2. All keys of a host are bound to one lease, so one renewal keeps
-//! them all, no watch hears of it, and they go together when the host dies. Only that of its [services](super::known) has none.
+//! them all, no watch hears of it, and they go together when the host dies. Only those without addresses have none.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +21,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info};
 
 use super::containers::Name;
+use super::drain::{self, Drain};
 use super::known::{self, HostServices};
 use super::records::{self, Change, HostContainers, Records};
 use super::table::Table;
 use crate::problem::repeated_warning::Troubles;
+use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
 /// How long a host's records outlive its last renewal. The store does not count the time in which it has no leader.
@@ -44,6 +46,7 @@ pub struct Published {
     pub hosts: Vec<HostContainers>,
     /// By the keys of their records. Hosts that are down have one too.
     pub services: BTreeMap<String, HostServices>,
+    pub drains: BTreeMap<Subnet, Drain>,
 }
 
 /// Reads what all hosts have published.
@@ -53,7 +56,29 @@ pub struct Published {
 pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientError> {
     let (records, _) = list(client, &records::dir(prefix)).await?;
     let services = records.iter().filter_map(|(key, it)| Some((key.clone(), HostServices::parse(key, it)?)));
-    Ok(Published { hosts: records::hosts(&records), services: services.collect() })
+    let drains = records.iter().filter_map(|(key, it)| Some((drain::host_of(key)?.subnet, Drain::parse(it))));
+    Ok(Published { hosts: records::hosts(&records), services: services.collect(), drains: drains.collect() })
+}
+
+/// Changes what is asked of the host with this lease.
+///
+/// # Errors
+/// When the store refuses or does not answer.
+pub async fn change_drain(
+    client: &Client,
+    prefix: &str,
+    lease: &LeaseName,
+    change: impl Fn(&mut Drain),
+) -> Result<(), ClientError> {
+    let (dir, key) = (records::dir(prefix), drain::key(lease));
+    loop {
+        let stored = list(client, &format!("{dir}{key}")).await?.0.remove("");
+        let mut drain = stored.as_deref().map(Drain::parse).unwrap_or_default();
+        change(&mut drain);
+        if replace(client, &dir, (key.clone(), drain.value()), stored).await? {
+            return Ok(());
+        }
+    }
 }
 
 /// Takes services out of all hosts' records. A host puts back those that run there.
@@ -76,12 +101,13 @@ pub async fn forget(client: &Client, prefix: &str, goes: impl Fn(&Name) -> bool)
     }
 }
 
-/// Deletes the record of the services of a host that has left the cluster. Its other records expire.
+/// Deletes the lasting records of a host that has left the cluster. The others expire.
 ///
 /// # Errors
 /// When the store refuses or does not answer.
 pub async fn forget_host(client: &Client, prefix: &str, lease: &LeaseName) -> Result<(), ClientError> {
-    let success = vec![operation(&records::dir(prefix), (known::key(lease), None), 0)];
+    let keys = [known::key(lease), drain::key(lease)];
+    let success = keys.map(|key| operation(&records::dir(prefix), (key, None), 0)).into();
     client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
 }
 
@@ -224,9 +250,9 @@ async fn watch_after(client: &Client, dir: &str, revision: i64, table: &watch::S
     loop {
         match watch.next().await {
             // All at once: two containers that swap addresses never have the same one.
-            Ok(answer) => table.send_modify(|table| {
-                answer.events.iter().filter_map(change).for_each(|change| table.apply(change));
-            }),
+            Ok(answer) => {
+                table.send_modify(|table| table.apply_all(answer.events.iter().filter_map(change).collect()));
+            }
             Err(error) if error.is_unavailable() => {}
             Err(error) => return error,
         }

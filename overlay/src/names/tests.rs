@@ -12,13 +12,13 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::time::Instant;
 
 use super::admission::Quota;
-use super::answer::{Decision, decide, is_early};
+use super::answer::{Decision, decide, is_early, tell_other_host};
 use super::containers::{Container, Health, List, Text};
 use super::message::{Query, Transport, code};
 use super::records::{self, Records};
 use super::resolvers::Resolvers;
 use super::searches::Searches;
-use super::table::Table;
+use super::table::{Table, Verdict};
 use crate::wire::lease::LeaseName;
 
 const HOST: &str = "10.1.1.1";
@@ -51,7 +51,7 @@ fn published(host: u8, containers: Vec<Container>) -> Records {
 }
 
 /// The table of host 1, whose peers are 2 and 3.
-fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
+pub(super) fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
     let subnets = |host| [lease(host).subnet, lease(host).ipv6().unwrap()];
     let mut table = Table::default();
     table.set_local(&subnets(1), local);
@@ -70,12 +70,12 @@ fn message(name: &str, kind: TYPE, edns: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn query(name: &str, kind: TYPE) -> Query {
+pub(super) fn query(name: &str, kind: TYPE) -> Query {
     Query::parse(&message(name, kind, None), Transport::Udp).unwrap()
 }
 
 /// The sorted records of a reply, or its code if there are none.
-fn in_words(reply: &[u8]) -> String {
+pub(super) fn in_words(reply: &[u8]) -> String {
     let packet = Packet::parse(reply).unwrap();
     let records = packet.answers.iter().map(|record| match &record.rdata {
         RData::A(a) => std::net::Ipv4Addr::from(a.address).to_string(),
@@ -369,7 +369,7 @@ fn a_service_that_has_never_run_does_not_lead_to_a_stranger() {
         table(&[replica("shop", "web", 1, "10.1.1.2"), replica("blog", "web", 1, "10.1.1.3")], vec![]);
     let list = List::default().with_services(["db.shop".parse().unwrap()]);
     for (local, hosts) in [(true, &[][..]), (false, &[2, 3]), (false, &[2])] {
-        table.set_services(if local { list.services.clone() } else { BTreeSet::new() });
+        table.set_present(&if local { list.clone() } else { List::default() });
         let mut all = stranger.clone();
         all.extend(hosts.iter().flat_map(|host| records::of_host(&lease(*host), "web", Some(&list))));
         table.set_records(&all);
@@ -402,6 +402,110 @@ fn only_shared_names_leave_out_the_unhealthy() {
     assert_eq!(a(&table, HOST, "db.shop"), "10.1.2.2");
     assert_eq!(a(&table, HOST, "shop-db-2"), "10.1.2.3");
     assert_eq!(a(&table, HOST, "mq.shop"), "10.1.2.4");
+}
+
+#[test]
+fn every_name_leaves_out_a_withdrawn_container_unless_it_is_the_last() {
+    let mut leaving = [replica("shop", "db", 1, "10.1.2.2"), container("cache", &["10.1.2.3"])];
+    leaving.iter_mut().for_each(Container::withdraw);
+    let table = table(&[], vec![(2, leaving.into()), (3, vec![replica("shop", "db", 1, "10.1.3.2")])]);
+    for (name, wanted) in [("db.shop", "10.1.3.2"), ("shop-db-1", "10.1.3.2"), ("cache", "10.1.2.3")] {
+        assert_eq!(a(&table, HOST, name), wanted, "{name}");
+    }
+}
+
+#[test]
+fn a_host_without_the_store_keeps_the_addresses_that_it_confirms() {
+    let cache = || vec![container("cache", &["10.1.2.2"])];
+    let mut table = table(&[], vec![(2, cache())]);
+    let claim = std::sync::Arc::clone(table.claims("cache", ip(HOST))[0]);
+    let told = |table: &mut Table| {
+        [Verdict::Confirmed, Verdict::Denied, Verdict::Unknown].map(|verdict| {
+            table.set_verdict(&claim, Some(verdict));
+            a(table, HOST, "cache")
+        })
+    };
+    assert_eq!(told(&mut table), ["10.1.2.2", "NoError", "10.1.2.2"]);
+    table.set_records(&services_of(2, cache()));
+    assert_eq!(told(&mut table), ["10.1.2.2", "NoError", "NoError"]);
+    table.set_records(&published(2, vec![]));
+    assert_eq!(told(&mut table), ["forwarded: NameError"; 3]);
+
+    table.set_records(&published(2, cache()));
+    table.set_records(&Records::new());
+    table.set_peers(BTreeSet::new());
+    assert!(table.lapsed().is_empty(), "the host has left the network");
+}
+
+#[test]
+fn another_host_learns_only_the_addresses_of_an_id() {
+    let mut table = table(&[container("db", &["10.1.1.2", "172.18.0.2"])], vec![]);
+    let told = |table: &Table, name| in_words(&tell_other_host(&query(name, TYPE::A), table));
+    assert_eq!(told(&table, "id-db.weft.internal"), "ServerFailure");
+    table.set_present(&List::default());
+    let names = ["id-db.weft.internal", "db.weft.internal", "example.org"];
+    assert_eq!(names.map(|name| told(&table, name)), ["10.1.1.2", "NoError", "Refused"]);
+    let clients = ["10.1.2.1", "10.1.2.0", "10.1.2.2", "10.1.4.1"];
+    assert_eq!(clients.map(|it| table.is_other_host(ip(it))), [true, true, false, false]);
+}
+
+#[test]
+fn names_aliases_and_host_names_last_as_long_as_their_containers() {
+    let mut mq = replica("shop", "mq", 1, "10.1.2.2");
+    (mq.local.hostname, mq.networks[0].aliases) = ("rabbit".parse().ok(), vec!["queue".parse().unwrap()]);
+    let once = Container { is_temporary: true, ..container("once", &["10.1.2.4"]) };
+    let mut host = table(&[], vec![]);
+    host.set_local(&[lease(2).subnet], &[]);
+    let web = Container { asks_overlayd: true, ..replica("shop", "web", 1, "10.1.1.2") };
+    let mut client = table(&[web, container("rabbit", &["10.1.1.3"])], vec![]);
+    let mut lasting = |running: Vec<Container>, stopped: &[&str]| {
+        let list = List::new(running, vec![]).with_stopped(stopped.iter().map(|it| it.parse().unwrap()));
+        let list = list.with_services(["mq.shop".parse().unwrap()]);
+        host.apply_all(host.change_of_services(&lease(2), "web", &list).map(|it| it.0).into_iter().collect());
+        client.set_records(host.records());
+        let names = ["shop-mq-1", "queue", "rabbit", "cache", "once"].into_iter();
+        names.filter(|name| a(&client, "10.1.1.2", name) == "NoError").collect::<Vec<_>>().join(" ")
+    };
+    let all = "shop-mq-1 queue rabbit cache";
+    assert_eq!(lasting(vec![mq, container("cache", &["10.1.2.3"]), once], &[]), all);
+    assert_eq!(lasting(vec![], &["shop-mq-1", "cache", "once"]), all);
+    assert_eq!(lasting(vec![], &[]), "shop-mq-1 queue rabbit");
+    assert_eq!(lasting(vec![replica("shop", "mq", 1, "10.1.2.2")], &[]), "shop-mq-1");
+}
+
+/// RFC 2308, sections 2 and 3, and RFC 8020, section 3.1.
+#[test]
+fn negative_answers_in_the_zone_have_its_soa_record_and_deny_no_parent() {
+    let mut table = table(&[], vec![(2, vec![replica("shop", "db", 1, "10.1.2.2")])]);
+    let told = |table: &Table, name, kind| {
+        let Decision::Reply(reply) = decide(&query(name, kind), ip(HOST), table, &[]) else {
+            panic!("{name}")
+        };
+        let packet = Packet::parse(&reply).unwrap();
+        assert!(packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER));
+        let seconds = packet.name_servers.iter().map(|record| match &record.rdata {
+            RData::SOA(soa) if record.name.to_string() == "weft.internal" => soa.minimum.max(record.ttl),
+            other => panic!("{other:?}"),
+        });
+        format!("{:?} {} {:?}", packet.rcode(), packet.answers.len(), seconds.collect::<Vec<_>>())
+    };
+    for (name, kind, wanted) in [
+        ("db.shop.weft.internal", TYPE::A, "NoError 1 []"),
+        ("db.shop.weft.internal", TYPE::AAAA, "NoError 0 [1]"),
+        ("shop.weft.internal", TYPE::A, "NoError 0 [1]"),
+        ("mq.shop.weft.internal", TYPE::A, "NameError 0 [1]"),
+        ("weft.internal", TYPE::A, "NoError 0 [1]"),
+        ("weft.internal", TYPE::SOA, "NoError 1 []"),
+        ("weft-short.internal", TYPE::A, "NoError 0 []"),
+        // An empty answer would end musl's search. Without an SOA record no cache keeps this one.
+        ("shop.weft-short.internal", TYPE::A, "NameError 0 []"),
+        // The host has no search domains that could come first.
+        ("shop-db-1.weft-short.internal", TYPE::A, "NoError 1 []"),
+    ] {
+        assert_eq!(told(&table, name, kind), wanted, "{name}");
+    }
+    table.set_records(&published(2, vec![]));
+    assert_eq!(told(&table, "shop.weft.internal", TYPE::A), "NameError 0 [1]");
 }
 
 #[test]

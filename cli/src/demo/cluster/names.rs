@@ -20,6 +20,8 @@ impl DemoCluster {
                 name: Some(name),
                 compose: None,
                 health: Health::Unchecked,
+                is_withdrawn: false,
+                is_temporary: false,
                 asks_overlayd: false,
                 local: LocalNames::default(),
                 networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],

@@ -73,6 +73,8 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         name,
         compose: None,
         health: Health::Unchecked,
+        is_withdrawn: false,
+        is_temporary: false,
         asks_overlayd: false,
         local: LocalNames::default(),
         networks,

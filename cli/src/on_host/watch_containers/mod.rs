@@ -151,6 +151,8 @@ mod tests {
             name: None,
             compose: None,
             health: Health::Unchecked,
+            is_withdrawn: false,
+            is_temporary: false,
             asks_overlayd: false,
             local: LocalNames::default(),
             networks: vec![],

@@ -70,7 +70,8 @@ pub struct Slice {
 }
 
 impl Slice {
-    fn new(subnet: Subnet) -> Option<Self> {
+    /// `None` if the subnet is too small.
+    pub fn new(subnet: Subnet) -> Option<Self> {
         let [automatic, fixed] = halves(subnet)?;
         Some(Self { subnet, automatic, fixed })
     }

@@ -9,7 +9,9 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text};
+use super::{
+    Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text, looks_generated,
+};
 
 /// The newest version of the API that this module was written for: that of Docker 29.0.
 const NEWEST: ApiVersion = ApiVersion(1, 52);
@@ -73,6 +75,21 @@ pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
     }
     let listed: Option<Vec<Listed>> = parse(json, "a list of containers")?;
     Ok(listed.into_iter().flatten().map(|listed| listed.id).collect())
+}
+
+/// The containers' names in such an answer.
+///
+/// # Errors
+/// When it is another answer.
+pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
+    #[derive(Deserialize)]
+    struct Listed {
+        #[serde(rename = "Names")]
+        names: Option<Vec<String>>,
+    }
+    let listed: Option<Vec<Listed>> = parse(json, "a list of containers")?;
+    let names = listed.into_iter().flatten().filter_map(|listed| listed.names).flatten();
+    Ok(names.filter_map(|name| name.trim_start_matches('/').parse().ok()).collect())
 }
 
 /// The Compose services that the containers in the answer to `GET /containers/json` belong to or depend on.
@@ -156,8 +173,11 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     };
     let (name, compose) = (name.trim_start_matches('/'), compose(&labels.unwrap_or_default()));
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
+    let HostConfig { network_mode, auto_remove, restart_policy } = host_config.unwrap_or_default();
+    let restarts = restart_policy["Name"].as_str().is_some_and(|policy| !["", "no"].contains(&policy));
+    let is_temporary = auto_remove || compose.is_none() && !restarts && looks_generated(name);
     // podman shows the other container's networks and aliases.
-    let mode = host_config.and_then(|config| config.network_mode).unwrap_or_default();
+    let mode = network_mode.unwrap_or_default();
     let endpoints = network_settings.and_then(|all| all.networks).filter(|_| !mode.starts_with("container:"));
     let endpoints = endpoints.unwrap_or_default();
     let has_address = endpoints.values().any(|endpoint| endpoint.addresses().next().is_some());
@@ -179,7 +199,18 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let asks_overlayd = mounts.iter().flatten().any(is_ours);
     let (id, name) = (Text::lossy(id.short()), Some(Text::lossy(name)));
     Ok(Some(Running {
-        container: Container { id, runtime, name, compose, health, asks_overlayd, local, networks },
+        container: Container {
+            id,
+            runtime,
+            name,
+            compose,
+            health,
+            is_withdrawn: false,
+            is_temporary,
+            asks_overlayd,
+            local,
+            networks,
+        },
         pid: state.pid,
         stop_signal,
     }))
@@ -248,10 +279,12 @@ struct Config {
     stop_signal: serde_json::Value,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct HostConfig {
     network_mode: Option<String>,
+    auto_remove: bool,
+    restart_policy: serde_json::Value,
 }
 
 #[derive(Deserialize)]

@@ -13,6 +13,11 @@ use nix::libc;
 
 use super::{InvalidList, List, MOST_BYTES, UNIT};
 
+/// The file beside the list that withdraws all its containers, because the host is about to stop them.
+pub fn leaving_file(list: &Path) -> PathBuf {
+    list.with_extension("leaving")
+}
+
 /// Why there is no list to believe.
 #[derive(Debug, thiserror::Error)]
 pub enum NoList {

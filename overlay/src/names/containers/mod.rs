@@ -55,6 +55,9 @@ pub struct List {
     /// mean them by `db`, and never another container.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<Name>,
+    /// The names of the containers that exist and do not run.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<Name>,
     /// The runtimes that have listed their services. One that has not started yet is neither here nor `unreachable`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub answered: BTreeSet<Runtime>,
@@ -72,6 +75,12 @@ pub struct Container {
     pub compose: Option<Compose>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub health: Health,
+    /// Whether it is drained, or about to stop. Its names then prefer any other container.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_withdrawn: bool,
+    /// Whether it is meant to run once, so that its names need not outlast it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_temporary: bool,
     /// Whether it has mounted [`RESOLV_CONF`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub asks_overlayd: bool,
@@ -122,7 +131,7 @@ pub struct Compose {
 pub enum Health {
     Starting,
     Healthy,
-    /// Includes a paused container, and one that has been told to stop.
+    /// Includes a paused container, and one that is withdrawn: hosts of release 0.2.0 know no other way.
     Unhealthy,
     #[default]
     #[serde(other)]
@@ -186,6 +195,18 @@ impl List {
         self
     }
 
+    /// The same for the names of stopped containers.
+    #[must_use]
+    pub fn with_stopped(mut self, names: impl IntoIterator<Item = Name>) -> Self {
+        let mut names = Vec::from_iter(names);
+        names.sort_by_key(|name| looks_generated(name.as_str()));
+        self.stopped = names.into_iter().take(MOST_CONTAINERS).collect();
+        if self.to_json().len() > MOST_BYTES {
+            self.stopped.clear();
+        }
+        self
+    }
+
     /// Reads what [`List::to_json`] has written.
     ///
     /// # Errors
@@ -196,6 +217,7 @@ impl List {
             .map_err(|error| InvalidList::Malformed { line: error.line(), column: error.column() })?;
         at_most(list.containers.len(), MOST_CONTAINERS, "containers")?;
         at_most(list.services.len(), MOST_SERVICES, "services")?;
+        at_most(list.stopped.len(), MOST_CONTAINERS, "stopped containers")?;
         list.containers.iter().try_for_each(Container::check_limits)?;
         Ok(list)
     }
@@ -206,6 +228,10 @@ impl List {
 }
 
 impl Container {
+    pub fn withdraw(&mut self) {
+        (self.is_withdrawn, self.health) = (true, Health::Unhealthy);
+    }
+
     /// The container with only the wanted addresses, and only the networks that have one. `None` if it has no wanted
     /// address.
     pub fn within(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
@@ -304,6 +330,12 @@ impl fmt::Display for Runtime {
             Self::Other => "another runtime",
         })
     }
+}
+
+/// Whether it is a name such as `boring_wozniak`, which runtimes make up. They do not say whether they have.
+fn looks_generated(name: &str) -> bool {
+    let is_word = |word: &str| word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second) && second.len() > 2)
 }
 
 fn at_most(count: usize, most: usize, what: &'static str) -> Result<(), InvalidList> {

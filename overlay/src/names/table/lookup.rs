@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Bound;
+use std::sync::Arc;
 
-use super::{Found, LocalClient, Table};
+use super::{Claim, Found, LocalClient, Table, Target};
 use crate::names::below;
 use crate::names::private::NetworkId;
 
@@ -38,7 +39,7 @@ impl Table {
         };
         let service = format!("{name}.{project}");
         let is_service = self.local_services.contains(service.as_str())
-            || self.remote_services.contains_key(service.as_str())
+            || self.remote_services.has(&service)
             || self.known.has(&service);
         let in_project = self.find(&service).filter(|found| found.is_service || !name.contains('.'));
         in_project.or_else(|| if is_service { Some(Found::DOWN) } else { self.find(name) })
@@ -76,9 +77,12 @@ impl Table {
         let by_hostname = |name: &str| {
             let all = self.hostnames.get(name).into_iter().flatten().copied();
             let here = all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == own.project()));
-            let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
-            let elsewhere = key.and_then(|key| self.remote.hostnames.get(&key)).into_iter().flatten();
-            Found::hiding(here.chain(elsewhere.filter(|it| self.is_peer(it)).map(|it| it.address)))
+            let elsewhere: Vec<&Target> =
+                self.with_hostname(name, own).filter(|it| self.is_present(it)).collect();
+            let exists = !elsewhere.is_empty()
+                || !own.joined.is_empty()
+                    && own.project().is_some_and(|it| self.known.has_hostname(name, it));
+            Found::hiding(here.chain(self.best(elsewhere))).or(exists.then_some(Found::DOWN))
         };
         let in_network = |network: &NetworkId| {
             let name = below(name, &network.1.as_str().to_ascii_lowercase())?;
@@ -90,9 +94,10 @@ impl Table {
             linked(name).or(found)
         };
         let mut other = self.lookup_near(name, client);
-        let service = other.take_if(|found| found.is_service);
+        let service = other.take_if(|found| found.is_service && *found != Found::DOWN);
         let other = other.map(|found| Found {
-            is_service: found.addresses.iter().any(|address| neighbour(*address).is_some()),
+            is_service: found.is_service
+                || found.addresses.iter().any(|address| neighbour(*address).is_some()),
             ..found
         });
         linked(name)
@@ -100,6 +105,29 @@ impl Table {
             .or_else(|| by_hostname(name))
             .or(other)
             .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
+    }
+
+    /// The containers on other hosts that have this host name in the project of `own`.
+    fn with_hostname(&self, name: &str, own: &LocalClient) -> impl Iterator<Item = &Target> + use<'_> {
+        let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
+        key.and_then(|key| self.remote.hostnames.get(&key))
+            .into_iter()
+            .flatten()
+            .filter(|it| self.is_peer(it))
+    }
+
+    /// The containers on other hosts that `name` may mean to `client`, whether or not they are alive.
+    pub(crate) fn claims(&self, name: &str, client: IpAddr) -> Vec<&Arc<Claim>> {
+        let named =
+            |name: &str| self.remote.names.get(name).into_iter().flatten().filter(|it| self.is_peer(it));
+        let own = self.client(client);
+        let service =
+            own.and_then(LocalClient::project).map(|it| format!("{name}.{it}").to_ascii_lowercase());
+        let mut targets: Vec<&Target> = service.iter().flat_map(|service| named(service)).collect();
+        if !targets.iter().any(|target| target.is_service && self.is_present(target)) {
+            targets.extend(named(name).chain(own.into_iter().flat_map(|own| self.with_hostname(name, own))));
+        }
+        targets.into_iter().map(|target| &target.claim).collect()
     }
 
     /// Whether this is neither the host nor a container in its list.
@@ -130,6 +158,6 @@ impl Table {
         longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
             || self.known.has_any(range)
             || self.local_services.range::<str, _>(range).next().is_some()
-            || self.remote_services.range::<str, _>(range).next().is_some()
+            || self.remote_services.has_any(range)
     }
 }

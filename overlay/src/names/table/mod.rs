@@ -3,16 +3,24 @@
 //! This host's containers come from its own list, so they have names while the store is away. The others come from the store's records,
 //! and count only with addresses in their host's subnets, and only while that host is a peer.
 
+mod alive;
+mod index;
 mod lookup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::containers::{Compose, Container, List, Name, NameKind, Text};
+pub(super) use self::alive::Verdict;
+pub(super) use self::index::Claim;
+use self::index::{Index, Target};
+use super::containers::{Compose, Container, List, Name, Text};
+use super::counts::Counts;
+use super::drain::{self, Drain};
 use super::known::{self, HostServices, Known};
 use super::private::{NetworkId, PrivateNames};
 use super::records::{self, Change, Records};
+use super::server_address;
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
@@ -35,11 +43,22 @@ pub struct Table {
     hostnames: BTreeMap<Name, Vec<IpAddr>>,
     /// The Compose services that this host knows of, whether they run or not.
     local_services: BTreeSet<Name>,
+    /// The names of its containers that do not run.
+    stopped: BTreeSet<Name>,
+    /// Whether it is known which containers this host has.
+    has_list: bool,
     /// All that the store has, this host's too.
     records: Records,
+    /// The last records of containers whose hosts have none now.
+    lapsed: Records,
+    /// The containers of both.
     remote: Index,
-    /// Those of all hosts' records, each with how many have it.
-    remote_services: BTreeMap<Name, usize>,
+    verdicts: BTreeMap<Arc<Claim>, Verdict>,
+    /// The hosts that have ever answered a question about a container, each with whether it still does.
+    answering: BTreeMap<Subnet, bool>,
+    /// Those of all hosts' records.
+    remote_services: Counts,
+    drains: BTreeMap<Subnet, Drain>,
     known: Known,
     peers: BTreeSet<Subnet>,
     /// Whether the other hosts' records have been read.
@@ -63,7 +82,7 @@ struct LocalClient {
 /// The addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Sorted. A service that is down has none.
+    /// Sorted. A name whose containers are down has none.
     pub addresses: Vec<IpAddr>,
     /// Whether it is a name such as `db.shop`, or one that the runtime would have answered, which hides a name of the outside.
     pub is_service: bool,
@@ -72,80 +91,6 @@ pub struct Found {
 impl LocalClient {
     fn project(&self) -> Option<&Text> {
         self.compose.as_ref().map(|compose| &compose.project)
-    }
-}
-
-#[derive(Debug, Default)]
-struct Index {
-    names: BTreeMap<Name, Vec<Target>>,
-    /// With the container's name, and its ID.
-    reverse: BTreeMap<IpAddr, Vec<(Target, [Name; 2])>>,
-    /// By the project, and the host name that a container of it was given.
-    hostnames: BTreeMap<(Text, Name), Vec<Target>>,
-}
-
-/// One address of one name.
-#[derive(Debug, Clone)]
-struct Target {
-    /// The key of its container's record.
-    key: Arc<str>,
-    address: IpAddr,
-    /// Its host's subnet with that address.
-    subnet: Subnet,
-    /// Whether its container is ready, or the name is that container's own.
-    is_ready: bool,
-    is_service: bool,
-}
-
-impl Index {
-    /// Adds the addresses that the container has in `subnets`.
-    fn add(&mut self, key: &str, container: &Container, subnets: &[Subnet]) {
-        let subnet_of = |address| subnets.iter().copied().find(|subnet| subnet.contains(address));
-        let Some(container) = container.within(|address| subnet_of(address).is_some()) else { return };
-        let (key, names): (Arc<str>, _) = (key.into(), container.names_and_id());
-        let is_public =
-            |project: Name| project.labels().next_back().is_some_and(|it| PUBLIC_DOMAINS.contains(&it));
-        let compose =
-            container.compose.as_ref().filter(|compose| !compose.project_name().is_some_and(is_public));
-        let services = [compose.and_then(Compose::service_name), compose.and_then(Compose::replica_name)];
-        for (address, subnet) in container.addresses().filter_map(|it| Some((it, subnet_of(it)?))) {
-            let target = Target { key: Arc::clone(&key), address, subnet, is_ready: true, is_service: false };
-            for (name, kind) in &names {
-                let is_ready = *kind == NameKind::Own || container.health.is_ready();
-                let is_service = services.iter().flatten().any(|service| service == name);
-                let targets = self.names.entry(name.clone()).or_insert_with(|| Vec::with_capacity(1));
-                targets.push(Target { is_ready, is_service, ..target.clone() });
-            }
-            if let Some(hostname) = hostname_in_project(&container) {
-                self.hostnames.entry(hostname).or_default().push(target.clone());
-            }
-            if let Some(name) = container.own_name() {
-                let id = container.id.as_str().parse().unwrap_or_else(|_| name.clone());
-                self.reverse
-                    .entry(address)
-                    .or_insert_with(|| Vec::with_capacity(1))
-                    .push((target, [name, id]));
-            }
-        }
-    }
-
-    fn remove(&mut self, key: &str, container: &Container) {
-        fn retain<K: Ord, V>(map: &mut BTreeMap<K, Vec<V>>, at: &K, stays: impl Fn(&V) -> bool) {
-            let Some(values) = map.get_mut(at) else { return };
-            values.retain(stays);
-            if values.is_empty() {
-                map.remove(at);
-            }
-        }
-        for name in container.names_and_id().keys() {
-            retain(&mut self.names, name, |target| *target.key != *key);
-        }
-        if let Some(hostname) = hostname_in_project(container) {
-            retain(&mut self.hostnames, &hostname, |target| *target.key != *key);
-        }
-        for address in container.addresses() {
-            retain(&mut self.reverse, &address, |(target, _)| *target.key != *key);
-        }
     }
 }
 
@@ -180,16 +125,29 @@ impl Table {
         }
     }
 
-    /// Replaces this host's services.
-    pub fn set_services(&mut self, services: BTreeSet<Name>) {
-        self.local_services = services;
+    /// Takes from this host's list what is there without running.
+    pub fn set_present(&mut self, list: &List) {
+        (self.local_services, self.stopped, self.has_list) =
+            (list.services.clone(), list.stopped.clone(), true);
     }
 
-    /// Takes only the services from the records of before a reboot. Their addresses may be other containers' by now.
-    pub(super) fn recall_services(&mut self, records: &Records) {
-        for (key, value) in records.iter().filter(|(key, _)| known::is_key(key)) {
-            self.apply((key.clone(), Some(value.clone())));
+    /// Takes the records of before a reboot. Their addresses may be other containers' by now, so they have lapsed.
+    pub(super) fn recall(&mut self, records: Records) {
+        let (lasting, others): (Records, Records) =
+            records.into_iter().partition(|(key, _)| records::is_lasting(key));
+        for (key, value) in lasting {
+            self.apply((key, Some(value)));
         }
+        self.add_lapsed(others);
+    }
+
+    /// What `cli drain` has asked of the host with these subnets.
+    pub(super) fn drain(&self, subnets: &[Subnet]) -> Option<Drain> {
+        self.drains.get(subnets.first()?).cloned()
+    }
+
+    pub(super) fn server_address(&self) -> Option<IpAddr> {
+        self.own.first().copied().map(server_address)
     }
 
     /// How this host's record of its services has to change, if at all, and the value that it has now.
@@ -210,14 +168,21 @@ impl Table {
     /// Sets the subnets of the hosts that this one sends packets to.
     pub fn set_peers(&mut self, peers: BTreeSet<Subnet>) {
         self.version += u64::from(self.peers != peers);
+        let has_left = |key: &&String| {
+            let lease = key.split('/').next().and_then(LeaseName::parse);
+            lease.is_none_or(|lease| !peers.contains(&lease.subnet))
+        };
+        let left: Vec<String> = self.lapsed.keys().filter(has_left).cloned().collect();
+        for key in left {
+            self.drop_lapsed(&key);
+        }
+        self.answering.retain(|host, _| peers.contains(host));
         self.peers = peers;
     }
 
     /// Replaces all records.
     pub fn set_records(&mut self, records: &Records) {
-        for change in records::changes(&self.records, records) {
-            self.apply(change);
-        }
+        self.apply_all(records::changes(&self.records, records));
         self.version += u64::from(!self.is_complete);
         self.is_complete = true;
     }
@@ -225,25 +190,33 @@ impl Table {
     pub fn apply(&mut self, (key, value): Change) {
         self.version += 1;
         let old = self.records.remove(&key);
-        for service in old.iter().flat_map(|old| records::services(&key, old)) {
-            if let Some(count @ 2..) = self.remote_services.remove(&service) {
-                self.remote_services.insert(service, count - 1);
-            }
-        }
         for (value, is_added) in [(&old, false), (&value, true)] {
-            if let Some(host) = value.as_ref().and_then(|value| HostServices::parse(&key, value)) {
+            let Some(value) = value else { continue };
+            records::services(&key, value).for_each(|it| self.remote_services.count(it.as_str(), is_added));
+            if let Some(host) = HostServices::parse(&key, value) {
                 self.known.count(&host, is_added);
             }
+        }
+        if let Some(host) = drain::host_of(&key) {
+            self.drains.remove(&host.subnet);
+            self.drains.extend(value.as_ref().map(|value| (host.subnet, Drain::parse(value))));
         }
         if let Some((_, old)) = old.and_then(|old| records::container(&key, &old)) {
             self.remote.remove(&key, &old);
         }
         let Some(value) = value else { return };
-        if let Some((lease, container)) = records::container(&key, &value) {
-            self.remote.add(&key, &container, &subnets(&lease));
+        // The record itself, or all of a host that is back. `0` follows the slash.
+        let near = self.lapsed.range(key.clone()..format!("{key}0")).map(|(key, _)| key);
+        let is_replaced = |old: &&String| **old == key || old[key.len()..].starts_with('/');
+        let replaced: Vec<String> = near.filter(is_replaced).cloned().collect();
+        for key in replaced {
+            self.drop_lapsed(&key);
         }
-        for service in records::services(&key, &value) {
-            *self.remote_services.entry(service).or_default() += 1;
+        if let Some((lease, container)) = records::container(&key, &value) {
+            // This is later news than a denial.
+            let its = self.verdicts.iter_mut().filter(|(claim, _)| claim.key == key);
+            its.filter(|(_, it)| **it == Verdict::Denied).for_each(|(_, it)| *it = Verdict::Unknown);
+            self.remote.add(&key, &container, &subnets(&lease));
         }
         self.records.insert(key, value);
     }
@@ -275,9 +248,13 @@ impl Table {
     pub fn name_of(&self, address: IpAddr) -> Option<&Name> {
         let local = self.local.reverse.get(&address).into_iter().flatten();
         let remote = self.remote.reverse.get(&address).into_iter().flatten();
-        let all = local.chain(remote.filter(|(target, _)| self.is_peer(target)));
+        let all = local.chain(remote.filter(|(target, _)| self.is_peer(target) && self.is_usable(target)));
         let (own, [name, id]) = all.min_by_key(|(_, names)| names)?;
-        Some(if self.targets(name.as_str()).all(|target| target.key == own.key) { name } else { id })
+        Some(if self.targets(name.as_str()).all(|it| it.claim == own.claim || !self.is_present(it)) {
+            name
+        } else {
+            id
+        })
     }
 
     fn targets(&self, name: &str) -> impl Iterator<Item = &Target> + use<'_> {
@@ -287,28 +264,25 @@ impl Table {
 
     /// What a name means to all.
     fn find(&self, name: &str) -> Option<Found> {
-        let mut targets: Vec<&Target> = self.targets(name).collect();
-        // Without any address a client such as nginx would exit, instead of trying again.
-        if targets.iter().any(|target| target.is_ready) {
-            targets.retain(|target| target.is_ready);
-        }
+        let targets: Vec<&Target> = self.targets(name).filter(|target| self.is_present(target)).collect();
         let is_service = targets.iter().any(|target| target.is_service);
         if !is_service && self.known.has(name) && !PUBLIC_DOMAINS.contains(&known::project_of(name)) {
             return Some(Found::DOWN);
         }
-        let mut addresses: Vec<IpAddr> = targets.iter().map(|target| target.address).collect();
-        addresses.sort_unstable();
-        addresses.dedup();
-        (!addresses.is_empty()).then_some(Found { addresses, is_service })
+        let exists = !targets.is_empty() || self.known.has_word(name);
+        // Such a container has hidden the outside's name from its neighbours, and still does.
+        let is_service = is_service || targets.is_empty() && self.stopped.contains(name);
+        exists.then(|| Found { addresses: self.best(targets), is_service })
+    }
+
+    /// Whether a name exists that ends with a dot and this one.
+    pub(super) fn has_names_below(&self, name: &str) -> bool {
+        self.local.parents.has(name) || self.remote.parents.has(name) || self.known.has_project(name)
     }
 
     fn is_peer(&self, target: &Target) -> bool {
         self.peers.contains(&target.subnet) && !self.is_own(target.address)
     }
-}
-
-fn hostname_in_project(container: &Container) -> Option<(Text, Name)> {
-    Some((container.compose.as_ref()?.project.clone(), container.local.hostname.clone()?))
 }
 
 fn subnets(lease: &LeaseName) -> Vec<Subnet> {
