@@ -29,6 +29,7 @@ pub(crate) enum Command {
     Health(health::HealthArgs),
     PingMesh(ping_mesh::PingMeshArgs),
     Containers(containers::ContainersArgs),
+    Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
     #[command(hide = true)]
     Host(cluster::host::HostArgs),
@@ -77,6 +78,7 @@ impl Command {
             Command::Health(args) => Some(&mut args.store),
             Command::PingMesh(args) => Some(&mut args.store),
             Command::Containers(args) => Some(&mut args.store),
+            Command::Drain(args) => Some(&mut args.store),
             Command::Key(command) => Some(command.store_mut()),
             Command::Member(args) if !args.is_v3() => Some(&mut args.store),
             Command::Migrate(args) => Some(&mut args.store),

@@ -6,7 +6,10 @@ use clap::Command;
 
 /// Each heading with its commands. `packaging/documents` finds the commands below headings that begin with "Commands".
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Commands to set up and check a cluster", &["cluster", "health", "ping-mesh", "containers", "demo"]),
+    (
+        "Commands to set up and check a cluster",
+        &["cluster", "health", "ping-mesh", "containers", "drain", "demo"],
+    ),
     ("Commands for v3 keys", &["kv", "lease", "lock", "elect", "compact"]),
     (
         "Commands for v2 keys",

@@ -3,7 +3,7 @@
 //! | folder | job |
 //! |---|---|
 //! | [`cluster`] | `cli cluster`: installs and maintains a cluster over SSH |
-//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `overlay datapath` |
+//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `drain`, `overlay datapath` |
 //! | [`etcdctl`] | the commands of etcdctl, for the v2 and the v3 API |
 //! | [`data`] | `backup`, `migrate`, `store` |
 //! | [`on_host`] | what systemd units and container runtimes run on a host |
@@ -163,6 +163,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
             with_runtime(args.store.debug, ping_mesh::run(&args, &mut out, &mut err))??
         }
         Command::Containers(args) => with_runtime(args.store.debug, containers::run(&args, &mut out))??,
+        Command::Drain(args) => with_runtime(args.store.debug, containers::drain::run(&args, &mut out))??,
         Command::Key(mut command) => {
             let mut stdin = io::stdin();
             let debug = command.store_mut().debug;

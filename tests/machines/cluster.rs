@@ -95,7 +95,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
         let asked = site.types(up)?;
         ensure!(asked.code == Some(3), "{asked}");
-        says(&asked, "these stay down: old-api")?;
+        says(&asked, "These come back with new addresses: old-api")?;
         // The host that has just done something loses its power too.
         site.goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
             let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;

@@ -16,6 +16,51 @@ fn dockers_own_settings_are_kept() -> Result<()> {
     on_hosts(1, |site, machines| joins_and_leaves(site, &machines[0]))
 }
 
+/// The only member cannot listen at its old address, so the store is down until the command has run.
+#[test]
+fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_address() -> Result<()> {
+    on_hosts(1, |site, machines| {
+        let host = &machines[0];
+        let start = r#"run() { docker run --detach --stop-timeout 0 "$@" busybox sleep 9999; }
+            run --name onfail --restart on-failure; run --name sidecar --network container:onfail; run --name temp --rm
+            run --name paused; docker pause paused
+            run --name bridgeonly --restart always --publish 172.17.0.1:6379:6379"#;
+        host.run(start)?.ok()?;
+        let up =
+            site.asks("cli cluster up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker")?;
+        for words in [
+            "with new addresses: paused, sidecar, onfail.",
+            "so run them again: temp.",
+            "with the new one: bridgeonly",
+            "web1: the container bridgeonly is not back: ",
+            "Docker has the network weft",
+        ] {
+            says(&up, 1, words)?;
+        }
+        says(&host.run("docker exec sidecar busybox ip address show eth0")?, 0, "inet 10.77.")?;
+        says(
+            &host.run("docker inspect --format {{.State.Status}} paused && docker rm --force paused")?,
+            0,
+            "paused\npaused",
+        )?;
+
+        let subnet = "grep FLANNEL_SUBNET /run/flannel/subnet.env";
+        let before = host.run(subnet)?;
+        site.asks("cli kv put shop kept")?.ok()?;
+        // As after a reboot.
+        let change = "systemctl stop store overlayd; ip link delete flannel.1; rm /run/flannel/subnet.env
+            ip address del 192.168.31.63/24 dev eth0; ip address add 192.168.31.99/24 dev eth0";
+        host.run(change)?.ok()?;
+        says(
+            &site.asks("cli cluster up root@192.168.31.99 --yes")?,
+            0,
+            "web1 has the address 192.168.31.99",
+        )?;
+        says(&host.run(subnet)?, 0, before.ok()?)?;
+        says(&site.asks("cli kv get shop && cli cluster check")?, 0, "shop\nkept")
+    })
+}
+
 fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
     let cluster = |words: &str| site.asks(&format!("mkdir -p docker; cd docker; cli cluster {words}"));
     let up = || cluster("up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker");

@@ -89,6 +89,7 @@ fn older_systemds_find_every_program() -> Result<()> {
         "older-systemd/overlayd-filter.service",
         "older-systemd/overlayd-names.service",
         "older-systemd/weft-containers.service",
+        "weft-drain.service",
         "weft-network.service",
     ] {
         let text = std::fs::read_to_string(packaging.join(unit))?;
@@ -227,7 +228,7 @@ fn the_tarball_installs_the_same() -> Result<()> {
         systemd-sysusers weft.conf
         systemd-tmpfiles --create weft.conf
         store --version && overlayd -version && cli --version
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-network.service
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
     says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
     ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
@@ -240,9 +241,9 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     let verify = root
-        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-network.service 2>&1")?;
+        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service 2>&1")?;
     ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
-    for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 25)] {
+    for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 35)] {
         let rate = |limit: u32| {
             root.run(&format!("systemd-analyze security --offline=yes --threshold={limit} {unit}.service"))
         };
@@ -315,7 +316,7 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     machine.run(start)?.ok()?;
     list_has(r#""name":"db""#)?;
     machine.run("systemctl stop docker.service")?.ok()?;
-    list_has(r#"{"containers":[],"answered":["docker"]}"#)?;
+    list_has(r#"{"containers":[],"stopped":["db"],"answered":["docker"]}"#)?;
     machine.run("systemctl restart weft-containers")?.ok()?;
     list_has(r#"{"containers":[]}"#)?;
     let states = machine.run("systemctl is-active docker.socket docker.service")?;
@@ -403,7 +404,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // The units for a systemd that knows less.
     let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-network.service 2>&1 && systemctl restart store overlayd";
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     says(&cli("health")?, "cluster is healthy")?;
@@ -437,7 +438,8 @@ const LIST_FILTER: &str =
 
 /// The boot has run the unit, whose rights are enough.
 fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
-    let script = "systemctl is-active overlayd-filter network-pre.target | uniq | xargs test active =
+    let script = "systemctl is-active overlayd-filter network-pre.target | uniq | xargs test active = ||
+            { systemctl status overlayd-filter; journalctl --boot --unit overlayd-filter; exit 1; }
         systemctl stop overlayd
         systemctl stop overlayd-filter";
     machine.run(&format!("{script}; {REMOVE_FILTER}; systemctl start overlayd-filter"))?.ok()?;

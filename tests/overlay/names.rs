@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use overlay::api::containers::{Container, List, Writer};
+use overlay::api::containers::{Container, List, Writer, leaving_file};
 use overlay::api::names::{DnsClient, SEARCH_DOMAIN};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
@@ -329,6 +329,65 @@ fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> 
     ensure!(listed.contains("\n  db.shop has run on "), "{listed}");
     ensure!(cli(&fabric, &forget)? == "db.shop is forgotten\n");
     resolvers.wait_for(&web.ns, "db.shop", &"192.0.2.1")
+}
+
+#[test]
+fn a_name_leads_to_the_replicas_that_answer_and_are_not_drained() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let mut overlay = Overlay::new(&fabric, CONFIG)?;
+    let (a, mut b, mut k) =
+        (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?, NamedNode::new(&overlay, K)?);
+    b.run(&[("shop/web/1", 2)])?;
+    k.run(&[("shop/web/2", 2)])?;
+    let (first, second) = ([b.address(2)], [k.address(2)]);
+    let both = [first.min(second), first.max(second)].concat();
+    a.wait_for("web.shop", &both)?;
+
+    let drain = |words: &[&str]| cli(&fabric, &[&["drain", "--wait=1ms"], words].concat());
+    ensure!(!drain(&["shop-web-1"])?.contains("clients still go there"));
+    a.wait_for("web.shop", &second)?;
+    let last = drain(&[&HOSTS[K].to_string()])?;
+    ensure!(last.contains("no other container is ready for web.shop"), "{last}");
+    drain(&["--undo", "shop-web-1"])?;
+    k.wait_for("web.shop", &first)?;
+    drain(&["--undo", &HOSTS[K].to_string()])?;
+    a.wait_for("web.shop", &both)?;
+    let leaving = leaving_file(&overlay.file(&format!("list-{K}.env")));
+    fs::write(&leaving, "")?;
+    a.wait_for("web.shop", &first)?;
+    fs::remove_file(leaving)?;
+    a.wait_for("web.shop", &both)?;
+
+    // Without the store only the hosts' own answers can tell.
+    overlay.store.members[0].kill9()?;
+    fabric.set_cable(K, false)?;
+    a.wait_for("web.shop", &first)?;
+    fabric.set_cable(K, true)?;
+    a.wait_for("web.shop", &both)?;
+    b.run(&[("blog/db/1", 2), ("shop/web/1", 3)])?;
+    a.wait_for("web.shop", &second)?;
+
+    // A host that has lost its lease keeps the addresses that it confirms.
+    b.node.kill9()?;
+    let block = format!("--wait -I OUTPUT -d {ROUTER} -p tcp -j DROP");
+    fabric.hosts[K].ns.run("iptables", &block)?.ok()?;
+    overlay.store.start()?;
+    wait_for("the records to go", SOON, || {
+        let key = format!("/coreos.com/network/names/{}-24", k.node.env.base);
+        let host: Value = serde_json::from_str(&cli(&fabric, &["kv", "get", &key, "-w", "json"])?)?;
+        cli(
+            &fabric,
+            &["lease", "revoke", &format!("{:x}", host["kvs"][0]["lease"].as_i64().unwrap_or_default())],
+        )
+    })?;
+    wait_for("the lapse", SOON, || {
+        let saved = fs::read_to_string(overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
+        ensure!(serde_json::from_str::<Value>(&saved)?["lapsed"].to_string().contains("shopweb2"), "{saved}");
+        Ok(())
+    })?;
+    a.wait_for("2.web.shop", &second)?;
+    k.run(&[])?;
+    a.wait_for("2.web.shop", &[])
 }
 
 #[test]

@@ -27,7 +27,8 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "\
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
-  cli cluster up root@192.168.31.67      one more host
+  cli cluster up root@192.168.31.67      one more host, or a host's new address
+  cli cluster up --store web4 --no-store web3      move a member of the store
   cli cluster up -o json                 what is left to do, for scripts. With --yes it is done
 
 It looks at the hosts first, says what it is going to do, and asks. Run it again at any time: it does what is missing. \
@@ -218,6 +219,9 @@ pub(crate) struct ChangeArgs {
     /// Hosts with a member of the store, separated by commas [default: the first three, or the first of two]
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) store: Vec<String>,
+    /// Hosts that give up their member of the store, and stay in the cluster
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    pub(crate) no_store: Vec<String>,
     /// Open the cluster's ports in ufw or firewalld, on hosts where they are shut
     #[arg(long)]
     pub(crate) open_ports: bool,

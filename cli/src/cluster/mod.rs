@@ -56,8 +56,9 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
     let remote = OverSsh::new(Programs::find(&hosts.programs)?, &screen)?;
     let done = dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::of_user())).await;
     remote.close().await;
+    let has_failed = screen.has_failed();
     screen.end()?;
-    done
+    done.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
 }
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {

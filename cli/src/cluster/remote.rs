@@ -58,6 +58,10 @@ pub(crate) enum Operation<'a> {
     Docker(&'a docker::Work),
     /// Starts the services for names and the network `weft`, and verifies both.
     Names(&'a names::Work),
+    /// Has names prefer other hosts' containers, and waits for clients' caches.
+    WithdrawNames,
+    /// Keeps the member from starting at the next boot.
+    DisableStore,
     /// Stops the member, and renames its data directory.
     PutDataAside,
     /// Restores a backup from this machine into a staging directory, as the data of a single member. `bump` raises its revision.

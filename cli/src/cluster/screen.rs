@@ -26,6 +26,9 @@ pub(crate) struct Screen {
     report: Option<Mutex<Report>>,
     /// Whether the last line of the terminal is to be overwritten.
     is_waiting: AtomicBool,
+    /// When the hosts were last begun to be inspected.
+    checks_begun: Mutex<Instant>,
+    has_failed: AtomicBool,
 }
 
 /// What `-o json` prints.
@@ -51,7 +54,8 @@ struct Step {
 impl Screen {
     pub(crate) fn new(format: OutputFormat) -> Self {
         let report = (format == OutputFormat::Json).then(Mutex::default);
-        Self { started: Instant::now(), report, is_waiting: AtomicBool::new(false) }
+        let (started, [is_waiting, has_failed]) = (Instant::now(), [false; 2].map(AtomicBool::new));
+        Self { started, report, is_waiting, checks_begun: Mutex::new(started), has_failed }
     }
 
     /// The `-o` value for `cli health` and `cli ping-mesh` on a host.
@@ -90,6 +94,20 @@ impl Screen {
         self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
+    /// Prints a failure that no later step depends on. The command goes on, and ends with exit code 1.
+    pub(crate) fn fail(&self, text: &str) {
+        self.step(text);
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn begin_checks(&self) {
+        *self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
     /// On a terminal, shows what the command is waiting for. The next line overwrites it.
     pub(crate) fn wait(&self, text: &str) {
         let mut out = io::stdout();
@@ -111,7 +129,8 @@ impl Screen {
 
     /// Prints how many hosts were inspected, and the findings.
     pub(crate) fn findings(&self, hosts: usize, found: &[Finding]) {
-        let seconds = self.started.elapsed().as_secs_f64();
+        let seconds =
+            self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
         let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
         let problems = found.iter().filter(|finding| finding.is_problem).count();
         let notes = found.len() - problems;

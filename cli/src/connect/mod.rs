@@ -61,7 +61,7 @@ pub(crate) struct StoreArgs {
 }
 
 /// A duration in Go's notation, as etcdctl takes it. With zero every request would time out.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     match pki::duration::parse(text) {
         Ok(Duration::ZERO) => Err("must be longer than zero".to_owned()),
         Ok(span) => Ok(span),

@@ -6,4 +6,5 @@ pub(crate) mod env_file;
 pub(crate) mod flannel_plugin;
 pub(crate) mod give_keys;
 pub(crate) mod network;
+pub(crate) mod runtime_api;
 pub(crate) mod watch_containers;

@@ -5,7 +5,11 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use super::steps::Cluster;
 use crate::{
     cluster::{
-        planning::{recognize::member_on, target::Target},
+        planning::{
+            credentials::{Credentials, TrustedCas},
+            recognize::member_on,
+            target::Target,
+        },
         protocol::{
             files,
             store_wire::{Member, StoreChange, StoreState},
@@ -127,6 +131,53 @@ impl<R: Remote> Cluster<'_, R> {
         let settings = settings(target, &name, &cluster, false);
         target.write(self.remote, files::STORE_ENV, 0o640, &settings).await?;
         target.apply(self.remote, Operation::StartStore).await
+    }
+
+    /// Removes the members of the hosts that stay without one. That waits until all other members work.
+    pub(crate) async fn retire_members(&mut self) -> Result<()> {
+        for mut target in self.targets.iter().filter(|it| it.work.retire_member).cloned().collect::<Vec<_>>()
+        {
+            let failure =
+                self.retire(&mut target).await.err().map(|error| crate::common::output::with_causes(&error));
+            let note = async |old: &mut Target| {
+                old.clone_from(&target);
+                failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
+            };
+            if self.each(|other| other.id == target.id, note).await? > 0 {
+                let healthy = self.wait_for_store().await?;
+                self.screen.step(&format!("{} has no member any more. {healthy}", target.host.name));
+            }
+        }
+        Ok(())
+    }
+
+    async fn retire(&self, target: &mut Target) -> Result<()> {
+        let store = self.read_store().await?;
+        if let Some(member) = member_on(&target.machine, Some(&target.host), &store) {
+            for host in self.roster.list().iter().filter(|host| host.is_store) {
+                let its = store.member_at(&files::peer_url(host.reached_at()));
+                ensure!(
+                    its.is_some_and(|it| it.is_serving),
+                    "it keeps its member, because that of {} does not work",
+                    host.name
+                );
+            }
+            self.remove_member(member.id).await?;
+        }
+        self.ensure_no_member(target).await?;
+        target.apply(self.remote, Operation::DisableStore).await?;
+        target.apply(self.remote, Operation::PutDataAside).await?;
+        // The member's certificate goes last, because it shows that this is still to do.
+        let ([admin, admin_key], [server, server_key]) =
+            (files::certificate("admin"), files::certificate("server"));
+        for path in [files::STORE_ENV, files::CLI_ENV, &admin, &admin_key, &server_key, &server] {
+            target.apply(self.remote, Operation::Delete { path }).await?;
+            target.machine.facts.weft.files.remove(path);
+        }
+        target.machine.facts.weft.has_data = false;
+        let trusted = TrustedCas::new(target.machine.facts.weft.file(files::CA));
+        target.credentials = Credentials::new(&target.machine, &trusted);
+        Ok(())
     }
 
     /// Removes a member, and waits until the store no longer lists it.

@@ -11,7 +11,7 @@ use crate::{
             files,
             store_wire::{Enforces, Member, StoreChange},
         },
-        remote::Remote,
+        remote::{Operation, Remote},
     },
     common::output::with_causes,
     hosts::{Entry, Leaver, Roster},
@@ -47,6 +47,10 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     async fn remove_leaver(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
+        if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
+            // Now, because after the revocation it can tell the others nothing.
+            target.apply(self.remote, Operation::WithdrawNames).await?;
+        }
         if let Some(id) = member {
             self.remove_member(*id).await?;
         }

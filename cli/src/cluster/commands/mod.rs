@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod down;
+mod new_address;
 pub(super) mod pack;
 pub(super) mod restore;
 pub(super) mod session;

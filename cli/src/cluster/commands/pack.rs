@@ -179,7 +179,7 @@ async fn pack(
     to.shell(&runtimes, STEP).await?;
     to.ask::<()>(Request::SetUpNames).await?;
     to.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
-    to.ask::<()>(Request::ConfigureDocker { restart: false, settings: None }).await?;
+    to.ask::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
     to.ask::<()>(Request::Tell { text: done.to_owned() }).await
 }

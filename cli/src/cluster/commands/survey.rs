@@ -72,6 +72,7 @@ pub(crate) async fn survey<R: Remote>(
     session: &Session<'_, R>,
     uses_journal: bool,
 ) -> Result<Option<Survey>> {
+    session.screen.begin_checks();
     let named = &session.args.hosts;
     let mut listed = session.read_list()?;
     if listed.is_empty() && named.is_empty() {

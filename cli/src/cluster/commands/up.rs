@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
 use overlay::{api::config::NetworkConfig, types::Subnet};
 
-use super::{session::Session, survey};
+use super::{new_address, session::Session, survey};
 use crate::{
     cluster::{
         apply::steps::Cluster,
@@ -50,6 +50,7 @@ pub(crate) async fn run<R: Remote>(
         may_add: true,
         departure,
         stores: &args.store,
+        no_stores: &args.no_store,
         may_open: args.open_ports,
         stops_store: false,
     };
@@ -65,9 +66,19 @@ pub(crate) async fn run<R: Remote>(
     };
     let features =
         OptionalFeatures { limits: !session.args.ignores("rights"), scope, to_all: network.is_some() };
-    let mut may_restart = true;
+    let (mut may_restart, mut moved) = (true, Vec::new());
     loop {
         let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+        let found = new_address::find(session, &layout)
+            .await?
+            .filter(|(target, _)| network.is_some() && !moved.contains(&target.id));
+        if let Some(found) = found {
+            moved.push(found.0.id);
+            match Box::pin(new_address::follow(session, &layout, &args.consent, found)).await? {
+                Some(exit) => return Ok(exit),
+                None => continue,
+            }
+        }
         let mut plan = match plan(session, layout, asked, departure, may_restart, features).await? {
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
@@ -284,6 +295,7 @@ async fn apply<R: Remote>(
         cluster.change_store(StoreChange::Network { config }).await?;
     }
     cluster.start_overlay().await?;
+    cluster.retire_members().await?;
     cluster.configure_runtimes().await;
     Ok(Some(removed))
 }

@@ -205,6 +205,10 @@ pub(crate) async fn renew<R: Remote>(
         cluster.targets.len(),
         cluster.roster.hosts.len()
     ));
+    // Members look at their files once a second. Until then `health` would count old and new certificates.
+    for _ in 0..2 {
+        session.remote.pause().await;
+    }
     cluster.show_health().await?;
     Ok(cluster.end())
 }

@@ -4,23 +4,27 @@ use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, p
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay::{
-    api::{host::Netlink, wire::env::variables},
+    api::{host::Netlink, runtimes::NAMED_BRIDGE, wire::env::variables},
     types::Subnet,
 };
 use serde_json::Value;
 
+use super::{
+    containers::{self, Running},
+    names,
+};
 use crate::{
     cluster::{
         planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
         protocol::{
             files,
-            wire::{Docker, DockerOption},
+            wire::{Docker, DockerOption, Missing},
         },
     },
     common::{
         output::last_line,
         replace::replace,
-        run::{LIMIT, output, stdout, try_stdout},
+        run::{stdout, try_stdout},
     },
     on_host::network::{self, settings},
 };
@@ -156,33 +160,6 @@ fn is_started_with(option: &str) -> bool {
         .is_some_and(|process| text(process.join("cmdline")).split('\0').any(|word| word == option))
 }
 
-async fn networks_without_host() -> Vec<String> {
-    let list = [
-        "docker",
-        "network",
-        "ls",
-        "--filter=driver=macvlan",
-        "--filter=driver=ipvlan",
-        "--format={{.Name}}",
-    ];
-    try_stdout(&list).await.unwrap_or_default().lines().map(str::to_owned).collect()
-}
-
-/// The containers that run, and whether they have a restart policy.
-async fn containers() -> Option<Vec<(String, bool)>> {
-    let ids = try_stdout(&["docker", "ps", "--quiet"]).await.filter(|ids| !ids.trim().is_empty())?;
-    let format = "--format={{.Name}} {{.HostConfig.RestartPolicy.Name}}";
-    let inspect: Vec<&str> =
-        ["docker", "inspect", format].into_iter().chain(ids.split_whitespace()).collect();
-    // `docker inspect` fails if a container has just ended, but still prints the others.
-    let policies = output(&inspect, LIMIT).await.ok()?.stdout;
-    let all = policies.lines().filter_map(|line| {
-        let (name, policy) = line.split_once(' ')?;
-        Some((name.trim_start_matches('/').to_owned(), !["", "no"].contains(&policy.trim())))
-    });
-    Some(all.collect())
-}
-
 /// Docker as it is now, if the host has it.
 pub(super) async fn inspect() -> Option<Docker> {
     let running = running_unit();
@@ -196,6 +173,11 @@ pub(super) async fn inspect() -> Option<Docker> {
     let is_running = unit.get("ActiveState") == "active";
     let command = unit.own_command();
     let (bridge, bridge_len) = bridge().await.unzip();
+    let (mut networks_without_host, mut running) = Default::default();
+    if is_running {
+        networks_without_host = network::docker::networks_without_host().await.unwrap_or_default();
+        running = Running::now().await.unwrap_or_default();
+    }
     Some(Docker {
         is_running,
         has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
@@ -206,8 +188,8 @@ pub(super) async fn inspect() -> Option<Docker> {
         bridge,
         bridge_len,
         asks_overlayd: bridge.is_some_and(|address| is_started_with(&format!("--dns={address}"))),
-        networks_without_host: if is_running { networks_without_host().await } else { Vec::new() },
-        containers: if is_running { containers().await.unwrap_or_default() } else { Vec::new() },
+        networks_without_host,
+        containers: Running::fates(&running, bridge),
     })
 }
 
@@ -245,28 +227,11 @@ async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
     succeed(&["systemctl", "daemon-reload"]).await
 }
 
-/// Starts or stops the containers that ran, or only those with a restart policy.
-async fn tell_containers(docker: &Docker, verb: &str, all: bool) -> Result<()> {
-    let names =
-        docker.containers.iter().filter(|(_, comes_back)| all || *comes_back).map(|(name, _)| name.as_str());
-    let command: Vec<&str> = ["docker", verb].into_iter().chain(names).collect();
-    if command.len() > 2 { succeed(&command).await } else { Ok(()) }
-}
-
 /// Stops the containers if `live-restore` is on. They would outlive dockerd, which keeps the old network while they run.
-async fn stop_survivors(docker: &Docker) {
+async fn stop_survivors(docker: &Docker, running: &Running) {
     if docker.is_on("live-restore") {
-        // The command fails if a container has already ended. One that keeps running shows later in docker0's address.
-        let _ = tell_containers(docker, "stop", true).await;
+        running.stop().await;
     }
-}
-
-/// After [`stop_survivors`], starts the containers that have a restart policy.
-async fn start_survivors(docker: &Docker) -> Result<()> {
-    if !docker.is_on("live-restore") {
-        return Ok(());
-    }
-    tell_containers(docker, "start", false).await.context("a container does not start again")
 }
 
 async fn restart() -> Result<()> {
@@ -288,15 +253,19 @@ async fn restart() -> Result<()> {
 
 /// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `is_to_restart`, restarts Docker, and rolls
 /// back if that fails.
-pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<()> {
+pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<Missing> {
     let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
     let Some(docker) = inspect().await else {
         set_settings(new_settings)?;
-        return if Path::new(DROP_IN).exists() { Ok(()) } else { set_drop_ins(true, "").await };
+        if !Path::new(DROP_IN).exists() {
+            set_drop_ins(true, "").await?;
+        }
+        return Ok(Missing::default());
     };
     let gateway = dockerd::gateway(&subnet_env);
     ensure!(gateway.is_some() || !is_to_restart, "the host has no subnet for Docker: journalctl -u overlayd");
     let was_linked = is_linked();
+    let running = if is_to_restart { Running::now().await.context("Docker")? } else { Running::default() };
     match Setup::of(&docker, &subnet_env) {
         Setup::DropIns(second) => set_drop_ins(true, &second).await?,
         Setup::ByOperator => {}
@@ -304,12 +273,19 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
     }
     set_settings(new_settings)?;
     if !is_to_restart {
-        return Ok(());
+        return Ok(Missing::default());
     }
-    stop_survivors(&docker).await;
-    let why = match (restart().await, bridge().await.map(|(address, _)| address)) {
+    containers::withdraw_names().await?;
+    stop_survivors(&docker, &running).await;
+    let restarted = restart().await;
+    containers::restore_names();
+    let why = match (restarted, bridge().await.map(|(address, _)| address)) {
         (Err(error), _) => error.to_string(),
-        (Ok(()), found) if found == gateway => return start_survivors(&docker).await,
+        (Ok(()), found) if found == gateway => {
+            // The containers need their network first. If the host is to have one, the step for names reports its faults.
+            let _ = network::apply_to_docker().await;
+            return Ok(Missing(running.bring_back().await));
+        }
         (Ok(()), found) => {
             let found = found.map_or("no address".to_owned(), |address| address.to_string());
             format!(
@@ -325,31 +301,32 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
     if let Err(error) = restart().await {
         bail!("{why}. It has its former settings again, and is down with these, too. {error}");
     }
-    let containers = match tell_containers(&docker, "start", true).await {
-        Ok(()) => String::new(),
-        Err(error) => format!(", but not all of its containers: {error}"),
-    };
+    let containers: String = running.bring_back().await.iter().flat_map(|line| ["; ", line]).collect();
     bail!("{why}. Docker runs with its former settings again{containers}")
 }
 
-/// Gives Docker its own network back. overlayd must have ended.
-pub(super) async fn release() -> Result<()> {
+/// Removes the network `weft` with its services, and gives Docker its own network back. overlayd must have ended.
+pub(super) async fn release() -> Result<Missing> {
+    let (running, netlink) = (Running::now().await.context("Docker")?, Netlink::open()?);
+    // The first is for docker0. The overlay's addresses stay free, so that the host can join again.
+    let overlay: Option<Subnet> =
+        variables(&text(files::SUBNET_ENV)).get("FLANNEL_NETWORK").and_then(|it| it.parse().ok());
+    let mut spare = free_networks(&netlink).await.into_iter().skip(1);
+    names::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
     if fs::symlink_metadata(DROP_IN).is_err() {
-        return Ok(());
+        return Ok(Missing(running.bring_back().await));
     }
     // Docker may be "activating" because it waits for a subnet.
     let is_wanted = Unit::loaded("docker")
         .await
         .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
     let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
-    let netlink = Netlink::open()?;
     if let Some(docker) = &docker {
-        stop_survivors(docker).await;
-        let custom = try_stdout(&["docker", "network", "ls", "--quiet", "--filter", "type=custom"]).await;
-        if custom.is_some_and(|networks| networks.trim().is_empty()) {
+        stop_survivors(docker, &running).await;
+        if network::docker::has_custom_networks().await.is_ok_and(|has| !has) {
             succeed(&["systemctl", "stop", "docker"]).await?;
             remove(NETWORKS)?;
-        } else if let Some(free) = free_network(&netlink).await {
+        } else if let Some(free) = free_networks(&netlink).await.first() {
             // The database also holds the operator's networks, so it cannot be deleted. Instead Docker is started once with another
             // address, which it remembers.
             let subnet_env = format!("FLANNEL_SUBNET={}/16\nFLANNEL_MTU=1500\n", free.first_host());
@@ -371,16 +348,17 @@ pub(super) async fn release() -> Result<()> {
     if is_wanted {
         restart().await?;
     }
-    let Some(docker) = docker else { return Ok(()) };
-    start_survivors(&docker).await
+    Ok(Missing(running.bring_back().await))
 }
 
-/// The first of Docker's usual networks that the host does not use for anything else.
-async fn free_network(netlink: &Netlink) -> Option<Subnet> {
-    let mut used = netlink.host_state(None, Some(Subnet::ANY)).await.ok()?.networks;
-    used.retain(|used| used.interface != BRIDGE && used.network.len() > 0);
-    let mut usual = (17..32).filter_map(|second| Subnet::new([172, second, 0, 0].into(), 16));
-    usual.find(|network| !used.iter().any(|used| used.network.overlaps(*network)))
+/// Those of Docker's usual networks that the host does not use for anything else.
+async fn free_networks(netlink: &Netlink) -> Vec<Subnet> {
+    let Ok(mut used) = netlink.host_state(None, Some(Subnet::ANY)).await.map(|state| state.networks) else {
+        return Vec::new();
+    };
+    used.retain(|used| ![BRIDGE, NAMED_BRIDGE].contains(&used.interface.as_str()) && used.network.len() > 0);
+    let usual = (17..32).filter_map(|second| Subnet::new([172, second, 0, 0].into(), 16));
+    usual.filter(|network| !used.iter().any(|used| used.network.overlaps(*network))).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends. A step that has
 //! begun is finished even if the connection is lost.
 
+mod containers;
 mod docker;
 mod inspect;
 mod names;
@@ -187,10 +188,8 @@ async fn answer(
         }
         Request::StartNames { services } => json(names::start(&services).await?),
         Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
-        Request::ReleaseDocker => {
-            names::release().await?;
-            json(docker::release().await?)
-        }
+        Request::ReleaseDocker => json(docker::release().await?),
+        Request::WithdrawNames => json(containers::withdraw_names().await?),
         Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),

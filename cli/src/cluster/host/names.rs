@@ -4,6 +4,7 @@ use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay::api::{config::DEFAULT_CONTAINER_LIST, host::Netlink, runtimes::PODMAN_BRIDGE};
+use overlay::types::Subnet;
 use tokio::net::UdpSocket;
 
 use super::{docker, system};
@@ -128,14 +129,15 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
     Ok(())
 }
 
-/// Removes the services, the network and its settings. Docker's options disappear at its next start.
-pub(super) async fn release() -> Result<()> {
+/// Removes the services, the network and its settings. Docker's options disappear at its next start. Its containers get `spare` addresses.
+pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
     for service in SERVICES {
         // Earlier releases have no such units.
         try_stdout(&["systemctl", "disable", "--now", service]).await;
     }
     let left = system::active(&SERVICES).await;
     ensure!(left.is_empty(), "{} does not stop", left.join(" and "));
-    network::remove().await?;
+    try_stdout(&["systemctl", "stop", "weft-drain"]).await;
+    network::remove(spare).await?;
     docker::remove(settings::FILE)
 }

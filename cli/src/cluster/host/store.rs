@@ -10,8 +10,8 @@ use std::{
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use etcd_proto::etcdserverpb::{
-    self as pb, Compare, MemberAddRequest, MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest,
+    self as pb, Compare, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op,
 };
@@ -19,9 +19,9 @@ use futures_util::future::{join_all, select_ok};
 use overlay::api::{
     config::EtcdApi,
     names,
-    registry::{self, Keys},
+    registry::{self, Condition, Keys, Registry},
     wire::{
-        lease::{LeaseName, LeaseValue, leases_dir},
+        lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},
     },
 };
@@ -163,6 +163,12 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
             }
             store.member_remove(MemberRemoveRequest { id }).await?;
         }
+        StoreChange::MoveMember { from, to } => {
+            let found = members(&store).await?.into_iter().find(|member| member.peer_ur_ls.contains(&from));
+            let Some(member) = found else { return Ok(false) };
+            store.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls: vec![to] }).await?;
+        }
+        StoreChange::MoveLeases { from, to } => move_leases(&store, from, to).await?,
         StoreChange::Revoke { revocations } => revoke(&store, &revocations).await?,
         StoreChange::DeleteLeases { address, certificates } => {
             delete_leases(&store, address, &certificates).await?;
@@ -209,6 +215,25 @@ fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option
         Err(error) if error.is_key_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// overlayd takes the lease that has its address. If it has taken another one meanwhile, its containers are there, and the old one goes.
+async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
+    let network = registry::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let leases = Registry::new(network.keys.clone(), &network.prefix).list().await?.leases;
+    let has = |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
+    for lease in leases.iter().filter(|lease| has(lease, from)) {
+        let key = lease_key(&network.prefix, lease.name());
+        if leases.iter().any(|other| has(other, to)) {
+            names::forget_host(store, &network.prefix, &lease.name()).await?;
+            network.keys.delete(&key, lease.modified_index).await?;
+        } else {
+            let value = LeaseValue { public_ip: to, ..lease.value.clone() }.to_json();
+            let unchanged = Condition::Unchanged(lease.modified_index);
+            network.keys.put(&key, value, lease.ttl_s.map(|_| TTL_S), unchanged).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {

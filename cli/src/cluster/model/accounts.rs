@@ -32,6 +32,53 @@ fn a_renamed_host_keeps_its_member() {
     scene.assert_works();
 }
 
+/// Runs a command that is cut off after so many steps, and then again. Returns whether the first run came to its end.
+fn cut_and_repeat(scene: &mut Scene, words: &str, steps: usize) -> bool {
+    let mut command = scene.start(0, words);
+    let has_ended = (0..steps).any(|_| scene.step(0, &mut command).is_some());
+    drop(command);
+    scene.expect(0, words, Success, "");
+    scene.assert_works();
+    has_ended
+}
+
+#[test]
+fn a_member_moves_and_its_host_stays() {
+    for steps in (0..).step_by(3) {
+        let mut scene = cluster("@1 @2 @3 @4");
+        let admin = scene.world().computers[2].certificate("admin").to_owned();
+        let has_ended = cut_and_repeat(&mut scene, "up --store web4 --no-store web3", steps);
+        let stores: Vec<bool> = scene.world().roster().unwrap().list().iter().map(|it| it.is_store).collect();
+        assert_eq!(stores, [true, true, false, true]);
+        assert!(!scene.world().accepts(0, &admin));
+        scene.expect(1, "up", Success, "nothing to do");
+        if has_ended {
+            break;
+        }
+    }
+    cluster("@1 @2 @3").expect(0, "up --no-store web3", crate::common::exit::Exit::Usage, "");
+}
+
+#[test]
+fn a_host_keeps_its_member_and_its_lease_at_a_new_address() {
+    for at in [2, 3] {
+        for steps in (0..).step_by(3) {
+            let mut scene = cluster("@1 @2 @3 @4");
+            let data = scene.world().computers[at].disk.data;
+            let mut world = scene.world();
+            let computer = &mut world.computers[at];
+            (computer.address, computer.disk.store, computer.disk.overlayd) =
+                ([10, 91, 0, 9].into(), None, None);
+            drop(world);
+            let has_ended = cut_and_repeat(&mut scene, "up @9", steps);
+            assert_eq!(scene.world().computers[at].disk.data, data);
+            if has_ended {
+                break;
+            }
+        }
+    }
+}
+
 #[test]
 fn a_reinstalled_member_is_replaced_by_either_command() {
     let mut scene = cluster("@1 @2 @3");

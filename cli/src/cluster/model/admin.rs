@@ -188,7 +188,8 @@ impl Remote for Simulated {
         wait_for_turn().await;
         let world = &mut *self.world.borrow_mut();
         let inspect = |destination: &String| {
-            let at = world.at(destination.trim_start_matches("root@").parse().unwrap());
+            let at = world.computers.iter().position(|computer| computer.destination() == *destination);
+            let at = at.ok_or("No route to host")?;
             let computer = &mut world.computers[at];
             if !computer.is_on || !computer.has_ssh {
                 return Err("Connection timed out".to_owned());
@@ -210,7 +211,7 @@ impl Remote for Simulated {
     }
 
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
-        self.on(from, |world, _| Ok(world.computers[world.at(address)].is_on)).await
+        self.on(from, |world, _| Ok(world.computers.iter().any(|it| it.address == address && it.is_on))).await
     }
 
     fn has_other_programs(&self, machine: &InspectedHost) -> bool {

@@ -333,7 +333,10 @@ impl World {
         let is_listed =
             self.roster().is_none_or(|roster| roster.hosts.iter().any(|entry| entry.host.address == address));
         match operation {
-            Operation::OpenPorts(..) | Operation::VerifyTunnel => {}
+            Operation::OpenPorts(..)
+            | Operation::VerifyTunnel
+            | Operation::WithdrawNames
+            | Operation::DisableStore => {}
             Operation::Install => {
                 assert!(is_listed, "{address} is not in the cluster, and gets the programs");
                 self.computers[at].disk.programs = Some(Release::This);
@@ -527,6 +530,19 @@ impl World {
             StoreChange::RemoveMember { id } => {
                 ensure!(self.is_majority_without(Some(*id)), "not enough started members");
                 self.store.members.retain(|member| member.id != *id);
+            }
+            StoreChange::MoveMember { from, to } => {
+                self.store
+                    .members
+                    .iter_mut()
+                    .filter(|it| it.url == *from)
+                    .for_each(|it| it.url.clone_from(to));
+            }
+            StoreChange::MoveLeases { from, to } => {
+                let moved = |address: &Ipv4Addr| {
+                    if *address == *from { to.to_string().parse().unwrap() } else { *address }
+                };
+                self.store.leases = self.store.leases.iter().map(moved).collect();
             }
             StoreChange::Revoke { revocations } => {
                 let can = |member: &Voter| {

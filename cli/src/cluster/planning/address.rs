@@ -103,6 +103,18 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
     Ok(chosen)
 }
 
+/// The address that takes the place of a host's own, if it has lost that and the choice is clear. `all` are the cluster's hosts.
+pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
+    let facts = &inspected.facts;
+    if host.public.is_some() || own(facts, host.address).is_some() {
+        return None;
+    }
+    let others = || all.iter().filter(|other| other.address != host.address);
+    let shared = outward(facts).find(|it| others().any(|other| it.network.contains(other.address)));
+    let [new] = candidates(inspected, shared.map(|address| address.network))[..] else { return None };
+    others().all(|other| other.reached_at() != new.ip).then_some(new.ip)
+}
+
 fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
     addresses.iter().find(|address| address.network == network).map(|address| address.ip)
 }

@@ -31,8 +31,8 @@ pub(crate) fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Find
         inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
     let (name, address) = (&host.name, host.address);
     let text = format!(
-        "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or run `cli cluster remove {name}`, and then \
-         `cli cluster up` with the new one. Behind NAT its line is `{name} OWN_ADDRESS public={address}`",
+        "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or name the new one: \
+         `cli cluster up root@NEW`, with --ignore address if the old one is another machine's now and this is no copy. Behind NAT its line is `{name} OWN_ADDRESS public={address}`",
         present.join(", ")
     );
     Some(Finding::problem("address", &host.name, text))

@@ -1,14 +1,17 @@
 //! Docker's part of the plan: whether Docker needs the host's subnet, and which containers that stops. [`host`](crate::cluster::host) does
 //! the work in one request, so that a failed step is rolled back even if the connection is lost. Pure.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::fmt::Write as _;
 
 use super::{
     dockerd::{self, DROP_IN, Setup},
     inspected::InspectedHost,
 };
 use crate::{
-    cluster::protocol::{files, wire::Docker},
+    cluster::protocol::{
+        files,
+        wire::{Container, Docker, Fate},
+    },
     on_host::network::settings::Settings,
 };
 
@@ -21,8 +24,8 @@ pub(crate) struct Work {
     pub(crate) restart: bool,
     /// New settings for dividing the subnet, if they change.
     pub(crate) settings: Option<Settings>,
-    /// The containers that the restart stops, and whether each comes back.
-    containers: Vec<(String, bool)>,
+    /// The containers that the restart stops.
+    containers: Vec<Container>,
 }
 
 impl Work {
@@ -49,7 +52,13 @@ impl Work {
             || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
         // On a former host, Docker may be waiting for the old subnet. It is started once the old files are put aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
-        let containers = if restart { docker.containers.clone() } else { Vec::new() };
+        let mut containers = if restart { docker.containers.clone() } else { Vec::new() };
+        if docker.bridge == dockerd::gateway(subnet_env) {
+            containers
+                .iter_mut()
+                .filter(|it| it.fate == Fate::NeedsBridge)
+                .for_each(|it| it.fate = Fate::ComesBack);
+        }
         Self { configure: configure || settings.is_some(), restart, settings, containers }
     }
 
@@ -72,27 +81,44 @@ pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
     if docker.other_unit.is_some() {
         return String::new();
     }
-    format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers))
+    let mut text = format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers));
+    if docker.containers.iter().any(|container| container.is_in_weft) {
+        let _ = writeln!(
+            text,
+            "  {host}: weft becomes an ordinary network of Docker, whose containers find only each other"
+        );
+    }
+    for Container { name, .. } in docker.containers.iter().filter(|container| container.has_fixed_address) {
+        let _ = writeln!(
+            text,
+            "  {host}: {name} gets another fixed address. Before you create it again, take that from `docker inspect {name}`"
+        );
+    }
+    text
 }
 
 /// What a restart of Docker does to these containers.
-fn stopped(containers: &[(String, bool)]) -> String {
+fn stopped(containers: &[Container]) -> String {
     if containers.is_empty() {
         return String::new();
-    }
-    let mut by_fate: BTreeMap<bool, Vec<&str>> = BTreeMap::new();
-    for (name, comes_back) in containers {
-        by_fate.entry(*comes_back).or_default().push(name);
     }
     let mut text = match containers.len() {
         1 => ", which stops a container".to_owned(),
         count => format!(", which stops {count} containers"),
     };
-    if let Some(names) = by_fate.get(&true) {
-        let _ = write!(text, ". These come back with new addresses: {}", names.join(", "));
-    }
-    if let Some(names) = by_fate.get(&false) {
-        let _ = write!(text, ". Without a restart policy, these stay down: {}", names.join(", "));
+    for (fate, what) in [
+        (Fate::ComesBack, "These come back with new addresses"),
+        (Fate::Deleted, "These were started with --rm and are deleted, so run them again"),
+        (
+            Fate::NeedsBridge,
+            "These publish a port at their bridge's old address and stay down, so create them again with the new one",
+        ),
+    ] {
+        let names: Vec<&str> =
+            containers.iter().filter(|it| it.fate == fate).map(|it| it.name.as_str()).collect();
+        if !names.is_empty() {
+            let _ = write!(text, ". {what}: {}", names.join(", "));
+        }
     }
     text
 }

@@ -37,6 +37,8 @@ pub(crate) struct DesiredChange<'a> {
     pub(crate) departure: Option<Departure<'a>>,
     /// The hosts that `--store` names. Empty if the choice is left to the command.
     pub(crate) stores: &'a [String],
+    /// The hosts that `--no-store` names.
+    pub(crate) no_stores: &'a [String],
     /// Whether ports may be opened in their firewalls.
     pub(crate) may_open: bool,
     /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
@@ -113,6 +115,7 @@ impl Layout {
         layout.add(newcomers, seed);
         if may_add {
             layout.choose_stores(desired.stores, &present)?;
+            layout.take_stores_from(desired.no_stores)?;
         }
         layout.identify_only_founder(seed);
         layout.finish();
@@ -440,6 +443,40 @@ impl Layout {
         for name in chosen {
             let host = hosts.iter_mut().find(|host| host.is_called(name));
             host.ok_or_else(|| format!("--store {name}: no host is called like that"))?.is_store = true;
+        }
+        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
+            entry.host = host;
+        }
+        Ok(())
+    }
+
+    /// Takes the members from these hosts. Others get one where the store would otherwise be too small.
+    fn take_stores_from(&mut self, names: &[String]) -> Result<(), String> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        for name in names {
+            let target = self.targets.iter_mut().find(|target| target.host.is_called(name));
+            let unknown = || {
+                format!(
+                    "--no-store {name}: no host of that name was reached. If it is one of the cluster and is dead, use `cli cluster replace`"
+                )
+            };
+            target.ok_or_else(unknown)?.gives_up_member = true;
+        }
+        let target = |host: &Host| self.targets.iter().find(|it| it.host.reached_at() == host.reached_at());
+        let mut hosts = self.roster.list();
+        for host in &mut hosts {
+            host.is_store &= !target(host).is_some_and(|target| target.gives_up_member);
+        }
+        hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(|target| !target.gives_up_member));
+        let mut enough = hosts.clone();
+        hosts::choose_stores(&mut enough, |_| true);
+        if enough != hosts {
+            return Err(
+                "--no-store: the store would have too few members. Add a host that can take one over"
+                    .to_owned(),
+            );
         }
         for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
             entry.host = host;

@@ -199,9 +199,13 @@ pub(crate) fn notes(inspected: &InspectedHost) -> Vec<String> {
         return found;
     }
     if let Some(program) = &inspected.facts.names.port_holder {
+        let cure = if program == "docker-proxy" {
+            "give the container of `docker ps --filter publish=53/udp` an address, as in -p ADDRESS:53:53/udp"
+        } else {
+            "let it listen only at its own addresses"
+        };
         found.push(format!(
-            "{program} has port 53 at the address where containers ask for names, so this host has no names: let it listen only at its own \
-             addresses, and run `cli cluster up`"
+            "{program} has port 53 at the address where containers ask for names, so this host has no names: {cure}, and run `cli cluster up`"
         ));
     }
     if let Some(docker) = &inspected.facts.docker {
@@ -245,7 +249,10 @@ pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 pub(crate) fn release_in_words(host: &str, inspected: &InspectedHost) -> String {
     match &inspected.facts.names.podman_containers[..] {
         [] => String::new(),
-        names => format!("  {host}: remove podman's network weft, which stops {}\n", names.join(", ")),
+        names => format!(
+            "  {host}: remove podman's network weft, which stops {}. Create them again in another network\n",
+            names.join(", ")
+        ),
     }
 }
 
@@ -253,7 +260,10 @@ pub(crate) fn release_in_words(host: &str, inspected: &InspectedHost) -> String 
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::{planning::docker, protocol::wire::DockerOption};
+    use crate::cluster::{
+        planning::docker,
+        protocol::wire::{Container, DockerOption},
+    };
 
     /// A host of an earlier cluster after `cli cluster upgrade`, with a container.
     fn host() -> InspectedHost {
@@ -271,7 +281,7 @@ mod tests {
             command: "/usr/bin/dockerd -H fd://".to_owned(),
             bridge: Some([172, 17, 9, 1].into()),
             bridge_len: Some(24),
-            containers: vec![("shop".to_owned(), true)],
+            containers: vec![Container { name: "shop".to_owned(), ..Container::default() }],
             ..Docker::default()
         });
         inspected

@@ -179,9 +179,17 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
             && !is_new
             && !member_of(layout, &entry.host).is_some_and(|member| member.is_serving)
     };
-    let text = "its member of the store does not work, and the store may stop if another one fails or is restarted. Run there: journalctl -u store";
-    let away = layout.roster.hosts.iter().filter(is_away).filter(|entry| !is_restarted(entry));
-    away.map(|entry| Finding::problem("store", &entry.host.name, text)).collect()
+    let problem = |Entry { id, host, .. }: &Entry| {
+        let cure = match layout.target(*id) {
+            Some(_) => "Run there: journalctl -u store".to_owned(),
+            None => {
+                format!("Start the host, or if it is lost, run: cli cluster replace {} root@NEW", host.name)
+            }
+        };
+        let text = "its member of the store does not work, and the store may stop if another one fails or is restarted";
+        Finding::problem("store", &host.name, format!("{text}. {cure}"))
+    };
+    layout.roster.hosts.iter().filter(is_away).filter(|entry| !is_restarted(entry)).map(problem).collect()
 }
 
 /// Reports the unreachable hosts, which a new CA would lock out.

@@ -125,6 +125,10 @@ fn completion_work(
         limit,
         revoke_old_keys,
         new_member: host.is_store && !is_member,
+        retire_member: layout.status == Status::Working
+            && !host.is_store
+            && credentials.has("server")
+            && (member.is_none() || target.gives_up_member),
         start_store: host.is_store && is_member && !runs,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
@@ -192,6 +196,7 @@ fn summary(
         (work.new_member && machine.has_data(), "put aside the data of its earlier member".to_owned()),
         (work.new_member && has_member, "a new member of the store, in place of its earlier one".to_owned()),
         (work.new_member && !has_member, "a member of the store".to_owned()),
+        (work.retire_member, "no member of the store any more. Its data is put aside".to_owned()),
         (work.start_store, "start the store".to_owned()),
         (
             work.limit && credentials.has("overlay"),

@@ -5,7 +5,7 @@ use std::{
     net::Ipv4Addr,
 };
 
-use overlay::types::Subnet;
+use overlay::{api::wire::mesh, types::Subnet};
 
 use super::{finding::Finding, inspected::InspectedHost};
 use crate::{
@@ -119,7 +119,12 @@ pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
 /// The commands that open these ports permanently. For firewalld they also trust the containers' `networks`, whose packets it would reject.
 pub(crate) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
     let commands: Vec<String> = match firewall {
-        Firewall::Ufw => ports.iter().map(|port| format!("ufw allow {port}")).collect(),
+        Firewall::Ufw => {
+            // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
+            let probes =
+                networks.iter().map(|it| format!("ufw allow from {it} to any port {} proto udp", mesh::PORT));
+            probes.chain(ports.iter().map(|port| format!("ufw allow {port}"))).collect()
+        }
         Firewall::Firewalld => {
             // No reload, which would drop other people's runtime changes. The ports come last, so open ports mean that everything is done.
             let trusted = networks.iter().map(|network| format!("--zone=trusted --add-source={network}"));

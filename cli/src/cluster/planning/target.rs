@@ -20,6 +20,8 @@ pub(crate) struct Target {
     pub(crate) renamed_from: Option<String>,
     /// The machine has this host's address, but no longer its keys.
     pub(crate) is_reinstalled: bool,
+    /// The operator has named it in `--no-store`.
+    pub(crate) gives_up_member: bool,
     pub(crate) work: Work,
 }
 
@@ -33,6 +35,7 @@ impl Target {
             credentials,
             renamed_from: None,
             is_reinstalled: false,
+            gives_up_member: false,
             work: Work::default(),
         }
     }
@@ -56,6 +59,8 @@ pub(crate) struct Work {
     pub(crate) revoke_old_keys: bool,
     /// Add a member that starts without data.
     pub(crate) new_member: bool,
+    /// Remove the host's member, and what only a host with a member has.
+    pub(crate) retire_member: bool,
     /// Start the host's member, which exists but is stopped.
     pub(crate) start_store: bool,
     /// Rewrite overlayd's settings.

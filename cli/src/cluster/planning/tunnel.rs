@@ -44,6 +44,14 @@ pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)
     [(IFACE, host.address.to_string())].into_iter().chain(public).collect()
 }
 
+/// overlayd's settings with the host's new address, where they have its old one.
+pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> String {
+    let names = [IFACE, PUBLIC_IP]
+        .into_iter()
+        .filter(|name| files::variable(settings, name) == Some(&old.to_string()));
+    files::with_variables(settings, "", &names.map(|name| (name, new.to_string())).collect::<Vec<_>>())
+}
+
 /// The address that the tunnel uses in place of the host's.
 pub(crate) fn other_address(host: &Host, tunnel: Tunnel) -> Option<Ipv4Addr> {
     let source = tunnel.source.filter(|source| *source != host.address);

@@ -51,12 +51,6 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D
     Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_word(text)).collect())
 }
 
-/// Names, each with a boolean.
-pub(crate) fn flagged_words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<(String, bool)>, D::Error> {
-    let all = Vec::<(String, bool)>::deserialize(from)?;
-    Ok(all.into_iter().map(|(name, flag)| (to_word(&name), flag)).collect())
-}
-
 /// Paths of programs in /usr/bin.
 pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     let path = |path: &String| format!("/usr/bin/{}", to_word(path.trim_start_matches("/usr/bin/")));
@@ -65,6 +59,10 @@ pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>
 
 pub(crate) fn line<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     Ok(to_line(&String::deserialize(from)?))
+}
+
+pub(crate) fn lines<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_line(text)).collect())
 }
 
 pub(crate) fn optional_line<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {

@@ -105,6 +105,10 @@ pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
             "/usr/lib/systemd/system/weft-network.service",
             include_str!("../../../../packaging/weft-network.service"),
         ),
+        (
+            "/usr/lib/systemd/system/weft-drain.service",
+            include_str!("../../../../packaging/weft-drain.service"),
+        ),
         ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
         ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
         (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),

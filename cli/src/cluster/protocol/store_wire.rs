@@ -68,6 +68,16 @@ pub(crate) enum StoreChange {
     RemoveMember {
         id: u64,
     },
+    /// Gives the member that has one peer URL the other one.
+    MoveMember {
+        from: String,
+        to: String,
+    },
+    /// Gives a host's subnet to its new address.
+    MoveLeases {
+        from: IpAddr,
+        to: IpAddr,
+    },
     Revoke {
         revocations: Vec<Revocation>,
     },

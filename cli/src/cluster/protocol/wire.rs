@@ -35,7 +35,8 @@ pub(crate) enum Request {
     Reach { targets: Vec<Target> },
     /// Which addresses overlayd uses (`Tunnel`).
     Tunnel,
-    /// Gives Docker's unit the host's subnet. After a restart, verifies that docker0 has it, or rolls the change back (nothing).
+    /// Gives Docker's unit the host's subnet. After a restart, verifies that docker0 has it, or rolls the change back. Starts the
+    /// containers that ran (`Missing`).
     ConfigureDocker {
         restart: bool,
         /// New contents for `network.env`, which are rolled back with the rest.
@@ -46,8 +47,10 @@ pub(crate) enum Request {
     StartNames { services: Vec<String> },
     /// Sets up names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
     SetUpNames,
-    /// Removes the network `weft` with its services, and gives Docker its own network back (nothing).
+    /// Removes the network `weft` with its services, and gives Docker its own network back (`Missing`).
     ReleaseDocker,
+    /// Has names prefer other hosts' containers, and waits for clients' caches (nothing).
+    WithdrawNames,
     /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
     ReadStore { endpoints: Vec<String> },
     /// Changes the store (whether the change's condition held).
@@ -205,6 +208,10 @@ pub(crate) struct Names {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
+/// A line for each container that a restart of Docker has not brought back.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Missing(#[serde(deserialize_with = "checked::lines")] pub(crate) Vec<String>);
+
 /// The addresses that overlayd uses, where they can be seen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tunnel {
@@ -256,9 +263,31 @@ pub(crate) struct Docker {
     /// Networks of macvlan and ipvlan, whose containers cannot reach the host.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) networks_without_host: Vec<String>,
-    /// Names of the containers that run, and whether they come back after a restart of Docker.
-    #[serde(deserialize_with = "checked::flagged_words")]
-    pub(crate) containers: Vec<(String, bool)>,
+    /// Those that run.
+    pub(crate) containers: Vec<Container>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Container {
+    #[serde(deserialize_with = "checked::word")]
+    pub(crate) name: String,
+    pub(crate) fate: Fate,
+    pub(crate) is_in_weft: bool,
+    /// In that network.
+    pub(crate) has_fixed_address: bool,
+}
+
+/// What a restart of Docker does to a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Fate {
+    #[default]
+    ComesBack,
+    /// It was started with `--rm`.
+    Deleted,
+    /// It publishes a port at the address of docker0 or weft0, and starts only if that stays.
+    NeedsBridge,
 }
 
 impl Docker {
@@ -351,7 +380,7 @@ mod tests {
             "mislabeled": ["/usr/bin/store", "/x; reboot"],
             "taken": [[{"tcp": 2379}, "x".repeat(100_000)]],
             "addresses": [{"ip": "10.0.0.1", "network": "10.0.0.0/24", "interface": "eth0;$(reboot)"}],
-            "docker": {"other_unit": "-H x", "containers": [["shop\n", true]]},
+            "docker": {"other_unit": "-H x", "containers": [{"name": "shop\n"}]},
         }))
         .unwrap();
         assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
@@ -359,6 +388,9 @@ mod tests {
         assert_eq!(facts.taken[0].1.len(), crate::common::output::MAX_TEXT);
         assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
         let docker = facts.docker.unwrap();
-        assert_eq!((docker.other_unit.unwrap().as_str(), docker.containers[0].0.as_str()), ("_H_x", "shop_"));
+        assert_eq!(
+            (docker.other_unit.unwrap().as_str(), docker.containers[0].name.as_str()),
+            ("_H_x", "shop_")
+        );
     }
 }

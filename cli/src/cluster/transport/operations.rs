@@ -10,7 +10,7 @@ use crate::{
         planning::{inspected::InspectedHost, names, ports},
         protocol::{
             files,
-            wire::{Request, Working},
+            wire::{Missing, Request, Working},
         },
         remote::{Operation, Service},
         screen::Screen,
@@ -41,10 +41,13 @@ const STAGED: &str = "/var/lib/weft/restored";
 const PUT_ALL_ASIDE: &str = "set -e
     systemctl stop overlayd-filter overlayd-names 2>/dev/null || true
     rm -rf /run/flannel
-    # Last what tells whose data it is.
+    now=$(date +%Y%m%d-%H%M%S)
+    # Move /etc/weft last: it identifies the cluster.
     for path in /etc/cni/net.d/10-weft.conflist /etc/profile.d/weft-cli.sh /var/lib/weft /etc/weft; do
-        [ ! -e $path ] || mv $path $path.$(date +%Y%m%d-%H%M%S)
+        [ ! -e $path ] || mv $path $path.$now
     done
+    # It is still there if containers mount it.
+    [ ! -f /etc/weft.$now/resolv.conf ] || { mkdir -m 755 /etc/weft; mv /etc/weft.$now/resolv.conf /etc/weft; }
     systemd-tmpfiles --create weft.conf";
 
 /// The host on which operations are carried out.
@@ -76,11 +79,8 @@ impl Executor<'_> {
                     self.screen.wait(&format!("{}: restarting Docker", self.host.name));
                 }
                 if work.configure || work.restart {
-                    to.ask::<()>(Request::ConfigureDocker {
-                        restart: work.restart,
-                        settings: work.settings.map(Settings::render),
-                    })
-                    .await?;
+                    let settings = work.settings.map(Settings::render);
+                    self.report(&to.ask(Request::ConfigureDocker { restart: work.restart, settings }).await?);
                 }
                 if work.restart {
                     self.screen.step(&format!("{}: Docker uses the subnet", self.host.name));
@@ -95,6 +95,8 @@ impl Executor<'_> {
                 }
                 Ok(())
             }
+            Operation::WithdrawNames => to.ask(Request::WithdrawNames).await,
+            Operation::DisableStore => to.shell("systemctl disable --quiet store", STEP).await.map(drop),
             Operation::PutDataAside => self.put_data_aside(to).await,
             Operation::StageBackup { file, token, bump } => self.stage_backup(to, file, token, bump).await,
             Operation::UseBackup => {
@@ -104,9 +106,15 @@ impl Executor<'_> {
             Operation::PutAllAside => {
                 to.shell("systemctl disable --now overlayd store", STEP).await?;
                 to.ask::<()>(Request::ClearNetwork).await?;
-                to.ask::<()>(Request::ReleaseDocker).await?;
+                self.report(&to.ask(Request::ReleaseDocker).await?);
                 to.shell(PUT_ALL_ASIDE, STEP).await.map(drop)
             }
+        }
+    }
+
+    fn report(&self, Missing(lines): &Missing) {
+        for line in lines {
+            self.screen.fail(&format!("{}: {line}", self.host.name));
         }
     }
 

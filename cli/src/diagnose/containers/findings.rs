@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use overlay::api::containers::{Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
+use overlay::api::containers::{Compose, Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
 use overlay::api::names::ZONE;
 use serde::Serialize;
 
@@ -38,6 +38,8 @@ impl Findings {
             problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
             notes: [
                 with_hosts(shadowed(inventory, &entries)),
+                with_hosts(inventory.hosts.iter().filter_map(drained)),
+                services_of_several_hosts(&entries),
                 names_of_several_hosts(&entries),
                 nameless,
                 with_hosts(entries.iter().filter_map(may_lack_a_server)),
@@ -79,11 +81,17 @@ fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec
 
 /// Why containers of a host may be missing.
 fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
+    if host.published.is_none() && host.had_names {
+        return vec![
+            "no list of containers any more: the host or its overlayd is down, or cannot reach the store"
+                .to_owned(),
+        ];
+    }
     if host.published.is_none() {
         let cure =
             if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
         return vec![format!(
-            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there; to turn them on, {cure}"
+            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, {cure}"
         )];
     }
     let Some(list) = host.list() else {
@@ -165,9 +173,7 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
         (Runtime::Docker, false) if !has_weft => {
             "run `docker network connect bridge NAME`, or start without `--network`"
         }
-        (_, true) => {
-            "add `networks: {default: {name: weft, external: true}}` to compose.yaml, and run `compose up -d` again"
-        }
+        (_, true) => "`cli network compose` prints an override file that brings it in",
         (Runtime::Docker, false) => {
             "start such containers with `--network weft`, or run `docker network connect weft NAME`"
         }
@@ -177,24 +183,58 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
     }
 }
 
-/// A line for each set of hosts that have names in common.
-fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+fn drained(host: &Host) -> Option<(String, &Host)> {
+    let line = || {
+        format!(
+            "drained, so names prefer other hosts' containers: `cli drain --undo {}` ends that",
+            host.name
+        )
+    };
+    host.is_drained().then(|| (line(), host))
+}
+
+/// A line for each set of hosts that run the same services. `depends_on` starts a second database just as it does a replica.
+fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+    let service =
+        |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
+    let line = |(hosts, names): (String, Vec<Name>)| {
+        let names = several(names.iter().map(Name::as_str));
+        format!(
+            "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
+        )
+    };
+    in_common(entries, service).into_iter().map(line).collect()
+}
+
+/// The sets of several hosts, each with the names that `names` gives for containers of all of them.
+fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> BTreeMap<String, Vec<Name>> {
     let mut users: BTreeMap<Name, BTreeSet<&str>> = BTreeMap::new();
     for entry in entries {
-        for name in entry.inside.iter().map(Container::names).flat_map(BTreeMap::into_keys) {
+        for name in entry.inside.iter().flat_map(&names) {
             users.entry(name).or_default().insert(&entry.host.name);
         }
     }
-    let mut common: BTreeMap<&BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
-    for (name, hosts) in users.iter().filter(|(_, hosts)| hosts.len() > 1) {
-        common.entry(hosts).or_default().push(name.as_str());
+    let mut common: BTreeMap<String, Vec<Name>> = BTreeMap::new();
+    for (name, hosts) in users.into_iter().filter(|(_, hosts)| hosts.len() > 1) {
+        common.entry(several(hosts)).or_default().push(name);
     }
-    let line = |(hosts, names): (&BTreeSet<&str>, Vec<&str>)| {
-        let (what, each) = if let [name] = names[..] { ("name", name) } else { ("names", "NAME") };
-        let (hosts, names) = (several(hosts.iter().copied()), several(names));
+    common
+}
+
+/// A line for each set of hosts that have other names in common than those of their replicas.
+fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+    let names = |inside: &Container| {
+        let is_of_project = |name: &Name| {
+            inside.compose.as_ref().is_some_and(|it| name.as_str().contains(it.project.as_str()))
+        };
+        inside.names().into_keys().filter(|name| !is_of_project(name)).collect()
+    };
+    let line = |(hosts, names): (String, Vec<Name>)| {
+        let (what, each) = if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
+        let names = several(names.iter().map(Name::as_str));
         format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
     };
-    common.into_iter().map(line).collect()
+    in_common(entries, names).into_iter().map(line).collect()
 }
 
 fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {

@@ -12,7 +12,10 @@ use super::inventory::Inventory;
 pub(super) fn choose(inventory: &Inventory, name: &Name) -> Result<BTreeSet<Name>> {
     let is_meant = |service: &&Name| *service == name || project_of(service.as_str()) == name.as_str();
     let meant: BTreeSet<Name> = inventory.services.keys().filter(is_meant).cloned().collect();
-    ensure!(!meant.is_empty(), "no service or project is called {name}: `cli containers` lists them");
+    ensure!(
+        !meant.is_empty(),
+        "no service, project or container is called {name}: `cli containers` lists them"
+    );
     let down: BTreeSet<&Name> = inventory.services_down().into_iter().map(|(service, _)| service).collect();
     if let Some(service) = meant.iter().find(|service| !down.contains(service)) {
         bail!(

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay::api::containers::{Container, List, Name};
-use overlay::api::names::{HostContainers, Published};
-use overlay::api::wire::lease::Lease;
+use overlay::api::names::{Drain, HostContainers, Published};
+use overlay::api::wire::lease::{Lease, LeaseName};
 use overlay::types::Subnet;
 
 use crate::{diagnose::host_names, hosts};
@@ -15,7 +15,7 @@ pub(super) struct Inventory {
     pub(super) hosts: Vec<Host>,
     /// Whether `cli cluster` has made the cluster, whose hosts have the network `weft`.
     pub(super) is_managed: bool,
-    /// The Compose services that exist, each with the hosts where it has run.
+    /// The Compose services and other containers that exist, each with the hosts where it has run.
     pub(super) services: BTreeMap<Name, BTreeSet<String>>,
 }
 
@@ -25,6 +25,10 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) address: IpAddr,
     pub(super) subnet: Subnet,
+    pub(super) lease: LeaseName,
+    pub(super) drain: Drain,
+    /// Whether it has published containers at some time.
+    pub(super) had_names: bool,
     /// None if its overlayd publishes nothing.
     pub(super) published: Option<HostContainers>,
 }
@@ -47,6 +51,7 @@ impl Inventory {
                     .extend(host.hostname.iter().map(ToString::to_string));
             }
         }
+        let (drains, lasting) = (published.drains, published.services);
         let mut published: BTreeMap<Subnet, _> =
             published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
         let names =
@@ -57,7 +62,19 @@ impl Inventory {
         let host = |lease: &Lease| {
             let address = lease.value.lost_address().unwrap_or(lease.value.public_ip);
             let name = names.get(&lease.subnet).cloned().unwrap_or_else(|| address.to_string());
-            Host { name, address, subnet: lease.subnet, published: published.remove(&lease.subnet) }
+            let below = format!("{}/", lease.name());
+            Host {
+                name,
+                address,
+                subnet: lease.subnet,
+                lease: lease.name(),
+                drain: drains.get(&lease.subnet).cloned().unwrap_or_default(),
+                had_names: lasting
+                    .range(below.clone()..)
+                    .next()
+                    .is_some_and(|(key, _)| key.starts_with(&below)),
+                published: published.remove(&lease.subnet),
+            }
         };
         let mut hosts: Vec<Host> = taken.map(host).collect();
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
@@ -72,7 +89,7 @@ impl Inventory {
     /// The services of which no container runs in the overlay, as far as the hosts tell.
     pub(super) fn services_down(&self) -> Vec<(&Name, &BTreeSet<String>)> {
         let inside = self.entries().into_iter().filter_map(|entry| entry.inside);
-        let running: BTreeSet<Name> = inside.filter_map(|it| it.compose?.service_name()).collect();
+        let running: BTreeSet<Name> = inside.flat_map(|it| it.names().into_keys()).collect();
         self.services.iter().filter(|(service, _)| !running.contains(*service)).collect()
     }
 
@@ -83,6 +100,11 @@ impl Inventory {
 }
 
 impl Host {
+    /// Whether `cli drain` has withdrawn all its containers.
+    pub(super) fn is_drained(&self) -> bool {
+        self.published.as_ref().is_some_and(|own| self.drain.host.as_ref() == Some(&own.hostname))
+    }
+
     pub(super) fn list(&self) -> Option<&List> {
         self.published.as_ref()?.list.as_ref()
     }

@@ -2,8 +2,9 @@
 //!
 //! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
 //! health`, [`shadowed`] finds names that resolve to the wrong container, [`forget`] chooses what `--forget` ends, and [`show`]
-//! prints.
+//! prints. [`drain`] is the command of that name.
 
+pub(crate) mod drain;
 pub(crate) mod findings;
 mod forget;
 mod inventory;
@@ -51,43 +52,73 @@ pub(crate) struct ContainersArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
-    /// Ends a Compose service (db.shop) or project (shop) that no longer runs. Its names may then lead to other containers, or to the internet
+    /// Ends a Compose service (db.shop), a project (shop) or a container that no longer runs. Its names may then lead to other containers, or to the internet
     #[arg(long, value_name = "NAME")]
     forget: Option<Name>,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
 }
 
-pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    if args.store.output == OutputFormat::Extended {
-        say("Error:  --output extended is for key commands; containers has simple and json");
-        return Ok(Exit::Usage);
-    }
-    let limit = connect::total_timeout(&args.store);
-    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
-    let store = match tokio::time::timeout(limit, connect::synced_store(&args.store)).await.map_err(slow)? {
-        Err(error @ ConnectError::Settings(_)) => {
-            say(format_args!("Error:  {error}"));
-            return Ok(Exit::Usage);
+/// A network in the store.
+struct Network {
+    store: Client,
+    registry: Registry,
+    prefix: String,
+    limit: Duration,
+}
+
+impl Network {
+    /// `None` after wrong usage, which it has reported.
+    async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
+        if args.output == OutputFormat::Extended {
+            say("Error:  --output extended is for key commands; this one has simple and json");
+            return Ok(None);
         }
-        store => store?,
-    };
-    let read = async {
-        let prefix = args.prefix.trim_end_matches('/');
-        let no_leases = || format!("cannot read the leases under {prefix}/subnets");
-        let found = registry::find(&store, prefix, EtcdApi::Auto).await.with_context(no_leases)?;
-        let leases = Registry::new(found.keys, &found.prefix).list().await.with_context(no_leases)?.leases;
-        let published = names::read(&store, &found.prefix).await;
+        let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
+        let store = match in_time(limit, connect::synced_store(args)).await? {
+            Err(error @ ConnectError::Settings(_)) => {
+                say(format_args!("Error:  {error}"));
+                return Ok(None);
+            }
+            store => store?,
+        };
+        let found = in_time(limit, registry::find(&store, prefix, EtcdApi::Auto)).await?;
+        let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+        Ok(Some(Self {
+            store,
+            registry: Registry::new(found.keys, &found.prefix),
+            prefix: found.prefix,
+            limit,
+        }))
+    }
+
+    fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        in_time(self.limit, Box::pin(work))
+    }
+
+    async fn read(&self) -> Result<Inventory> {
+        let Self { store, registry, prefix, .. } = self;
+        let leases = self.in_time(registry.list()).await?;
+        let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
+        let published = self.in_time(names::read(store, prefix)).await?;
         let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
-        anyhow::Ok((leases, published, found.prefix))
-    };
-    let (leases, published, prefix) = tokio::time::timeout(limit, read).await.map_err(slow)??;
-    let inventory = Inventory::new(&leases, published, &hosts::of_cluster(&store, &prefix).await);
+        Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
+    }
+}
+
+async fn in_time<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
+    tokio::time::timeout(limit, work).await.map_err(slow)
+}
+
+pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let (inventory, Network { store, prefix, .. }) = (network.read().await?, &network);
     let out = &mut Printable::lines(out);
     if let Some(name) = &args.forget {
         let services = forget::choose(&inventory, name)?;
-        let forgetting = names::forget(&store, &prefix, |service| services.contains(service));
-        let done = tokio::time::timeout(limit, forgetting).await.map_err(slow)?;
+        let forgetting = names::forget(store, prefix, |service| services.contains(service));
+        let done = network.in_time(forgetting).await?;
         done.with_context(|| format!("cannot change the v3 keys under {prefix}/names"))?;
         if args.store.output == OutputFormat::Json {
             print_json(out, &serde_json::json!({"forgotten": services}))?;

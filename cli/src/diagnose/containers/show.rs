@@ -22,7 +22,7 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
     }
     let down = inventory.services_down();
     if !down.is_empty() {
-        writeln!(out, "services without an address, which `cli containers --forget NAME` ends for good:")?;
+        writeln!(out, "names without an address, which `cli containers --forget NAME` ends for good:")?;
     }
     for (service, hosts) in down {
         writeln!(out, "  {service} has run on {}", several(hosts.iter().map(String::as_str)))?;
@@ -35,6 +35,10 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
 
 fn row(entry: &Entry<'_>) -> [String; 4] {
     let health = match entry.container.health {
+        _ if entry.host.is_drained() || entry.host.drain.containers.contains(&entry.container.id) => {
+            " (drained)"
+        }
+        _ if entry.container.is_withdrawn => " (stopping)",
         Health::Starting => " (starting)",
         Health::Unhealthy => " (unhealthy)",
         Health::Healthy | Health::Unchecked => "",
@@ -71,6 +75,7 @@ struct ContainerJson<'a> {
     name: Option<&'a Text>,
     runtime: Runtime,
     health: Health,
+    withdrawn: bool,
     project: Option<&'a Text>,
     service: Option<&'a Text>,
     networks: Vec<&'a Text>,
@@ -105,6 +110,7 @@ fn container_json<'a>(entry: &Entry<'a>) -> ContainerJson<'a> {
         name: container.name.as_ref(),
         runtime: container.runtime,
         health: container.health,
+        withdrawn: container.is_withdrawn,
         project: container.compose.as_ref().map(|compose| &compose.project),
         service: container.compose.as_ref().map(|compose| &compose.service),
         networks: container.networks.iter().map(|network| &network.name).collect(),

@@ -69,15 +69,15 @@ web2  Cache       172.17.2.2    cache
 web2  a..b        172.17.2.3    0123456789ab
 web2  stray       -             (outside the overlay, in the network mine)
 containers: 4 in the overlay, 4 outside, 5 problems
-  host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there; to turn them on, run \
+  host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, run \
 `cli cluster up`
   web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
 weft-containers.service` there
   web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there says why
   web2: stray is outside the overlay, so other hosts cannot reach it: start such containers with `--network weft`, or run `docker \
 network connect weft NAME`
-  web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: add `networks: {default: {name: weft, \
-external: true}}` to compose.yaml, and run `compose up -d` again
+  web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
+file that brings it in
   note: web1 and web2 use the name cache: cache.weft.internal leads to the containers of all of them
   note: web2: the container 0123456789ab goes by its ID, because its name is none in DNS: it is empty, or has an empty part between dots
 ";
@@ -88,7 +88,7 @@ external: true}}` to compose.yaml, and run `compose up -d` again
 fn hosts_installed_by_hand_are_sent_to_the_network_weft_only_if_they_have_it() {
     let text = text(&inventory(&[]));
     assert!(
-        text.contains("{name: weft, external: true}") && text.contains("`docker network connect bridge"),
+        text.contains("`cli network compose`") && text.contains("`docker network connect bridge"),
         "{text}"
     );
     assert!(text.contains("192.168.31.4: no list"), "{text}");
@@ -103,7 +103,7 @@ fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
     let lists: Vec<&Value> = json["hosts"].as_array().unwrap().iter().map(|host| &host["list"]).collect();
     assert_eq!(json!(lists), json!(["missing", "complete", "incomplete", "missing"]));
     let wanted = json!({
-        "host": "web1", "id": "0123456789ab", "name": "shop-db-1", "runtime": "docker", "health": "unchecked",
+        "host": "web1", "id": "0123456789ab", "name": "shop-db-1", "runtime": "docker", "health": "unchecked", "withdrawn": false,
         "project": "shop", "service": "db", "networks": ["weft"], "in_overlay": true,
         "names": ["shop-db-1", "db.shop", "1.db.shop"], "addresses": ["172.17.1.130"], "outside_addresses": [],
     });
@@ -169,17 +169,36 @@ fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgot
         json!({"hostname": "web2", "services": ["db.shop", "mq.shop", "db.blog"], "former": ["old.blog"]});
     let list = json!({"containers": [container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop"))]});
     let services = [("key".to_owned(), serde_json::from_value(services).unwrap())].into();
-    let inventory = Inventory::new(&[lease(1)], Published { hosts: vec![published(1, list)], services }, &[]);
+    let inventory = Inventory::new(&[lease(1)], Published { services, ..of(vec![published(1, list)]) }, &[]);
     let down = "for good:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
     assert!(text(&inventory).contains(down), "{}", text(&inventory));
     for (name, wanted) in [
         ("mq.shop", r#"["mq.shop"]"#),
         ("blog", r#"["db.blog","old.blog"]"#),
         ("shop", "db.shop still runs"),
-        ("db", "no service or project is called db"),
+        ("db", "no service, project or container is called db"),
     ] {
         let chosen = super::forget::choose(&inventory, &name.parse().unwrap());
         let told = chosen.map_or_else(|error| error.to_string(), |services| json!(services).to_string());
+        assert!(told.starts_with(wanted), "{name}: {told}");
+    }
+}
+
+#[test]
+fn drain_takes_a_host_or_one_container() {
+    let inventory = inventory(&[]);
+    for (name, wanted) in [
+        ("web1", "web1 None"),
+        ("192.168.31.2", "web2 None"),
+        ("shop-db-1", "web1 Some"),
+        ("web2/Cache", "web2 Some"),
+        ("0123456789ab", "0123456789ab is not clear: name one of web1/cache"),
+        ("web2/shop-db-1", "no host and no container"),
+        ("agent", "no host and no container"),
+    ] {
+        let chosen = super::drain::choose(&inventory, name);
+        let told =
+            chosen.map_or_else(|error| error.to_string(), |(host, id)| format!("{} {id:?}", host.name));
         assert!(told.starts_with(wanted), "{name}: {told}");
     }
 }

@@ -84,6 +84,16 @@ impl MemberCheck {
         let Member { id, name, .. } = &self.member;
         format!("member {}", output::name(if name.is_empty() { id } else { name }))
     }
+
+    /// A member keeps its name when its host is renamed, and the other lines speak of the host.
+    pub(super) fn take_name_of_host(&mut self, listed: &[crate::hosts::Host]) {
+        let is_its = |host: &&crate::hosts::Host| {
+            self.member.client_urls.contains(&crate::hosts::client_url(host.reached_at()))
+        };
+        if let Some(host) = listed.iter().find(is_its) {
+            self.member.name.clone_from(&host.name);
+        }
+    }
 }
 
 /// The given endpoint at which this member answers, where Unix sockets are involved. A member that serves on one may advertise a URL where

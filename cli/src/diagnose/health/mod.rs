@@ -109,7 +109,7 @@ pub(crate) async fn run(
             return report::print_no_members(&why, certificates, args.store.output, out, err);
         }
     };
-    let checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
+    let mut checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
     // Without a majority, a quorum read would never be answered.
     let (mut keys, mut prefix, mut overlay) = (Keys::V2(client.clone()), args.prefix.clone(), None);
     if report::is_any_healthy(&checks) {
@@ -136,9 +136,9 @@ pub(crate) async fn run(
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
     let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
-    let (mut nodes, mut containers) = (None, None);
+    let (mut nodes, mut containers, mut listed) = (None, None, Vec::new());
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
-        let listed = crate::hosts::of_cluster(&store, &prefix).await;
+        listed = crate::hosts::of_cluster(&store, &prefix).await;
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
         let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
             Ok(answers) => {
@@ -166,6 +166,9 @@ pub(crate) async fn run(
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
         OutputFormat::Simple | OutputFormat::Extended => {
+            for check in &mut checks {
+                check.take_name_of_host(&listed);
+            }
             report::print_text(out, &checks, !args.as_etcdctl)?;
             print_extras(out, &extras)?;
         }

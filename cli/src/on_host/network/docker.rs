@@ -1,28 +1,39 @@
-//! Looks at Docker's network `weft`, makes it, replaces it and removes it, by the program `docker`.
+//! Looks at Docker's network `weft`, makes it, replaces it and removes it.
 
 use std::{
-    fs,
+    fs::{self, File},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nix::fcntl::{Flock, FlockArg};
+use overlay::{api::containers::RESOLV_CONF, types::Subnet};
+use serde_json::json;
 
 use super::{
-    NAME,
-    docker_network::{DesiredNetwork, MEMBER_FORMAT, Member, Network},
+    NAME, SEE,
+    docker_network::{DesiredNetwork, Member, Network},
     settings::Layout,
 };
-use crate::common::{
-    output::{name, say, with_causes},
-    replace::replace,
-    run::stdout,
+use crate::{
+    common::{
+        output::{name, say},
+        replace::replace,
+    },
+    on_host::runtime_api::{
+        ApiError,
+        docker::{Container, Docker, SOCKET},
+    },
 };
 
 /// The containers that are taken out of the network while it is replaced. Whoever is interrupted meanwhile finds them here.
 const MOVING: &str = "/var/lib/weft/network/moving.json";
-/// dockerd answers when it has started all containers.
-const LIMIT: Duration = Duration::from_secs(120);
+/// Locked by whoever changes the network: the agent, or `cli cluster`.
+const LOCK: &str = "/run/weft-network.lock";
+/// `{"network":["weft"]}`, also the containers that do not run.
+const MEMBERS: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
 /// The directory in /proc of the dockerd that runs in the host's own network, unlike one in a container or of a user. Asking its socket
 /// would start one that has been stopped.
@@ -38,29 +49,34 @@ pub(super) fn is_dockerd(process: &Path) -> bool {
     fs::read_to_string(process.join("comm")).is_ok_and(|name| name == "dockerd\n")
 }
 
-async fn docker(arguments: &[impl AsRef<str>]) -> Result<String> {
-    let command: Vec<&str> = ["docker"].into_iter().chain(arguments.iter().map(AsRef::as_ref)).collect();
-    stdout(&command, LIMIT).await.with_context(|| command[..command.len().min(3)].join(" "))
+/// Whether the error only says that Docker does not run, or not yet.
+pub(crate) fn is_stopped(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ApiError::Stopped))
 }
 
-/// The network of this name, with its ID.
-async fn network(name: &str) -> Result<Option<(String, Network)>> {
-    let all = docker(&["network", "ls", "--no-trunc", "--format={{.ID}} {{.Name}}"]).await?;
-    let Some((id, _)) = all.lines().filter_map(|line| line.split_once(' ')).find(|(_, its)| *its == name)
-    else {
-        return Ok(None);
-    };
-    let printed = docker(&["network", "inspect", "--format={{json .}}", id]).await?;
-    Ok(Some((id.to_owned(), serde_json::from_str(&printed).context("docker network inspect")?)))
+async fn lock() -> Result<Flock<File>> {
+    let mut file = File::options().append(true).create(true).mode(0o600).open(LOCK).context(LOCK)?;
+    loop {
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => return Ok(lock),
+            Err((again, nix::Error::EWOULDBLOCK)) => file = again,
+            Err((_, error)) => return Err(error).context(LOCK),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
+    Ok(docker.get::<Vec<Network>>("networks").await?.into_iter().find(|network| network.name == name))
 }
 
 /// What is wanted, and what there is.
-async fn compare(layout: &Layout) -> Result<(DesiredNetwork, Option<(String, Network)>)> {
-    let (_, default) =
-        network("bridge").await?.context("Docker has no default network: remove its setting \"bridge\"")?;
-    let found = network(NAME).await?;
+async fn compare(docker: &Docker<'_>, layout: &Layout) -> Result<(DesiredNetwork, Option<Network>)> {
+    let default = network(docker, "bridge").await?;
+    let default = default.context("Docker has no default network: remove its setting \"bridge\"")?;
+    let found = network(docker, NAME).await?;
     ensure!(
-        found.as_ref().is_none_or(|(_, found)| found.is_ours()),
+        found.as_ref().is_none_or(Network::is_ours),
         "somebody else has made a network {NAME}, which is outside the overlay: remove it with `docker network rm {NAME}`"
     );
     Ok((DesiredNetwork::new(layout, &default)?, found))
@@ -69,8 +85,8 @@ async fn compare(layout: &Layout) -> Result<(DesiredNetwork, Option<(String, Net
 /// The network, if it is as it should be.
 pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     ensure!(process().is_some(), "it does not run: see `systemctl status docker`");
-    match compare(layout).await? {
-        (wanted, Some((_, found))) if wanted.is(&found) => {
+    match compare(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
+        (wanted, Some(found)) if wanted.is(&found) => {
             ensure!(
                 wanted.mtu <= layout.mtu,
                 "it has an MTU of {} and the overlay has {}: restart Docker, without an \"mtu\" of its own",
@@ -79,33 +95,34 @@ pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
             );
             Ok(wanted)
         }
-        (_, Some(_)) => bail!("the network {NAME} is out of date: see `systemctl status weft-network`"),
-        (_, None) => bail!("there is no network {NAME}: see `systemctl status weft-network`"),
+        (_, Some(_)) => bail!("the network {NAME} is out of date: {SEE}"),
+        (_, None) => bail!("there is no network {NAME}: {SEE}"),
     }
 }
 
-async fn members() -> Result<Vec<Member>> {
-    let filter = format!("--filter=network={NAME}");
-    let mut members = Vec::new();
-    for id in docker(&["ps", "--all", "--quiet", filter.as_str()]).await?.split_whitespace() {
-        // It may be gone by now.
-        let printed = docker(&["container", "inspect", MEMBER_FORMAT, id]).await.unwrap_or_default();
-        members.extend(serde_json::from_str::<Member>(&printed).ok());
-    }
-    Ok(members)
+fn members(containers: &[Container]) -> Vec<Member> {
+    containers.iter().filter_map(Member::of).collect()
 }
 
-async fn disconnect(member: &Member) -> Result<()> {
-    docker(&["network", "disconnect", "--force", NAME, member.id.as_str()]).await.map(drop)
+/// If it fails, the next request says so.
+async fn disconnect(docker: &Docker<'_>, member: &Member) {
+    let body = json!({"Container": member.id, "Force": true});
+    let _ = docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await;
 }
 
-/// Makes the network, or replaces it and takes its containers along. Stopped ones, too: Docker knows their network by its ID.
-pub(super) async fn apply(layout: &Layout) -> Result<()> {
-    let (wanted, found) = compare(layout).await?;
+/// Makes the network, or replaces it and takes its containers along.
+pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
+    let (docker, _lock) = (Docker::connect(socket).await?, lock().await?);
+    let (wanted, found) = compare(&docker, layout).await?;
+    make(&docker, &wanted, found.as_ref()).await
+}
+
+/// Stopped containers are moved too: Docker knows their network by its ID.
+async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
     let saved = fs::read(MOVING).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
     let mut moving = saved.unwrap_or_default();
-    let right = found.as_ref().filter(|(_, found)| wanted.is(found)).map(|(id, _)| id.as_str());
-    let mut leaving = members().await?;
+    let right = found.filter(|found| wanted.is(found)).map(|found| found.id.as_str());
+    let mut leaving = members(&docker.containers(MEMBERS).await?);
     leaving.retain(|member| right.is_none_or(|id| member.is_left_behind(id)));
     if !leaving.is_empty() {
         moving.retain(|earlier| !leaving.iter().any(|member| member.id == earlier.id));
@@ -116,12 +133,11 @@ pub(super) async fn apply(layout: &Layout) -> Result<()> {
     if right.is_none() {
         if found.is_some() {
             for member in leaving.drain(..) {
-                // If it is still there, the next command says so.
-                let _ = disconnect(&member).await;
+                disconnect(docker, &member).await;
             }
-            docker(&["network", "rm", NAME]).await?;
+            docker.delete(&format!("networks/{NAME}")).await?;
         }
-        docker(&wanted.create()).await?;
+        docker.post("networks/create", Some(&wanted.create())).await?;
         let subnets: Vec<String> = wanted.slices.iter().map(|slice| slice.subnet.to_string()).collect();
         say(format_args!(
             "Docker: made the network {NAME} with {}, MTU {}",
@@ -130,16 +146,15 @@ pub(super) async fn apply(layout: &Layout) -> Result<()> {
         ));
     }
     for member in &leaving {
-        let _ = disconnect(member).await;
+        disconnect(docker, member).await;
     }
     for member in &moving {
         let container = name(member.name.trim_start_matches('/'));
-        match docker(&member.connect(&wanted)).await {
-            Ok(_) => say(format_args!("Docker: moved {container} to the new network {NAME}")),
-            Err(error) if process().is_none() => return Err(error),
+        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect(wanted))).await {
+            Ok(()) => say(format_args!("Docker: moved {container} to the new network {NAME}")),
+            Err(error) if process().is_none() => return Err(error.into()),
             Err(error) => say(format_args!(
-                "Docker: {container} was not moved to the new network {NAME}, so recreate it: {}",
-                with_causes(&error)
+                "Docker: {container} was not moved to the new network {NAME}, so recreate it: {error}"
             )),
         }
     }
@@ -149,13 +164,39 @@ pub(super) async fn apply(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Removes the network, if it is ours. Its containers stay, without it.
-pub(super) async fn remove() -> Result<()> {
-    if network(NAME).await?.is_some_and(|(_, found)| found.is_ours()) {
-        for member in members().await? {
-            let _ = disconnect(&member).await;
-        }
-        docker(&["network", "rm", NAME]).await?;
+/// Removes the network, if it is ours. Its containers stay: without it, or with `spare` addresses in an ordinary network of its name. Then
+/// it returns whether one of them mounts our `resolv.conf`.
+pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
+    let (docker, _lock) = match Docker::connect(Path::new(SOCKET)).await {
+        // It waits for a subnet that will not come.
+        Err(error) if is_stopped(&error) && spare.is_some() => return Ok(Path::new(RESOLV_CONF).exists()),
+        docker => (docker?, lock().await?),
+    };
+    let Some(found) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(false) };
+    let containers = docker.containers(MEMBERS).await?;
+    if let Some(wanted) = spare.filter(|_| !containers.is_empty()).and_then(|it| found.outside_overlay(it)) {
+        make(&docker, &wanted, Some(&found)).await?;
+        return Ok(containers.iter().any(|container| container.mounts(RESOLV_CONF)));
     }
-    Ok(())
+    for member in members(&containers) {
+        disconnect(&docker, &member).await;
+    }
+    docker.delete(&format!("networks/{NAME}")).await?;
+    Ok(false)
+}
+
+/// The names of the networks whose containers cannot reach this host.
+pub(crate) async fn networks_without_host() -> Result<Vec<String>> {
+    let all: Vec<Network> = Docker::connect(Path::new(SOCKET)).await?.get("networks").await?;
+    Ok(all
+        .into_iter()
+        .filter(|it| ["macvlan", "ipvlan"].contains(&it.driver.as_str()))
+        .map(|it| it.name)
+        .collect())
+}
+
+/// Whether Docker has other networks than the three that it makes itself.
+pub(crate) async fn has_custom_networks() -> Result<bool> {
+    let all: Vec<Network> = Docker::connect(Path::new(SOCKET)).await?.get("networks").await?;
+    Ok(all.iter().any(|network| !["bridge", "host", "none"].contains(&network.name.as_str())))
 }

@@ -1,4 +1,4 @@
-//! What Docker says about its networks and containers, and the command lines that make the network `weft` and put containers there. Pure.
+//! What Docker says about its networks and containers, and the requests that make the network `weft` and put containers there. Pure.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -8,14 +8,18 @@ use overlay::{
     types::{Subnet, number},
 };
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::{NAME, settings::Layout};
+use crate::on_host::runtime_api::docker::{Container, Endpoint};
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
 /// Where `-p` publishes ports, which dockerd's `--ip` sets for docker0.
 const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// Marks the ordinary network that the containers get when their host leaves the overlay.
+const OUTSIDE_LABEL: &str = "weft.outside-overlay";
 /// What Docker takes without [`MTU_OPTION`].
 const DEFAULT_MTU: u32 = 1500;
 
@@ -23,6 +27,13 @@ const DEFAULT_MTU: u32 = 1500;
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Network {
+    #[serde(default)]
+    pub(super) id: String,
+    #[serde(default)]
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) driver: String,
+    labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
     options: Option<BTreeMap<String, String>>,
@@ -59,7 +70,23 @@ impl Network {
 
     /// Whether we have made it. Another one of the same name is never touched.
     pub(super) fn is_ours(&self) -> bool {
-        self.option(BRIDGE_OPTION) == Some(NAMED_BRIDGE)
+        self.option(BRIDGE_OPTION) == Some(NAMED_BRIDGE) || self.is_outside()
+    }
+
+    fn is_outside(&self) -> bool {
+        self.labels.as_ref().is_some_and(|labels| labels.contains_key(OUTSIDE_LABEL))
+    }
+
+    /// An ordinary network in its place, with its addresses moved into `spare`. Fixed ones keep their last bytes.
+    pub(super) fn outside_overlay(&self, spare: Subnet) -> Option<DesiredNetwork> {
+        let own = self.subnets().into_iter().find(|subnet| subnet.base().is_ipv4())?;
+        let moved = Subnet::containing(same_place(own.base(), spare), own.len().max(spare.len()))?;
+        let slices = vec![Slice::new(if self.is_outside() { own } else { moved })?];
+        Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
+    }
+
+    fn binding(&self) -> Option<IpAddr> {
+        self.option(BINDING_OPTION)?.parse().ok().filter(|address: &IpAddr| !address.is_unspecified())
     }
 }
 
@@ -69,6 +96,7 @@ pub(super) struct DesiredNetwork {
     pub(super) slices: Vec<Slice>,
     pub(super) mtu: u32,
     binding: Option<IpAddr>,
+    is_outside: bool,
 }
 
 impl DesiredNetwork {
@@ -83,46 +111,58 @@ impl DesiredNetwork {
             );
         }
         let families = layout.families().filter(|family| has(family.slices.docker0));
-        let binding = default.option(BINDING_OPTION).and_then(|address| address.parse::<IpAddr>().ok());
         Ok(Self {
             slices: families.filter_map(|family| family.slices.docker).collect(),
             mtu: default.mtu(),
-            binding: binding.filter(|address| !address.is_unspecified()),
+            binding: default.binding(),
+            is_outside: false,
         })
     }
 
     pub(super) fn is(&self, found: &Network) -> bool {
         found.mtu() == self.mtu
             && found.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
-            && found.option(BINDING_OPTION).and_then(|address| address.parse().ok()) == self.binding
+            && found.binding() == self.binding
+            && found.is_outside() == self.is_outside
     }
 
-    /// The arguments of `docker` that make it. overlayd masquerades.
-    pub(super) fn create(&self) -> Vec<String> {
-        let mut words = vec!["network".to_owned(), "create".to_owned(), NAME.to_owned()];
-        for slice in &self.slices {
-            words.extend(slice.gateway().is_ipv6().then(|| "--ipv6".to_owned()));
-            words.push(format!("--subnet={}", slice.subnet));
-            words.push(format!("--ip-range={}", slice.automatic));
-            words.push(format!("--gateway={}", slice.gateway()));
+    /// The request that makes it.
+    pub(super) fn create(&self) -> Value {
+        let pool =
+            |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
+        let mut options = BTreeMap::from([(MTU_OPTION, self.mtu.to_string())]);
+        options.extend(self.binding.map(|address| (BINDING_OPTION, address.to_string())));
+        if !self.is_outside {
+            // overlayd masquerades.
+            options
+                .extend([(BRIDGE_OPTION, NAMED_BRIDGE.to_owned()), (MASQUERADE_OPTION, false.to_string())]);
         }
-        words.push(format!("--opt={BRIDGE_OPTION}={NAMED_BRIDGE}"));
-        words.push(format!("--opt={MTU_OPTION}={}", self.mtu));
-        words.push(format!("--opt={MASQUERADE_OPTION}=false"));
-        words.extend(self.binding.map(|address| format!("--opt={BINDING_OPTION}={address}")));
-        words
+        json!({
+            "Name": NAME,
+            "CheckDuplicate": true,
+            "Driver": "bridge",
+            "EnableIPv6": self.slices.iter().any(|slice| slice.gateway().is_ipv6()),
+            "IPAM": {"Driver": "default", "Config": self.slices.iter().map(pool).collect::<Vec<_>>()},
+            "Options": options,
+            "Labels": BTreeMap::from_iter(self.is_outside.then_some((OUTSIDE_LABEL, ""))),
+        })
     }
 
     /// The address that has the same place in this network as `fixed` had in an earlier one.
-    fn same_place(&self, fixed: IpAddr) -> Option<IpAddr> {
-        let subnet = self.slices.iter().find(|slice| slice.gateway().is_ipv4() == fixed.is_ipv4())?.subnet;
-        let host_bits = number(subnet.last()) - number(subnet.base());
-        Some(subnet.family().address(number(subnet.base()) | (number(fixed) & host_bits)))
+    fn same_place(&self, fixed: &str) -> Option<IpAddr> {
+        let fixed: IpAddr = fixed.parse().ok()?;
+        Some(same_place(
+            fixed,
+            self.slices.iter().find(|it| it.gateway().is_ipv4() == fixed.is_ipv4())?.subnet,
+        ))
     }
 }
 
-/// Makes `docker inspect` print a [`Member`].
-pub(super) const MEMBER_FORMAT: &str = r#"--format={"id":{{json .Id}},"name":{{json .Name}},"endpoint":{{json (index .NetworkSettings.Networks "weft")}}}"#;
+/// The address of `subnet` that ends as this one does.
+fn same_place(address: IpAddr, subnet: Subnet) -> IpAddr {
+    let host_bits = number(subnet.last()) - number(subnet.base());
+    subnet.family().address(number(subnet.base()) | (number(address) & host_bits))
+}
 
 /// A container in the network, running or not.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -132,50 +172,30 @@ pub(super) struct Member {
     endpoint: Endpoint,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Endpoint {
-    #[serde(rename = "NetworkID")]
-    network: String,
-    #[serde(rename = "Aliases")]
-    aliases: Option<Vec<String>>,
-    #[serde(rename = "IPAMConfig")]
-    fixed: Option<Fixed>,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Fixed {
-    #[serde(rename = "IPv4Address", default)]
-    ipv4: String,
-    #[serde(rename = "IPv6Address", default)]
-    ipv6: String,
-}
-
 impl Member {
+    pub(super) fn of(container: &Container) -> Option<Self> {
+        let endpoint = container.endpoint(NAME)?.clone();
+        Some(Self { id: container.id.as_str().to_owned(), name: container.name().to_owned(), endpoint })
+    }
+
     /// Whether it is bound to another network than the one with this ID, so that it cannot start.
     pub(super) fn is_left_behind(&self, id: &str) -> bool {
         !self.endpoint.network.is_empty() && self.endpoint.network != id
     }
 
-    /// The arguments of `docker` that connect it, with its aliases and fixed addresses.
-    pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Vec<String> {
-        let mut words = vec!["network".to_owned(), "connect".to_owned()];
-        words.extend(self.endpoint.aliases.iter().flatten().map(|alias| format!("--alias={alias}")));
-        for (option, address) in
-            self.endpoint.fixed.iter().flat_map(|it| [("ip", &it.ipv4), ("ip6", &it.ipv6)])
-        {
-            let address = address.parse().ok().and_then(|address| wanted.same_place(address));
-            words.extend(address.map(|address| format!("--{option}={address}")));
-        }
-        words.extend([NAME.to_owned(), self.id.clone()]);
-        words
+    /// The request that connects it, with its aliases and fixed addresses.
+    pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Value {
+        let fixed =
+            self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);
+        let fixed: BTreeMap<_, _> =
+            fixed.filter_map(|(key, old)| Some((key, wanted.same_place(old)?))).collect();
+        json!({"Container": self.id, "EndpointConfig": {"Aliases": self.endpoint.aliases, "IPAMConfig": fixed}})
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::on_host::network::settings::tests::layout;
 
@@ -209,8 +229,12 @@ mod tests {
             json!({"NetworkID": "old", "Aliases": ["--db"], "IPAMConfig": {"IPv4Address": "10.1.8.200"}});
         let member: Member =
             serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
-        let words = member.connect(&wanted(&network("10.1.9.0/25", "1450")).unwrap());
-        assert_eq!(words.join(" "), "network connect --alias=--db --ip=10.1.9.200 weft 1f");
+        let outside = network("10.1.8.128/25", "1450").outside_overlay("172.18.0.0/16".parse().unwrap());
+        let networks = [wanted(&network("10.1.9.0/25", "1450")).unwrap(), outside.unwrap()];
+        for (network, address) in networks.iter().zip(["10.1.9.200", "172.18.8.200"]) {
+            let wanted = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
+            assert_eq!(member.connect(network), json!({"Container": "1f", "EndpointConfig": wanted}));
+        }
         assert!(member.is_left_behind("new") && !member.is_left_behind("old"));
     }
 }

@@ -1,6 +1,11 @@
-//! `cli network keep`: makes the named networks again whenever something that they depend on has changed.
+//! Makes the named networks again whenever something that they depend on has changed.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    convert::Infallible,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Result;
 use overlay::api::{
@@ -11,6 +16,8 @@ use overlay::api::{
 use super::{docker, podman, read_layout, resolv_conf, settings::Layout};
 use crate::common::output::{say, with_causes};
 
+/// `weft-network.service` has this file while it is active.
+const SWITCH: &str = "/run/weft-network.on";
 /// How often the host is looked at, which starts no program.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// After so many looks a failure is tried again, and the packet filter is checked.
@@ -59,11 +66,24 @@ impl Kept {
     }
 }
 
-/// Runs until the process is ended.
-pub(super) async fn keep(netlink: &Netlink) {
+/// Keeps the networks whenever `weft-network.service` is active. `socket` is Docker's.
+pub(crate) async fn keep_while_on(socket: &Path) -> Infallible {
+    let (is_on, mut kernel) = (|| Path::new(SWITCH).exists(), Kept::default());
+    loop {
+        if is_on()
+            && let Some(netlink) = kernel.note("the network", Netlink::open().map_err(Into::into))
+        {
+            keep(&netlink, socket, is_on).await;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Runs for as long as it `is_on`.
+pub(super) async fn keep(netlink: &Netlink, socket: &Path, is_on: impl Fn() -> bool) {
     let [mut settings, mut of_names, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
     let mut dockerd: Option<PathBuf> = None;
-    for round in (0..RETRY).cycle() {
+    for round in (0..RETRY).cycle().take_while(|_| is_on()) {
         let retries = round == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
             of_names.note("names", resolv_conf::apply(layout.dns()));
@@ -75,7 +95,11 @@ pub(super) async fn keep(netlink: &Netlink) {
                 if dockerd.is_some()
                     && of_docker.is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, retries)
                 {
-                    of_docker.note("Docker", docker::apply(&layout).await);
+                    match docker::apply(&layout, socket).await {
+                        // It is still starting.
+                        Err(error) if docker::is_stopped(&error) => of_docker.markers = None,
+                        outcome => drop(of_docker.note("Docker", outcome)),
+                    }
                 }
             }
             if layout.settings.network.podman {

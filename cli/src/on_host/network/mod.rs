@@ -7,7 +7,9 @@
 //! | [`docker`], [`podman`] | look at a runtime's network, make it and remove it | |
 //! | [`resolv_conf`] | writes the file by which a container asks overlayd alone | |
 //! | [`keeper`] | does so whenever something has changed | |
+//! | [`compose`] | prints the file that brings a Compose project in | |
 
+mod compose;
 pub(crate) mod docker;
 mod docker_network;
 mod keeper;
@@ -18,23 +20,33 @@ pub(crate) mod settings;
 use std::{
     fs,
     io::{self, Write},
+    path::Path,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use nix::unistd::geteuid;
-use overlay::api::{host::Netlink, runtimes::Slice};
+use overlay::{
+    api::{host::Netlink, runtimes::Slice},
+    types::Subnet,
+};
 
+pub(crate) use self::keeper::keep_while_on;
 use self::settings::{Layout, Settings};
-use crate::common::{
-    exit::Exit,
-    output::{say, with_causes},
+use crate::{
+    common::{
+        exit::Exit,
+        output::{say, with_causes},
+    },
+    on_host::runtime_api::docker::SOCKET,
 };
 
 /// What users call the network.
 pub(crate) const NAME: &str = "weft";
-/// The service that runs `cli network keep`.
+/// The unit that turns the keeping of the network on.
 pub(crate) const UNIT: &str = "weft-network";
+/// Where to look if the network is not as it should be.
+const SEE: &str = "see `systemctl status weft-network weft-containers`";
 const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 
@@ -48,7 +60,17 @@ Examples:
 
 Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
     Show,
-    /// Makes the network, and makes it again when it is gone or out of date. weft-network.service runs this
+    /// Prints the override file that brings a Compose project into the overlay
+    #[command(after_help = "\
+Examples:
+  cli network compose >compose.weft.yaml
+  docker compose -f compose.yaml -f compose.weft.yaml up -d --no-deps web
+
+It changes no file, and needs neither root nor Docker. The result is the same for all hosts.
+
+Exit codes: 0 printed; 1 the project cannot be read, or cannot join; 2 usage")]
+    Compose(compose::ComposeArgs),
+    /// Makes the network, and makes it again when it is gone or out of date, as weft-network.service has it done
     #[command(after_help = "Examples:\n  cli network keep")]
     Keep,
     /// Removes the network. Docker's containers go on without it, and podman's are stopped
@@ -60,11 +82,13 @@ Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
 }
 
 pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
-    ensure!(geteuid().is_root(), "only root sees the runtimes' networks: run it with sudo");
+    let is_allowed = geteuid().is_root() || matches!(command, NetworkCommand::Compose(_));
+    ensure!(is_allowed, "only root sees the runtimes' networks: run it with sudo");
     match command {
         NetworkCommand::Show => return show(&read_layout()?, out).await,
-        NetworkCommand::Keep => keeper::keep(&Netlink::open()?).await,
-        NetworkCommand::Remove => remove().await?,
+        NetworkCommand::Compose(args) => compose::run(args, out)?,
+        NetworkCommand::Keep => keeper::keep(&Netlink::open()?, Path::new(SOCKET), || true).await,
+        NetworkCommand::Remove => remove(None).await?,
         NetworkCommand::DockerEnv => out.write_all(docker_variables()?.as_bytes())?,
     }
     Ok(Exit::Success)
@@ -141,11 +165,20 @@ async fn show(layout: &Layout, out: &mut dyn Write) -> Result<Exit> {
     Ok(exit)
 }
 
-/// Removes the networks. The service must have ended, or it makes them again.
-pub(crate) async fn remove() -> Result<()> {
+/// Makes Docker's network as it should be now, if the host is to have it.
+pub(crate) async fn apply_to_docker() -> Result<()> {
+    let layout = read_layout()?;
+    resolv_conf::apply(layout.dns())?;
+    if layout.settings.network.docker { docker::apply(&layout, Path::new(SOCKET)).await } else { Ok(()) }
+}
+
+/// Removes the networks. The service must have ended, or it makes them again. With `spare` addresses, Docker's containers get an ordinary
+/// network of the same name, and keep a `resolv.conf` that works there.
+pub(crate) async fn remove(spare: Option<Subnet>) -> Result<()> {
+    let mut is_mounted = false;
     if docker::process().is_some() {
-        docker::remove().await.context("Docker")?;
+        is_mounted = docker::remove(spare).await.context("Docker")?;
     }
     podman::remove(&Netlink::open()?).await.context("podman")?;
-    resolv_conf::remove()
+    if is_mounted { resolv_conf::leave_to_docker() } else { resolv_conf::remove() }
 }

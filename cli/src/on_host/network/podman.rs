@@ -12,7 +12,7 @@ use overlay::api::{
 };
 use serde_json::{Value, json};
 
-use super::{NAME, settings::Layout};
+use super::{NAME, SEE, settings::Layout};
 use crate::common::{
     output::say,
     replace::replace,
@@ -94,10 +94,7 @@ async fn is_due(layout: &Layout, netlink: &Netlink) -> Result<bool> {
 
 /// Fails unless podman has the network as it should be.
 pub(super) async fn check(layout: &Layout, netlink: &Netlink) -> Result<()> {
-    ensure!(
-        !is_due(layout, netlink).await?,
-        "the network {NAME} is missing or out of date: see `systemctl status weft-network`"
-    );
+    ensure!(!is_due(layout, netlink).await?, "the network {NAME} is missing or out of date: {SEE}");
     let inspect = ["podman", "network", "inspect", "--format={{.ID}}", NAME];
     let id = stdout(&inspect, LIMIT).await.with_context(|| format!("it does not read {FILE}"))?;
     ensure!(

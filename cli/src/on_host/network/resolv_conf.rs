@@ -10,6 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use overlay::api::containers::RESOLV_CONF;
 use overlay::api::names::{Resolvers, SEARCH_DOMAIN};
 
+use super::SEE;
+
 /// The `host`'s options and search domains, after our own, with overlayd as the only server.
 fn render(host: &[u8], server: IpAddr) -> String {
     let search = [vec![SEARCH_DOMAIN.to_owned()], Resolvers::parse(host, &[], None, |_| None).search]
@@ -31,13 +33,19 @@ fn wanted(server: IpAddr) -> String {
 /// Fails unless the file is up to date.
 pub(super) fn check(server: IpAddr) -> Result<()> {
     let is_right = fs::read_to_string(RESOLV_CONF).is_ok_and(|found| found == wanted(server));
-    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: see `systemctl status weft-network`");
+    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: {SEE}");
     Ok(())
 }
 
 /// Brings the file up to date.
 pub(super) fn apply(server: IpAddr) -> Result<()> {
     overwrite(Path::new(RESOLV_CONF), &wanted(server)).context(RESOLV_CONF)
+}
+
+/// Has those that mount the file ask Docker's own DNS server, after the host has left the overlay.
+pub(super) fn leave_to_docker() -> Result<()> {
+    let text = "# For containers that still mount this file. 127.0.0.11 is Docker's DNS server.\nnameserver 127.0.0.11\noptions ndots:0\n";
+    overwrite(Path::new(RESOLV_CONF), text).context(RESOLV_CONF)
 }
 
 /// Writes into the file that is there, because running containers have mounted that one.

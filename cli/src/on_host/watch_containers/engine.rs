@@ -12,14 +12,14 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use overlay::api::containers::{Container, Health, Name, Runtime};
+use overlay::api::containers::{Name, Runtime};
 use overlay::api::engine::{self, ApiVersion, FullId, Running};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Part;
-use super::api::{Api, ApiError, Lines};
 use crate::common::output::say;
 use crate::on_host::network::podman::FILE as PODMAN_NETWORK;
+use crate::on_host::runtime_api::{Api, ApiError, Lines};
 
 /// `{"type":["container","network"]}`
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
@@ -41,6 +41,7 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part
         known: BTreeMap::new(),
         stopping: BTreeMap::new(),
         services: None,
+        names: BTreeSet::new(),
         logged: String::new(),
     };
     loop {
@@ -71,6 +72,8 @@ struct Follower<'a> {
     stopping: BTreeMap<FullId, u32>,
     /// One whose containers were removed stays until the next listing.
     services: Option<BTreeSet<Name>>,
+    /// Those of all containers, in any state. The same holds for them.
+    names: BTreeSet<Name>,
     logged: String,
 }
 
@@ -129,6 +132,10 @@ impl Follower<'_> {
     /// The containers that run, and those that ran. Also reads the services anew.
     async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
         self.services = Some(engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?);
+        // A host may have more stopped containers than its runtime can list in time.
+        if let Ok(all) = api.get(&format!("/v{version}/containers/json?all=1")).await {
+            self.names = engine::listed_names(&all)?;
+        }
         let listed = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
         Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
     }
@@ -152,6 +159,12 @@ impl Follower<'_> {
                 self.known.get(&id).filter(|known| lives(&id, known.pid)).cloned()
             }
         };
+        let name = |running: &Running| running.container.own_name();
+        if let Some(now) = running.as_ref().filter(|it| !it.container.is_temporary) {
+            // It may have been renamed.
+            self.known.get(&id).and_then(name).inspect(|before| _ = self.names.remove(before));
+            self.names.extend(name(now));
+        }
         Ok(match running {
             Some(running) => self.known.insert(id, running.clone()) != Some(running),
             None => self.known.remove(&id).is_some(),
@@ -160,12 +173,16 @@ impl Follower<'_> {
 
     fn report(&mut self, is_unreachable: bool) {
         self.stopping.retain(|id, pid| self.known.get(id).is_some_and(|running| running.pid == *pid));
-        let container = |(id, Running { container, .. }): (&FullId, &Running)| {
-            let health = if self.stopping.contains_key(id) { Health::Unhealthy } else { container.health };
-            Container { health, ..container.clone() }
-        };
-        let containers = self.known.iter().map(container).collect();
-        (self.report)(Part { containers, services: self.services.clone(), is_unreachable });
+        let (mut containers, mut stopped) = (Vec::new(), self.names.clone());
+        for (id, running) in &self.known {
+            let mut container = running.container.clone();
+            if self.stopping.contains_key(id) {
+                container.withdraw();
+            }
+            container.own_name().inspect(|name| _ = stopped.remove(name));
+            containers.push(container);
+        }
+        (self.report)(Part { containers, services: self.services.clone(), stopped, is_unreachable });
     }
 
     /// Logs a state unless it is the last one logged.

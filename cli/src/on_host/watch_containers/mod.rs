@@ -1,17 +1,13 @@
-//! `cli watch-containers`: keeps the list of this host's containers in a file, for overlayd.
+//! `cli watch-containers`: this host's agent. It keeps the list of containers in a file, for overlayd, and the [network `weft`](network).
 //!
-//! It is a separate process because access to a runtime's socket amounts to root. It needs no network, only reads, and passes on nothing
+//! It is a separate process because access to a runtime's socket amounts to root. It listens nowhere, and passes on nothing
 //! but [`overlay::api::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
 //! | [`engine`] | follows Docker or podman, by events |
-//! | [`api`] | their HTTP API on a Unix socket |
-//! | [`activation`] | keeps a request from starting a stopped Docker by socket activation |
 //! | [`cni`] | follows what our CNI plugin has noted |
 
-mod activation;
-mod api;
 mod cni;
 mod engine;
 
@@ -27,7 +23,10 @@ use overlay::api::containers::{Container, List, Name, Runtime, Writer};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::{common::output::say, on_host::flannel_plugin};
+use crate::{
+    common::output::say,
+    on_host::{flannel_plugin, network, runtime_api::docker::SOCKET},
+};
 
 /// How long the first list waits for all runtimes. overlayd keeps the list of a process that has just ended for longer.
 const FIRST_LIST: Duration = Duration::from_secs(3);
@@ -37,7 +36,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Keeps the list of this host's containers in a file, from which overlayd gives them names
 #[derive(Debug, Args)]
 #[command(after_help = "\
-weft-containers.service runs it. The list counts only while it runs. A runtime that is not there is waited for.
+weft-containers.service runs it. The list counts only while it runs. A runtime that is not there is waited for. \
+While weft-network.service is active, it also keeps the network weft.
 
 Exit codes: 1 the list cannot be written; 2 usage")]
 pub(crate) struct WatchContainersArgs {
@@ -45,7 +45,7 @@ pub(crate) struct WatchContainersArgs {
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONTAINER_LIST)]
     list: PathBuf,
     /// Docker's socket; '' for none
-    #[arg(long, value_name = "SOCKET", default_value = "/run/docker.sock")]
+    #[arg(long, value_name = "SOCKET", default_value = SOCKET)]
     docker: String,
     /// podman's socket; '' for none
     #[arg(long, value_name = "SOCKET", default_value = "/run/podman/podman.sock")]
@@ -61,6 +61,8 @@ struct Part {
     containers: Vec<Container>,
     /// `None` until the runtime has listed them.
     services: Option<BTreeSet<Name>>,
+    /// The names of the containers that do not run.
+    stopped: BTreeSet<Name>,
     is_unreachable: bool,
 }
 
@@ -86,6 +88,7 @@ pub(crate) async fn run(args: &WatchContainersArgs) -> Result<Infallible> {
         never = follow(0, &args.podman) => Ok(never),
         never = follow(1, &args.docker) => Ok(never),
         never = follow(2, &args.cni_state) => Ok(never),
+        never = network::keep_while_on(Path::new(&args.docker)) => Ok(never),
         written = write(writer, parts) => written.with_context(failed),
     }
 }
@@ -135,6 +138,7 @@ fn merge(parts: &Parts) -> List {
     let list = List::new(containers, silent.map(|(runtime, _)| runtime).collect());
     List { answered: listed().map(|(runtime, _)| runtime).collect(), ..list }
         .with_services(listed().flat_map(|(_, services)| services.iter().cloned()))
+        .with_stopped(parts.iter().flatten().flat_map(|part| part.stopped.iter().cloned()))
 }
 
 #[cfg(test)]

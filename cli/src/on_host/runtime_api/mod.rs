@@ -1,4 +1,9 @@
-//! `GET` on the Unix socket of Docker or podman. There is no other method here.
+//! The HTTP API on the Unix socket of Docker or podman. All of `cli` asks Docker through this.
+//!
+//! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] has the types for changing its containers and networks.
+
+mod activation;
+pub(crate) mod docker;
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -6,16 +11,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use overlay::api::engine::InvalidAnswer;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::activation::Activation;
+use self::activation::Activation;
+use crate::common::output::to_line;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The list of containers has all their labels.
@@ -24,13 +30,16 @@ const LONGEST_ANSWER: usize = 64 << 20;
 const LONGEST_LINE: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ApiError {
+pub(crate) enum ApiError {
     #[error("it does not run")]
     Stopped,
     #[error("it has closed the connection")]
     Closed,
-    #[error("no answer within {PATIENCE:?}")]
-    Silent,
+    #[error("no answer within {0:?}")]
+    Silent(Duration),
+    /// With the runtime's own words.
+    #[error("{0}")]
+    NotDone(String),
     #[error("it answers {0}")]
     Refused(StatusCode),
     #[error("its answer is cut off or too long")]
@@ -41,9 +50,9 @@ pub(super) enum ApiError {
     Connect(io::Error),
 }
 
-type Connection = SendRequest<Empty<Bytes>>;
+type Connection = SendRequest<Full<Bytes>>;
 
-pub(super) struct Api<'a> {
+pub(crate) struct Api<'a> {
     socket: &'a Path,
     activation: Activation,
     /// Connections are used again, because a new one may take a question to systemd.
@@ -51,18 +60,18 @@ pub(super) struct Api<'a> {
 }
 
 /// An answer that does not end.
-pub(super) struct Lines {
+pub(crate) struct Lines {
     body: Incoming,
     unread: Vec<u8>,
     _connection: Connection,
 }
 
 impl<'a> Api<'a> {
-    pub(super) fn new(socket: &'a Path) -> Self {
+    pub(crate) fn new(socket: &'a Path) -> Self {
         Self { socket, activation: Activation::default(), idle: RefCell::default() }
     }
 
-    pub(super) async fn get(&self, path: &str) -> Result<Bytes, ApiError> {
+    pub(crate) async fn get(&self, path: &str) -> Result<Bytes, ApiError> {
         let ask = async {
             let (response, connection) = self.request(path).await?;
             let status = response.status();
@@ -71,12 +80,41 @@ impl<'a> Api<'a> {
             self.idle.borrow_mut().push(connection);
             if status.is_success() { Ok(body) } else { Err(ApiError::Refused(status)) }
         };
-        timeout(PATIENCE, ask).await.map_err(|_| ApiError::Silent)?
+        timeout(PATIENCE, ask).await.map_err(|_| ApiError::Silent(PATIENCE))?
     }
 
-    pub(super) async fn lines(&self, path: &str) -> Result<Lines, ApiError> {
+    /// Sends a request that is never repeated, and so on a new connection. It is no error if there was nothing to do.
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&serde_json::Value>,
+        limit: Duration,
+    ) -> Result<(), ApiError> {
+        let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
+        let request = request.header(header::CONTENT_TYPE, "application/json");
+        let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
+        let request = request.expect("paths are made of constants, numbers and checked IDs");
+        let ask = async {
+            let mut connection = self.connect().await?;
+            let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
+            let status = response.status();
+            if status.is_success() || status == StatusCode::NOT_MODIFIED {
+                return Ok(());
+            }
+            let body = Limited::new(response.into_body(), LONGEST_LINE).collect().await;
+            let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
+            let told: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+            Err(told["message"]
+                .as_str()
+                .map_or(ApiError::Refused(status), |it| ApiError::NotDone(to_line(it))))
+        };
+        timeout(limit, ask).await.map_err(|_| ApiError::Silent(limit))?
+    }
+
+    pub(crate) async fn lines(&self, path: &str) -> Result<Lines, ApiError> {
         let (response, connection) =
-            timeout(PATIENCE, self.request(path)).await.map_err(|_| ApiError::Silent)??;
+            timeout(PATIENCE, self.request(path)).await.map_err(|_| ApiError::Silent(PATIENCE))??;
         if !response.status().is_success() {
             return Err(ApiError::Refused(response.status()));
         }
@@ -91,7 +129,7 @@ impl<'a> Api<'a> {
                 Some(connection) => connection,
                 None => self.connect().await?,
             };
-            let request = Request::get(path).header(header::HOST, "localhost").body(Empty::new());
+            let request = Request::get(path).header(header::HOST, "localhost").body(Full::default());
             let request = request.expect("paths are made of constants, numbers and checked IDs");
             if connection.ready().await.is_ok()
                 && let Ok(response) = connection.send_request(request).await
@@ -121,7 +159,7 @@ impl<'a> Api<'a> {
 
 impl Lines {
     /// The next line. Nothing is lost if this is cancelled.
-    pub(super) async fn next(&mut self) -> Result<Vec<u8>, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<u8>, ApiError> {
         loop {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
                 return Ok(self.unread.drain(..=end).collect());

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
-/// Where `docker.socket` listens.
-const SOCKET: &str = "/run/docker.sock";
+use super::docker::SOCKET;
+
 /// dockerd has it while it runs, unless it is told another one.
 const PID_FILE: &str = "/run/docker.pid";
 /// Without that file, systemd is not asked more often than this.
