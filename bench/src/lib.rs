@@ -8,6 +8,7 @@
 //! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
 //! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
+//! | `application` | the failed requests of an application during deploys and power cuts with those on Docker Swarm |
 //! | `waits` | requests beside a stalled disk or large reads with those without; also times `cli` and a restart of overlayd |
 //!
 //! Each prints a table; `--json FILE` also writes the result of every round. To run one:
@@ -15,6 +16,7 @@
 //! in one package.
 
 mod api_server;
+mod application;
 mod by_hand;
 mod datapath;
 mod entries;
@@ -67,6 +69,8 @@ enum Benchmark {
     Datapath(datapath::DatapathBenchArgs),
     /// How long cli, a restart of overlayd, a stalled disk and large reads make others wait (needs root).
     Waits(waits::WaitsArgs),
+    /// Failed requests of an application while hosts stop and die, beside Docker Swarm (needs root and what tests/run installs).
+    Application,
 }
 
 /// Runs what the command line asks for.
@@ -87,6 +91,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Names(args) => names::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
+        Benchmark::Application => application::run()?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };
     report.print()?;

@@ -1,5 +1,6 @@
 //! The package and `cli cluster` on Debian machines that boot, and backends that need another kernel.
 
+mod application;
 mod cluster;
 mod docker_settings;
 mod image;

@@ -43,6 +43,7 @@
 //! | [`notify`] | the receiving end of `sd_notify` |
 
 pub mod api;
+pub mod application;
 pub mod cluster;
 pub mod demo;
 pub mod dice;

@@ -203,11 +203,20 @@ pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
 pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<Machine> {
     // No program has the time to do anything.
     drop(machine);
+    boot_again(disk, network, || Ok(()))
+}
+
+/// Boots a machine that has ended. `plug_in` is called when nothing is left of its last time.
+///
+/// # Errors
+/// When it does not come up.
+pub fn boot_again(disk: &Root, network: &Namespace, plug_in: impl FnOnce() -> Result<()>) -> Result<Machine> {
     // The namespace outlives the machine, with what that has made in it.
-    for device in ["docker0", "weft0", "flannel.1"] {
+    for device in ["docker0", "docker_gwbridge", "weft0", "flannel.1"] {
         network.run("ip", &format!("link delete {device}"))?;
     }
     network.run("nft", "flush ruleset")?.ok()?;
+    plug_in()?;
     let machine = disk.boot(network)?;
     wait_for("ssh", PATIENCE, || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
     Ok(machine)

@@ -1,0 +1,70 @@
+//! Counts the failed requests of an application while its hosts are deployed, shut down and cut off, on Weft and on Docker Swarm.
+
+use anyhow::Result;
+use serde_json::json;
+use weft_tests::application::{Application, Outcome};
+use weft_tests::fabric::{Fabric, HOSTS};
+
+use crate::report::{BenchMachine, BenchReport};
+
+type Event = fn(&mut Application<'_>) -> Result<()>;
+
+/// They happen to web2, which has one of two replicas. Swarm gets the first three.
+const EVENTS: [(&str, Event); 5] = [
+    ("redeploy, one host after the other", |app| app.deploy_again()),
+    ("systemctl poweroff", |app| app.shut_down(1)),
+    ("power cut", |app| app.cut_power(1)),
+    ("cli cluster restore", |app| app.types("cli cluster restore saved.db --yes")?.ok().map(drop)),
+    ("cli cluster remove", |app| app.types("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
+];
+
+/// Runs each event once.
+///
+/// # Errors
+/// When not root, or the application does not recover.
+pub(crate) fn run() -> Result<BenchReport> {
+    let (weft, swarm) = (measure(false)?, measure(true)?);
+    let cell = |outcome: Option<&Outcome>| match outcome {
+        None => String::new(),
+        Some(Outcome { sent, failed: 0, wrong: 0, .. }) => format!("0 of {sent}"),
+        Some(Outcome { sent, failed, wrong, failing }) => {
+            format!("{failed} of {sent}, for {:.1} s; {wrong} wrong", failing.as_secs_f64())
+        }
+    };
+    let row = |(at, (name, _)): (usize, &(&str, Event))| {
+        vec![(*name).to_owned(), cell(weft.get(at)), cell(swarm.get(at))]
+    };
+    let rows: Vec<Vec<String>> = EVENTS.iter().enumerate().map(row).collect();
+    Ok(BenchReport {
+        method: vec![
+            "three booted machines; 10 requests a second with a limit of 3 s; nginx has no short timeout"
+                .to_owned(),
+        ],
+        machine: BenchMachine::with_any_build(),
+        columns: ["failed requests", "Weft", "Swarm"].map(str::to_owned).to_vec(),
+        rounds: json!(rows),
+        rows,
+    })
+}
+
+fn measure(is_swarm: bool) -> Result<Vec<Outcome>> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let mut app = Application::new(&fabric, false)?;
+    if is_swarm {
+        app.start_on_swarm()?;
+    } else {
+        app.start_on_weft()?;
+        app.types("cli cluster backup saved.db")?.ok()?;
+    }
+    let mut outcomes = Vec::new();
+    for (name, event) in &EVENTS[..if is_swarm { 3 } else { EVENTS.len() }] {
+        if app.machine(1).is_err() {
+            app.boot(1)?;
+        }
+        app.wait_for_both_replicas()?;
+        let outcome = app.under_load(event)?;
+        eprintln!("{name}: {outcome:?}");
+        outcomes.push(outcome);
+    }
+    Ok(outcomes)
+}

@@ -1,0 +1,297 @@
+//! The application of `docs/application.md` on three booted machines, with a load of requests and the events that it should survive.
+//!
+//! | web1 | web2 | web3 |
+//! |---|---|---|
+//! | nginx | `web`, and another project's Redis whose container is called `redis` | `web`, and the application's Redis |
+//!
+//! `web` answers with the file name of the Redis that it has reached, which tells the projects apart.
+
+#![expect(clippy::disallowed_methods, reason = "times real requests")]
+
+use std::fmt::Write as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::command::Output;
+use crate::fabric::{Fabric, HOSTS};
+use crate::machine::{Machine, Root};
+use crate::operator::{Operator, boot, boot_again, host_disks};
+use crate::wait::{LONG, PATIENCE, wait_for};
+use crate::{prepared, programs};
+
+const GUIDE: &str = include_str!("../../docs/application.md");
+/// Between two requests.
+const SPACING: Duration = Duration::from_millis(100);
+/// After this a request has failed.
+const LIMIT: Duration = Duration::from_secs(3);
+/// So many good answers in a row end an event.
+const STEADY: usize = 30;
+
+const IMAGES: &str = r#"docker import --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' image.tar nginx
+    docker import --change 'CMD ["/usr/bin/redis-server", "--protected-mode", "no"]' image.tar redis
+    docker import --change 'CMD ["/bin/sh", "-c", "trap exit TERM; busybox httpd -p 8080 -h /www; busybox sleep 9999 & wait"]' image.tar my-shop"#;
+const BLOG: &str = "name: blog
+services:
+  cache: {image: redis, container_name: redis, command: /usr/bin/redis-server --protected-mode no --dbfilename blog.rdb, restart: always}";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    Right,
+    None,
+    /// From the other project's Redis.
+    Wrong,
+}
+
+/// What became of the requests during an event.
+#[derive(Debug, Clone, Copy)]
+pub struct Outcome {
+    pub sent: usize,
+    pub failed: usize,
+    /// Those that another project's Redis has answered.
+    pub wrong: usize,
+    /// From the start of the first request that failed to that of the last.
+    pub failing: Duration,
+}
+
+#[derive(Debug)]
+pub struct Application<'f> {
+    fabric: &'f Fabric,
+    operator: Operator<'f>,
+    /// `None` while it is off.
+    machines: Vec<Option<Machine>>,
+    disks: Vec<Root>,
+    is_on_swarm: bool,
+}
+
+/// The first block of the guide that has this text.
+fn block(text: &str) -> Result<&'static str> {
+    let mut blocks = GUIDE.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+    blocks
+        .find(|(_, lines)| lines.contains(text))
+        .map(|it| it.1)
+        .with_context(|| format!("a block with {text}"))
+}
+
+fn request() -> Answer {
+    let (began, mut answer) = (Instant::now(), String::new());
+    let _ = TcpStream::connect_timeout(&(HOSTS[0], 80).into(), LIMIT).and_then(|mut stream| {
+        stream.set_read_timeout(Some(LIMIT))?;
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+        stream.read_to_string(&mut answer)
+    });
+    if answer.contains("blog.rdb") {
+        Answer::Wrong
+    } else if answer.contains("dump.rdb") && began.elapsed() < LIMIT {
+        Answer::Right
+    } else {
+        Answer::None
+    }
+}
+
+impl<'f> Application<'f> {
+    /// Boots the fabric's three hosts, with the images and Compose. Without `retries`, nginx waits for a dead replica.
+    ///
+    /// # Errors
+    /// When a machine does not come up.
+    pub fn new(fabric: &'f Fabric, retries: bool) -> Result<Self> {
+        let operator = Operator::new(fabric)?;
+        let disks = host_disks(&operator, &["debian-docker"; 3])?;
+        for disk in &disks {
+            fs::copy(
+                prepared::directory("debian-application")?.join("image.tar"),
+                disk.file("/root/image.tar"),
+            )?;
+            let plugins = disk.file("/usr/libexec/docker/cli-plugins");
+            fs::create_dir_all(&plugins)?;
+            fs::copy(
+                prepared::directory("compose")?.join("bin/docker-compose"),
+                plugins.join("docker-compose"),
+            )?;
+        }
+        let machines = boot(fabric, &disks)?;
+        machines
+            .iter()
+            .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}"))?.ok().map(drop))?;
+        let (shop, blog) = (operator.directory().join("shop"), operator.directory().join("blog"));
+        let nginx =
+            block("resolver")?.lines().filter(|line| retries || !line.contains("proxy_connect_timeout"));
+        [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
+        fs::write(shop.join("compose.yaml"), block("services:")?)?;
+        fs::write(shop.join("nginx.conf"), nginx.collect::<Vec<_>>().join("\n"))?;
+        fs::write(blog.join("compose.yaml"), BLOG)?;
+        let machines = machines.into_iter().map(Some).collect();
+        let application = Self { fabric, operator, machines, disks, is_on_swarm: false };
+        let mut names = String::new();
+        for (number, address) in (1..).zip(HOSTS) {
+            writeln!(names, "Host web{number}\nHostName {address}")?;
+        }
+        application.types(&format!("echo '{names}' >>~/.ssh/config"))?.ok()?;
+        Ok(application)
+    }
+
+    /// Runs the operator's lines, until one fails.
+    ///
+    /// # Errors
+    /// When they do not end in time.
+    pub fn types(&self, lines: &str) -> Result<Output> {
+        // As one command, because `ssh` would read the following lines.
+        self.operator.types(
+            &format!("set -e; PATH={}:$PATH; {{\n{lines}\n}} </dev/null", programs::directory()?.display()),
+            LONG,
+        )
+    }
+
+    /// The machine at this place, from 0.
+    ///
+    /// # Errors
+    /// When it is off.
+    pub fn machine(&self, at: usize) -> Result<&Machine> {
+        self.machines[at].as_ref().context("the machine is off")
+    }
+
+    /// Makes a cluster, and starts both projects as the guide does.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub fn start_on_weft(&self) -> Result<()> {
+        let hosts = HOSTS.map(|address| format!("root@{address}")).join(" ");
+        self.types(&format!("cli cluster up {hosts} --yes"))?.ok()?;
+        let convert = block("cli network compose")?;
+        self.types(&format!("{convert}{}", convert.replace("shop", "blog")))?.ok()?;
+        let start = block("scp")?.replace("web1 web2", "web1 web2 web3").replace("redis web proxy", "proxy");
+        let more = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'
+            scp -r blog root@web2:; ssh root@web2 'cd blog && docker compose up -d'";
+        self.types(&format!("{start}{more}"))?.ok()?;
+        self.wait_for_both_replicas()
+    }
+
+    /// Makes a swarm, and starts the application there.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub fn start_on_swarm(&mut self) -> Result<()> {
+        let service = "docker service create --quiet --no-resolve-image --endpoint-mode dnsrr --mode global";
+        let script = format!(
+            "scp -r shop root@web1:
+            ssh root@web1 docker swarm init --advertise-addr {0}
+            token=$(ssh root@web1 docker swarm join-token --quiet manager)
+            for host in web2 web3; do ssh root@$host docker swarm join --token $token {0}; done
+            ssh root@web1 'docker network create --driver overlay shop
+                {service} --name redis --network shop --constraint node.hostname==web3 redis
+                {service} --name web --network name=shop,alias=web.shop --constraint node.hostname!=web1 my-shop
+                {service} --name proxy --network shop --constraint node.hostname==web1 --publish mode=host,published=80,target=80 \
+                    --mount type=bind,source=/root/shop/nginx.conf,target=/etc/nginx/nginx.conf nginx'",
+            HOSTS[0]
+        );
+        self.types(&script)?.ok()?;
+        self.is_on_swarm = true;
+        self.wait_for_both_replicas()
+    }
+
+    /// Waits until nginx is told both replicas.
+    ///
+    /// # Errors
+    /// When it is not.
+    pub fn wait_for_both_replicas(&self) -> Result<()> {
+        wait_for("two replicas", LONG, || {
+            let lookup = "docker exec $(docker ps --quiet --filter name=proxy) busybox nslookup -type=a web.shop. 127.0.0.11";
+            let told = self.machine(0)?.run(lookup)?;
+            ensure!(told.stdout.matches("Name:").count() == 2, "{told}");
+            Ok(())
+        })
+    }
+
+    /// Replaces both replicas, one after the other.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub fn deploy_again(&self) -> Result<()> {
+        let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
+        let weft = block("cli drain $host")?.replace("web1 web2", "web2 web3").replace("break", "exit");
+        self.types(if self.is_on_swarm { swarm } else { &weft })?.ok().map(drop)
+    }
+
+    /// Shuts a machine down in order.
+    ///
+    /// # Errors
+    /// When it does not end.
+    pub fn shut_down(&mut self, at: usize) -> Result<()> {
+        self.machines[at].take().context("the machine is off")?.power_off()?;
+        self.fabric.set_cable(at, false)
+    }
+
+    /// Cuts a machine's power. The cable goes first, because its namespace outlives it.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn cut_power(&mut self, at: usize) -> Result<()> {
+        self.fabric.set_cable(at, false)?;
+        self.machines[at] = None;
+        Ok(())
+    }
+
+    /// Boots a machine that is off.
+    ///
+    /// # Errors
+    /// When it does not come up.
+    pub fn boot(&mut self, at: usize) -> Result<()> {
+        let (network, plug_in) = (&self.fabric.hosts[at].ns, || self.fabric.set_cable(at, true));
+        self.machines[at] = Some(boot_again(&self.disks[at], network, plug_in)?);
+        Ok(())
+    }
+
+    /// Sends ten requests a second, from before the event until they succeed again.
+    ///
+    /// # Errors
+    /// When the event fails, or requests keep failing.
+    pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
+        // Each with its start, and its answer once that is there.
+        let requests: Mutex<Vec<(Instant, Option<Answer>)>> = Mutex::default();
+        let all = || requests.lock().expect("no request panics");
+        let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
+        let send = || {
+            thread::scope(|scope| {
+                while !is_over.load(Ordering::Relaxed) {
+                    let at = all().len();
+                    all().push((Instant::now(), None));
+                    scope.spawn(move || {
+                        let answer = request();
+                        all()[at].1 = Some(answer);
+                    });
+                    thread::sleep(SPACING);
+                }
+            });
+        };
+        let steady = || {
+            let from = all().len();
+            wait_for("requests that succeed", PATIENCE, || {
+                let mut runs = all()[from..].iter().map(|it| it.1).collect::<Vec<_>>();
+                runs.truncate(runs.iter().position(Option::is_none).unwrap_or(runs.len()));
+                let good = runs.iter().rev().take_while(|answer| **answer == Some(Answer::Right)).count();
+                ensure!(good >= STEADY, "only the last {good} of {} have", runs.len());
+                Ok(from + runs.len() - good)
+            })
+        };
+        let first = thread::scope(|scope| {
+            let load = scope.spawn(|| outside.enter(send));
+            let done = steady().and_then(|first| event(self).and_then(|()| steady()).map(|_| first));
+            is_over.store(true, Ordering::Relaxed);
+            load.join().expect("no request panics").and(done)
+        })?;
+        let requests = all().split_off(first);
+        let with = |answer| requests.iter().filter(move |it| it.1 == Some(answer)).map(|it| it.0);
+        let failing = with(Answer::None).max().zip(with(Answer::None).min());
+        Ok(Outcome {
+            sent: requests.len(),
+            failed: with(Answer::None).count(),
+            wrong: with(Answer::Wrong).count(),
+            failing: failing.map_or(Duration::ZERO, |(last, first)| last - first + SPACING),
+        })
+    }
+}
