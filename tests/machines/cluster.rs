@@ -150,6 +150,7 @@ fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> 
 #[test]
 fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
     on_hosts(4, |site, machines| {
+        machines[1].run("ufw allow 2379/tcp comment mine")?.ok()?;
         site.make_cluster(machines)?;
         // A list that misses a host takes nobody out.
         let old = site.types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
@@ -190,6 +191,9 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         site.goes_on("cli cluster remove web2 --restart-docker")?;
         ensure!(!has_service()?, "the service of web2 is left");
         has_nothing_left(&machines[1])?;
+        let rules = machines[1].run("ufw show added")?;
+        says(&rules, "ufw allow 2379/tcp comment 'mine'")?;
+        ensure!(["2380", "8472", "8473"].iter().all(|port| !rules.stdout.contains(port)), "{rules}");
 
         becomes_a_cluster_of_its_own((&machines[1], &site.disks[1]), site)
     })

@@ -39,6 +39,8 @@ impl Service {
 pub(crate) enum Operation<'a> {
     /// Opens the host's ports, and lets traffic from these container networks pass.
     OpenPorts(Firewall, &'a [Subnet]),
+    /// Closes those that were not open before.
+    ClosePorts,
     /// Installs the programs, units and users.
     Install,
     Write {

@@ -72,6 +72,12 @@ impl Target {
         Ok(())
     }
 
+    /// The same for a host that does not join again at once. Ports come first: afterwards no command would find the host.
+    pub(crate) async fn leave(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::ClosePorts).await?;
+        self.take_down(remote).await
+    }
+
     /// Replaces a file of the host, unless it has these contents.
     pub(crate) async fn write(
         &mut self,

@@ -47,7 +47,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     // Members go last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
-        let results = join_all(group.iter().map(|target| target.take_down(session.remote))).await;
+        let results = join_all(group.iter().map(|target| target.leave(session.remote))).await;
         for (Target { host, machine, .. }, result) in group.into_iter().zip(results) {
             match result {
                 Ok(()) => {

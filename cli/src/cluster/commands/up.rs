@@ -69,10 +69,8 @@ pub(crate) async fn run<R: Remote>(
     let (mut may_restart, mut moved) = (true, Vec::new());
     loop {
         let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-        let found = new_address::find(session, &layout)
-            .await?
-            .filter(|(target, _)| network.is_some() && !moved.contains(&target.id));
-        if let Some(found) = found {
+        let found = if network.is_some() { new_address::find(session, &layout).await? } else { None };
+        if let Some(found) = found.filter(|(target, _)| !moved.contains(&target.id)) {
             moved.push(found.0.id);
             match Box::pin(new_address::follow(session, &layout, &args.consent, found)).await? {
                 Some(exit) => return Ok(exit),
@@ -333,7 +331,7 @@ async fn verify<R: Remote>(
 /// Takes the last host out of the cluster.
 async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
     for target @ Target { host, .. } in &cluster.departures {
-        target.take_down(session.remote).await.with_context(|| host.name.clone())?;
+        target.leave(session.remote).await.with_context(|| host.name.clone())?;
     }
     session.write_list(&[])?;
     session.screen.step("there is no cluster any more");

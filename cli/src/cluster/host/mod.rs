@@ -3,6 +3,7 @@
 
 mod containers;
 mod docker;
+mod firewall;
 mod inspect;
 mod names;
 mod reach;
@@ -194,6 +195,8 @@ async fn answer(
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
         Request::ReadBackup => json(backup.next_chunk()?),
+        Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),
+        Request::ClosePorts => json(firewall::close().await?),
         Request::ClearNetwork => json(clear_network().await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);

@@ -334,6 +334,7 @@ impl World {
             self.roster().is_none_or(|roster| roster.hosts.iter().any(|entry| entry.host.address == address));
         match operation {
             Operation::OpenPorts(..)
+            | Operation::ClosePorts
             | Operation::VerifyTunnel
             | Operation::WithdrawNames
             | Operation::DisableStore => {}

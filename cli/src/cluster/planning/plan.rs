@@ -236,7 +236,12 @@ pub(crate) fn has_containers(target: &Target) -> bool {
 /// What happens to the runtimes of a host that leaves.
 pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
     let docker = running_docker(target).map(|docker| docker::release_in_words(name, docker));
-    docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
+    let ports = target
+        .machine
+        .facts
+        .firewall
+        .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
+    ports.unwrap_or_default() + &docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
 }
 
 /// The whole plan, with one line for the hosts that get the same.

@@ -9,7 +9,7 @@ use overlay::{api::wire::mesh, types::Subnet};
 
 use super::{finding::Finding, inspected::InspectedHost};
 use crate::{
-    cluster::protocol::wire::{Firewall, Port, Reached},
+    cluster::protocol::wire::{Firewall, Opening, Port, Reached},
     hosts::Host,
 };
 
@@ -116,27 +116,37 @@ pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
     sent.iter().filter_map(|sent| sent.reached.longest).min()
 }
 
-/// The commands that open these ports permanently. For firewalld they also trust the containers' `networks`, whose packets it would reject.
-pub(crate) fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
-    let commands: Vec<String> = match firewall {
-        Firewall::Ufw => {
-            // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
-            let probes =
-                networks.iter().map(|it| format!("ufw allow from {it} to any port {} proto udp", mesh::PORT));
-            probes.chain(ports.iter().map(|port| format!("ufw allow {port}"))).collect()
-        }
-        Firewall::Firewalld => {
-            // No reload, which would drop other people's runtime changes. The ports come last, so open ports mean that everything is done.
-            let trusted = networks.iter().map(|network| format!("--zone=trusted --add-source={network}"));
-            let open = ports.iter().map(|port| format!("--add-port={port}")).collect::<Vec<_>>().join(" ");
-            let twice = |change| format!("firewall-cmd --permanent {change} && firewall-cmd {change}");
-            trusted.chain([open]).map(twice).collect()
-        }
-    };
-    commands.join(" && ")
+/// What to open for these ports and the containers' `networks`. The ports come last, so open ports mean that everything is done.
+pub(crate) fn openings(ports: &[Port], networks: &[Subnet]) -> Vec<Opening> {
+    networks.iter().copied().map(Opening::Network).chain(ports.iter().copied().map(Opening::Port)).collect()
 }
 
-/// Describes [`opening`] for the plan.
+/// The commands that make an opening permanently, or take it back. No word has a space.
+pub(crate) fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> Vec<String> {
+    let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
+    // No reload, which would drop other people's runtime changes.
+    let twice = |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
+    match (firewall, opening) {
+        (Firewall::Ufw, Opening::Port(port)) => vec![format!("{ufw} {port}")],
+        // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
+        (Firewall::Ufw, Opening::Network(it)) => {
+            vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
+        }
+        (Firewall::Firewalld, Opening::Port(port)) => twice(format!("--{change}-port={port}")),
+        // It would reject containers' packets.
+        (Firewall::Firewalld, Opening::Network(it)) => {
+            twice(format!("--zone=trusted --{change}-source={it}"))
+        }
+    }
+}
+
+/// The same as one line for the operator.
+fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
+    let commands = openings(ports, networks).into_iter().flat_map(|it| commands(firewall, it, true));
+    commands.collect::<Vec<_>>().join(" && ")
+}
+
+/// Describes [`openings`] for the plan.
 pub(crate) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
     let ports = list(ports);
     match firewall {
@@ -226,9 +236,9 @@ mod tests {
     fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
         let network = Subnet::new([172, 17, 0, 0].into(), 16);
         assert_eq!(
-            opening(Firewall::Firewalld, &[Port::Tcp(2379), Port::Udp(8472)], network.as_slice()),
+            opening(Firewall::Firewalld, &[Port::Udp(8472)], network.as_slice()),
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
-             firewall-cmd --permanent --add-port=2379/tcp --add-port=8472/udp && firewall-cmd --add-port=2379/tcp --add-port=8472/udp"
+             firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --add-port=8472/udp"
         );
     }
 }

@@ -23,6 +23,10 @@ pub(crate) enum Request {
     InstallCli { path: PathBuf },
     /// Makes a private key unless there is one, and a signing request for it (PEM).
     Key { path: PathBuf },
+    /// Opens the host's firewall permanently (nothing).
+    OpenPorts { firewall: Firewall, openings: Vec<Opening> },
+    /// Takes that back, except for what was open before (`Missing`).
+    ClosePorts,
     /// Removes what overlayd has left in the kernel (nothing).
     ClearNetwork,
     /// Prints a line on the host's terminal, for a file of `pack` (nothing).
@@ -208,7 +212,7 @@ pub(crate) struct Names {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
-/// A line for each container that a restart of Docker has not brought back.
+/// A line for each thing that a step has left undone, such as a container that has not come back.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Missing(#[serde(deserialize_with = "checked::lines")] pub(crate) Vec<String>);
 
@@ -236,6 +240,15 @@ pub(crate) struct Address {
 pub(crate) enum Firewall {
     Firewalld,
     Ufw,
+}
+
+/// What a firewall is to let in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Opening {
+    Port(Port),
+    /// What the host needs to get from the containers' network.
+    Network(Subnet),
 }
 
 /// Docker on a host.

@@ -62,8 +62,12 @@ impl Executor<'_> {
     pub(crate) async fn apply(&self, to: &mut Connection, operation: Operation<'_>) -> Result<()> {
         match operation {
             Operation::OpenPorts(firewall, networks) => {
-                let command = ports::opening(firewall, ports::of(self.host), networks);
-                to.shell(&command, STEP).await.map(drop).context("its ports were not opened")
+                let openings = ports::openings(ports::of(self.host), networks);
+                to.ask(Request::OpenPorts { firewall, openings }).await.context("its ports were not opened")
+            }
+            Operation::ClosePorts => {
+                self.report(&to.ask(Request::ClosePorts).await?);
+                Ok(())
             }
             Operation::Install => self.install(to).await,
             Operation::Write { path, mode, contents } => to.write(path, mode, contents.as_bytes()).await,
