@@ -222,17 +222,23 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
     let network = registry::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let leases = Registry::new(network.keys.clone(), &network.prefix).list().await?.leases;
     let has = |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
-    for lease in leases.iter().filter(|lease| has(lease, from)) {
-        let key = lease_key(&network.prefix, lease.name());
-        if leases.iter().any(|other| has(other, to)) {
-            names::forget_host(store, &network.prefix, &lease.name()).await?;
-            network.keys.delete(&key, lease.modified_index).await?;
-        } else {
-            let value = LeaseValue { public_ip: to, ..lease.value.clone() }.to_json();
-            let unchanged = Condition::Unchanged(lease.modified_index);
-            network.keys.put(&key, value, lease.ttl_s.map(|_| TTL_S), unchanged).await?;
-        }
+    let Some(own) = leases.iter().filter(|lease| has(lease, from)).max_by_key(|lease| lease.modified_index)
+    else {
+        return Ok(());
+    };
+    // overlayd would take any lease with its address, such as one of the address's last owner, and so change its subnet.
+    for other in
+        leases.iter().filter(|lease| lease.name() != own.name() && (has(lease, from) || has(lease, to)))
+    {
+        names::forget_host(store, &network.prefix, &other.name()).await?;
+        network.keys.delete(&lease_key(&network.prefix, other.name()), other.modified_index).await?;
     }
+    let (key, value) =
+        (lease_key(&network.prefix, own.name()), LeaseValue { public_ip: to, ..own.value.clone() });
+    network
+        .keys
+        .put(&key, value.to_json(), own.ttl_s.map(|_| TTL_S), Condition::Unchanged(own.modified_index))
+        .await?;
     Ok(())
 }
 
