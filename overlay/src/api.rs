@@ -25,7 +25,7 @@ pub mod daemon {
 pub mod engine {
     pub use crate::names::containers::engine::{
         ApiVersion, FullId, InvalidAnswer, Running, concerned, created_services, inspected, listed,
-        listed_names, listed_services, negotiate, signalled,
+        listed_names, listed_services, negotiate, podman_database, signalled,
     };
 }
 

@@ -80,6 +80,7 @@ impl Host {
                 list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
             for container in &list.containers {
                 words.extend(container.names().keys().map(ToString::to_string));
+                words.extend(container.is_withdrawn.then(|| "withdrawn".to_owned()));
                 words.extend(container.addresses().map(|address| address.to_string()));
             }
             words.sort();
@@ -99,6 +100,13 @@ impl Host {
         )?;
         self.has("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
         self.run("$client rename My_DB cache; $client kill web")?;
+        self.has("10.1.2.7, cache, kv")?;
+        // As its first process, `sleep` ignores the signal.
+        self.run("$client start web")?;
+        self.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
+        let _stopping = self.start("stop", "$client stop -t 600 web")?;
+        self.has("10.1.2.7, 10.1.2.8, cache, kv, web, withdrawn")?;
+        self.run("kill -KILL $($client inspect -f '{{.State.Pid}}' web)")?;
         self.has("10.1.2.7, cache, kv")
     }
 }

@@ -242,6 +242,8 @@ impl HostFiles {
                 .filter(|it| *all || ids.contains(&it.id))
                 .for_each(Container::withdraw);
         }
+        // First, because those whom the table wakes read the list too.
+        self.list.send_replace(list.clone());
         self.server.table.send_modify(|table| {
             let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
             table.set_local(&self.subnets, &present.containers);
@@ -249,7 +251,6 @@ impl HostFiles {
                 table.set_present(present);
             }
         });
-        self.list.send_replace(list);
     }
 
     /// Returns whether other containers are withdrawn now.

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -31,6 +31,8 @@ const INSPECTED_AT_ONCE: usize = 4;
 const SECOND_LISTING: Duration = Duration::from_secs(2);
 /// Runtimes drop events when they are busy.
 const LATER_LISTINGS: Duration = Duration::from_secs(60);
+/// How often podman's database is checked for a change.
+const DATABASE_POLL: Duration = Duration::from_millis(300);
 const RETRY: Duration = Duration::from_millis(400);
 
 pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part)) -> Infallible {
@@ -84,6 +86,7 @@ impl Follower<'_> {
         let subscription = format!("/v{version}/{EVENTS}");
         let mut events = Some(api.lines(&subscription).await?);
         let mut queue = Queue { listed: self.list(api, version).await?, ..Queue::default() };
+        let mut database = Database::of(self.runtime, api, version).await;
         let mut inspections = FuturesUnordered::new();
         let (mut listed_at, mut pause) = (Instant::now(), SECOND_LISTING);
         // A part of the containers is not reported, unless the others take long.
@@ -116,6 +119,10 @@ impl Follower<'_> {
                 Some((id, answer)) = inspections.next() => {
                     queue.started.remove(&id);
                     has_changed |= self.note(id, answer)?;
+                }
+                () = database.changed(), if !self.known.is_empty() => {
+                    let running = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
+                    queue.changed.extend(self.known.keys().filter(|id| !running.contains(id)).cloned());
                 }
                 () = sleep_until(listed_at + pause) => {
                     pause = if events.is_some() { LATER_LISTINGS } else { SECOND_LISTING };
@@ -208,6 +215,36 @@ async fn inspect(
         answer = api.get(&path).await;
     }
     (id, answer.and_then(|json| Ok(engine::inspected(&json, runtime)?)))
+}
+
+/// podman has no event for a container that is told to stop. It only notes that in its database, which reading leaves unchanged.
+struct Database {
+    files: Vec<PathBuf>,
+    modified: Option<SystemTime>,
+    next_poll: Instant,
+}
+
+impl Database {
+    async fn of(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Self {
+        let info =
+            if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
+        let files = info.map(|info| engine::podman_database(&info)).unwrap_or_default();
+        Self { files, modified: None, next_poll: Instant::now() }
+    }
+
+    /// Nothing is lost if this is cancelled.
+    async fn changed(&mut self) {
+        while !self.files.is_empty() {
+            sleep_until(self.next_poll).await;
+            self.next_poll = Instant::now() + DATABASE_POLL;
+            let modified =
+                self.files.iter().filter_map(|file| fs::metadata(file).ok()?.modified().ok()).max();
+            if std::mem::replace(&mut self.modified, modified) != modified {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
 }
 
 /// The containers to inspect.

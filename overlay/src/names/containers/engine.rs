@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use nix::libc;
 use nix::sys::signal::Signal;
@@ -61,6 +62,15 @@ pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidAnswer> {
     }
     let Versions { newest, oldest } = parse(json, "its version")?;
     Ok(oldest.map_or(NEWEST, |oldest| oldest.max(NEWEST)).min(newest))
+}
+
+/// The files of podman's database, given its answer to `GET /info`. Which exist depends on its version.
+pub fn podman_database(info: &[u8]) -> Vec<PathBuf> {
+    let info: serde_json::Value = serde_json::from_slice(info).unwrap_or_default();
+    let root = info["DockerRootDir"].as_str().map(Path::new);
+    root.iter()
+        .flat_map(|root| ["libpod/bolt_state.db", "db.sql", "db.sql-wal"].map(|file| root.join(file)))
+        .collect()
 }
 
 /// The containers in the answer to `GET /containers/json`, which does not have their aliases.
@@ -161,7 +171,8 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
         ("running", Some("healthy")) => Health::Healthy,
         ("running", Some("starting")) => Health::Starting,
-        ("running", _) => Health::Unchecked,
+        // Only podman has this state.
+        ("running" | "stopping", _) => Health::Unchecked,
         _ => return Ok(None),
     };
     let Config { hostname, labels, stop_signal } = config.unwrap_or_default();
@@ -205,7 +216,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
             name,
             compose,
             health,
-            is_withdrawn: false,
+            is_withdrawn: state.status == "stopping",
             is_temporary,
             asks_overlayd,
             local,
