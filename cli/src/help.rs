@@ -52,6 +52,11 @@ pub(crate) fn grouped(root: Command) -> Command {
             template.push('\n');
         }
     }
+    let _ = writeln!(
+        template,
+        "\n{header}Pages of the manual (cli help TOPIC):{header:#}\n  {}",
+        crate::manual::topics()
+    );
     let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     root.help_template(template).after_help(AFTER_OPTIONS)
 }

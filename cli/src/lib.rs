@@ -23,6 +23,7 @@ mod diagnose;
 mod etcdctl;
 mod help;
 mod hosts;
+mod manual;
 mod on_host;
 mod pki;
 
@@ -82,6 +83,11 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
 /// Runs a command line of `cli`, or of a program that `cli` replaces. Both APIs have `user`, `role` and `auth`: `users` selects whose are
 /// meant.
 fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
+    if let Some(page) = manual::page(words) {
+        // A pager may close the pipe.
+        let _ = io::stdout().write_all(page.as_bytes());
+        return Exit::Success.into();
+    }
     let words = command_line::for_clap(words, &Cli::command());
     let command = command_name(&words).unwrap_or_default();
     if users == Api::V2 && v2::is_users_command(command) {

@@ -83,7 +83,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         let mut cli = Command::new(programs::ours("cli")?);
         let output = command::run(cli.args(["health", "--endpoints", &endpoint, "-o", format]))?;
         let text = output.exits(1)?;
-        ensure!(text.contains(wanted) && text.contains("docs/consistency.md"), "{text}");
+        ensure!(text.contains(wanted) && text.contains("`cli help consistency`"), "{text}");
     }
 
     // Without the member that raises it the alarm can be ended, and clients write again.

@@ -71,7 +71,7 @@ pub enum StateError {
         "applied state in {dir}: its digest is {found} where {wanted} was written: the disk has changed or lost part of it. \
          Leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the others go on \
          without it as long as they are a majority. \
-         See docs/consistency.md"
+         See `cli help consistency`"
     )]
     Digest {
         /// The directory of the image.

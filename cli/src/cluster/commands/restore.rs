@@ -119,14 +119,14 @@ fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     }
     if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
         let text = "no host is reached that has the programs and certificates of a member. If all of those are lost, make a new cluster \
-                    first, as docs/recovery.md says";
+                    first, as `cli help recovery` says";
         found.push(Finding::problem("store", "all hosts", text));
     }
     for Target { host, machine, .. } in old_members(layout) {
         let setting =
             |name| files::variable(machine.file(files::STORE_ENV)?, name).filter(|it| !it.is_empty());
         if setting("ETCD_DATA_DIR").is_some_and(|it| it != files::DATA) || setting("ETCD_WAL_DIR").is_some() {
-            let text = "its member has ETCD_DATA_DIR or ETCD_WAL_DIR of its own: restore by hand, as docs/recovery.md says";
+            let text = "its member has ETCD_DATA_DIR or ETCD_WAL_DIR of its own: restore by hand, as `cli help recovery` says";
             found.push(Finding::problem("store", &host.name, text));
         }
     }

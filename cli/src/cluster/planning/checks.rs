@@ -52,13 +52,13 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         }
         let is_ours = facts.weft.files.contains_key(files::HOSTS);
         if !is_ours && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
-            problem("taken", "a cluster was set up there by hand, which this command leaves alone. docs/install/manual.md goes on with it".to_owned());
+            problem("taken", "a cluster was set up there by hand, which this command leaves alone. `cli help by-hand` goes on with it".to_owned());
         }
         for service in &facts.rivals {
             problem(
                 "taken",
                 format!(
-                    "{service} runs there, and is left alone. docs/install/moving.md says how to take the place of etcd and flannel"
+                    "{service} runs there, and is left alone. `cli help moving` says how to take the place of etcd and flannel"
                 ),
             );
         }
@@ -242,7 +242,7 @@ pub(crate) fn other_network(
     let ipv6 = present_ipv6.map_or("no IPv6".to_owned(), |ipv6| ipv6.to_string());
     let packets = if is_encrypted { "encrypts packets" } else { "does not encrypt packets" };
     let text = format!(
-        "the cluster has a network already, with {} and {ipv6}, which {packets}. docs/overlay.md says how to change it",
+        "the cluster has a network already, with {} and {ipv6}, which {packets}. `cli help overlayd` says how to change it",
         present.network
     );
     (!is_as_wanted).then(|| Finding::problem("network", "every host", text))

@@ -84,7 +84,7 @@ pub(crate) fn stopped(layout: &Layout) -> Finding {
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
     let cure = if layout.has_worked() || layout.targets.iter().any(|target| target.machine.has_data()) {
-        "Bring most of them back. If they are lost, `cli cluster restore FILE` goes on from a backup, and docs/recovery.md says how without one"
+        "Bring most of them back. If they are lost, `cli cluster restore FILE` goes on from a backup, and `cli help recovery` says how without one"
     } else {
         "If there is no cluster yet, and a host is not to come, take its line out of your list of hosts"
     };
@@ -153,7 +153,7 @@ pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     let serving = staying.iter().filter(|member| member.is_serving).count();
     if layout.status != Status::Working || member_of(layout, host).is_some() && 2 * serving <= staying.len() {
         let text = "without it, the store takes no changes. If it has the only member, give another host one first: `cli cluster up --store NAME`. \
-                    `cli cluster up` starts members that are stopped. If most are lost, docs/recovery.md says how to go on";
+                    `cli cluster up` starts members that are stopped. If most are lost, `cli help recovery` says how to go on";
         return problem("store", text);
     }
     if !layout.targets.iter().any(|target| target.credentials.has("admin")) {

@@ -89,7 +89,7 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     }
     if host.published.is_none() {
         let cure =
-            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (docs/names.md)" };
+            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (`cli help names`)" };
         return vec![format!(
             "no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, {cure}"
         )];
@@ -168,7 +168,7 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
             "the network weft does not have this host's subnet; see `cli network show` there"
         }
         (Runtime::Docker, true) if !has_weft => {
-            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (docs/names.md)"
+            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (`cli help names`)"
         }
         (Runtime::Docker, false) if !has_weft => {
             "run `docker network connect bridge NAME`, or start without `--network`"

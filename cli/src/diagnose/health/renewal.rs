@@ -60,7 +60,7 @@ impl Renewal {
             // What a CA signs is of no use for longer than the CA itself.
             return format!(
                 "replace the CA and all that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
-                 to the hosts as docs/security.md says under \"A key is lost\""
+                 to the hosts as `cli help security` says under \"A key is lost\""
             );
         }
         let command = if is_ours {

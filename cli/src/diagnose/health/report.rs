@@ -124,7 +124,7 @@ fn advice(alarm: &str) -> &'static str {
     } else if alarm.contains("CORRUPT") {
         "its data differs from the leader's: remove it from the clients' endpoints, keep its data directory, restart it, and if the \
          alarm comes back run `cli member replace`. If all other members have this alarm, the leader's data is wrong: see \
-         docs/consistency.md"
+         `cli help consistency`"
     } else if alarm.contains("quota-backend-bytes") {
         "the alarm then ends by itself; if that member no longer exists, run `cli alarm disarm`"
     } else if alarm.contains("NOSPACE") || alarm.contains("no space") {
@@ -196,7 +196,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         writeln!(
             out,
             "{answering} of {total} members answer, which is not a majority: start the others with their existing data; if that is \
-             lost, see docs/recovery.md"
+             lost, see `cli help recovery`"
         )?;
     }
     writeln!(out, "cluster is {}", if is_healthy(checks) { "healthy" } else { "unhealthy" })
@@ -401,7 +401,7 @@ cluster is healthy
         let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(report["healthy"], false);
         assert_eq!(report["alarms"].as_array().unwrap().len(), 2);
-        assert!(report["alarms"][0]["advice"].as_str().unwrap().contains("docs/consistency.md"));
+        assert!(report["alarms"][0]["advice"].as_str().unwrap().contains("`cli help consistency`"));
         assert_eq!(report["members"][1]["reason"], reason);
     }
 

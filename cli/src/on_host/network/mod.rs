@@ -98,7 +98,7 @@ fn read_layout() -> Result<Layout> {
     let text = match fs::read_to_string(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             bail!(
-                "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see docs/compose.md",
+                "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see `cli help compose`",
                 settings::FILE
             )
         }

@@ -206,7 +206,7 @@ fn publish(shared: &SharedState, done: &Done) {
                 raft_index = mismatch.index,
                 own_digest = %mismatch.own,
                 leader_digest = %mismatch.leader,
-                "this member's state differs from the leader's; see docs/consistency.md"
+                "this member's state differs from the leader's; see `cli help consistency`"
             );
         }
         Done::Alarm { member, kind, raised } => {

@@ -117,7 +117,7 @@ async fn enable(
             tracing::info!(?roots, "the v2 API requires users; these have the role root");
             if !api.handle.shared().requires_users() {
                 tracing::warn!(
-                    "the v2 API has users now, and the v3 API has none: everybody still reads and writes its keys; see docs/users.md"
+                    "the v2 API has users now, and the v3 API has none: everybody still reads and writes its keys; see `cli help users`"
                 );
             }
         }

@@ -54,7 +54,7 @@ pub(super) async fn enable(
     tracing::info!(?roots, "the v3 API requires users; these have the role root");
     if !caller.shared().requires_v2_users() {
         tracing::warn!(
-            "the v3 API has users now, and the v2 API has none: everybody still reads and writes its keys; see docs/users.md"
+            "the v3 API has users now, and the v2 API has none: everybody still reads and writes its keys; see `cli help users`"
         );
     }
     Ok(AuthEnableResponse { header })

@@ -1,0 +1,52 @@
+//! `cli help TOPIC`: the pages of the manual that messages refer to. Hosts have no other copy of them.
+
+use std::ffi::OsString;
+
+/// No topic has the name of a command, whose help `cli help` prints too.
+const PAGES: [(&str, &str); 12] = [
+    ("application", include_str!("../../docs/application.md")),
+    ("by-hand", include_str!("../../docs/install/manual.md")),
+    ("compose", include_str!("../../docs/compose.md")),
+    ("consistency", include_str!("../../docs/consistency.md")),
+    ("disk", include_str!("../../docs/disk.md")),
+    ("install", include_str!("../../docs/install/README.md")),
+    ("moving", include_str!("../../docs/install/moving.md")),
+    ("names", include_str!("../../docs/names.md")),
+    ("overlayd", include_str!("../../docs/overlay.md")),
+    ("recovery", include_str!("../../docs/recovery.md")),
+    ("security", include_str!("../../docs/security.md")),
+    ("users", include_str!("../../docs/users.md")),
+];
+
+/// The page that this command line asks for.
+pub(crate) fn page(words: &[OsString]) -> Option<&'static str> {
+    let [_, help, topic] = words else { return None };
+    PAGES.into_iter().find(|(name, _)| help == "help" && topic == name).map(|(_, page)| page)
+}
+
+/// For `cli --help`, in two lines.
+pub(crate) fn topics() -> String {
+    PAGES
+        .map(|(name, _)| name)
+        .chunks(PAGES.len().div_ceil(2))
+        .map(|line| line.join(", "))
+        .collect::<Vec<_>>()
+        .join(",\n  ")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::args::Cli;
+
+    #[test]
+    fn a_topic_shows_its_page_and_hides_no_command() {
+        for (name, text) in PAGES {
+            assert_eq!(page(&["cli", "help", name].map(OsString::from)), Some(text));
+            assert!(Cli::command().find_subcommand(name).is_none(), "{name}");
+        }
+        assert_eq!(page(&["cli", "get", "disk"].map(OsString::from)), None);
+    }
+}
