@@ -9,6 +9,7 @@
 //! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
 //! | 4 | `leases` | which subnet this host has, and which hosts are its peers |
 //! | 4 | `backend` | how packets get to the peers |
+//! | 4 | `cloud` | this host's route in the route table of AWS or GCE |
 //! | 4 | `filter` | the packet filter rules |
 //! | 4 | `names` | the names of containers, and the DNS server |
 //! | 3 | `host` | this machine: its kernel, its own networks, its container runtimes and its files |
@@ -29,6 +30,7 @@ pub mod api;
 pub mod testing;
 
 mod backend;
+mod cloud;
 mod config;
 mod daemon;
 mod diagnosis;

@@ -1,5 +1,6 @@
 //! The program `overlayd` from outside: hosts and containers in network namespaces, with a real store.
 
+mod clouds;
 mod cni;
 mod cni_commands;
 mod container_lists;

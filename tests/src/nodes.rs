@@ -82,7 +82,7 @@ impl<'f> Overlay<'f> {
         self.dir.path().join(name)
     }
 
-    /// Starts `overlayd` with `flags` on a host, waits until it is ready and makes `docker0`.
+    /// Starts `overlayd` with `flags` on a host, waits until it is ready and makes `docker0`. `NAME=VALUE` among the flags sets a variable.
     ///
     /// # Errors
     /// When it ends or is not ready in time, with its log's last lines.
@@ -224,6 +224,10 @@ fn start_here(
     Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
 }
 
+fn is_variable(flag: &str) -> bool {
+    flag.starts_with(|first: char| first.is_ascii_uppercase()) && flag.contains('=')
+}
+
 fn spawn(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<Process> {
     // Each host's wireguard-go makes a socket of the same name.
     let sockets = dir.join("wireguard");
@@ -231,7 +235,11 @@ fn spawn(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> R
     let mounts = "mkdir -p /run/wireguard && mount --bind \"$0\" /run/wireguard && exec \"$@\"";
     let mut command = host.ns.command(programs::tool("unshare")?)?;
     command.args(["--mount", "--propagation", "private", "sh", "-c", mounts]).arg(&sockets);
-    command.arg(programs::ours("overlayd")?).args(flags);
+    let (flags, variables): (Vec<_>, Vec<_>) = flags.iter().partition(|flag| !is_variable(flag));
+    command
+        .arg(programs::ours("overlayd")?)
+        .args(flags)
+        .envs(variables.iter().filter_map(|it| it.split_once('=')));
     let command = manager.service(command)?;
     let name = format!("overlayd-{}", host.address);
     Process::spawn(&name, command, &dir.join("overlayd.log"))

@@ -9,7 +9,7 @@ use crate::types::Vni;
 /// One of them. It has no options.
 #[derive(Debug)]
 pub(super) struct WithoutTunnel {
-    way: RouteMode,
+    pub(super) way: RouteMode,
 }
 
 pub(super) const HOST_GW: WithoutTunnel = WithoutTunnel { way: RouteMode::Direct };

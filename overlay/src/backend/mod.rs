@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`vxlan`] | in UDP, through a device of the kernel's or our own data path |
 //! | `wireguard` | encrypted, in UDP |
-//! | `host_gw` | as they are, in one LAN |
+//! | `host_gw` | as they are, in one LAN or by a cloud's routes |
 //! | `ipip` | in IP |
 //! | `udp` | in UDP, through this process |
 //!
@@ -35,6 +35,7 @@ use futures_util::future::{BoxFuture, ready};
 use serde_json::Value;
 
 pub(crate) use self::device::DeviceError;
+use self::routed::RouteMode;
 pub(crate) use self::routed::remove_devices;
 use self::shortcut::Reach;
 pub(crate) use self::status::DualStack;
@@ -55,6 +56,9 @@ pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
         BackendConfig::IpIp { direct_routing } => Box::new(ipip::IpIp { direct_routing }),
         BackendConfig::Udp { port } => Box::new(udp::Udp { port }),
         BackendConfig::Alloc => Box::new(host_gw::ALLOC),
+        BackendConfig::Cloud(cloud) => {
+            Box::new(host_gw::WithoutTunnel { way: RouteMode::Cloud(cloud.name()) })
+        }
     }
 }
 

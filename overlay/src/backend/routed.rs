@@ -39,6 +39,8 @@ pub(super) enum RouteMode {
     Direct,
     /// Somebody else sees to that.
     Nowhere,
+    /// By the host's default route, to the routers of this backend's cloud.
+    Cloud(&'static str),
 }
 
 /// A tunnel, if there is one, and the routes beside it.
@@ -68,7 +70,8 @@ struct Host {
 impl Routed {
     pub(super) fn new(place: Place, vni: Vni, way: RouteMode, tunnel: Option<Box<dyn DataPath>>) -> Self {
         let Place { netlink, external, network, former, has_blackhole, .. } = place;
-        let status = Arc::new(DeviceStatus::of("host-gw", &external.name, external.mtu, 0, external.address));
+        let backend = if let RouteMode::Cloud(name) = way { name } else { "host-gw" };
+        let status = Arc::new(DeviceStatus::of(backend, &external.name, external.mtu, 0, external.address));
         let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
         Self { host, way, tunnel, status, is_clean: false, far: Troubles::default() }
     }
@@ -258,8 +261,10 @@ impl DataPath for Routed {
                 }
                 return Ok(made);
             }
-            let (mut routes, others) = self.host.split(self.way, peers).await?;
-            self.status.set_peers(routes.len());
+            let is_cloud = matches!(self.way, RouteMode::Cloud(_));
+            let (mut routes, others) =
+                if is_cloud { Default::default() } else { self.host.split(self.way, peers).await? };
+            self.status.set_peers(if is_cloud { peers.len() } else { routes.len() });
             routes.extend(self.guard());
             let Some(tunnel) = &mut self.tunnel else {
                 self.far.set(others.iter().map(|(subnet, peer)| {

@@ -92,6 +92,12 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("public-ipv6", Kind::Value, "", "IPv6 address under which other hosts reach this one"),
     flag("ip-masq", Kind::Bool, "false", "masquerade traffic that leaves the overlay"),
     flag("iptables-resync", Kind::Value, "5", "seconds between checks of the packet filter rules"),
+    flag(
+        "cloud-resync",
+        Kind::Value,
+        "30",
+        "seconds between checks of the cloud's routes, with aws-vpc and gce",
+    ),
     flag("iptables-forward-rules", Kind::Bool, "true", "accept the overlay's traffic in the FORWARD chain"),
     flag(
         "docker-forward-rules",

@@ -90,6 +90,8 @@ pub struct Config {
     pub docker_forward_rules: bool,
     /// Time between checks of the packet filter rules.
     pub iptables_resync: Duration,
+    /// Time between checks of the cloud's routes.
+    pub cloud_resync: Duration,
     /// Where `subnet.env` goes.
     pub subnet_file: PathBuf,
     /// Where the subnet is saved for after a reboot, if anywhere.
@@ -261,10 +263,10 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
         });
         read.transpose()
     };
-    let resync_s = number(parsed, "iptables-resync", 86_400)?;
-    if resync_s == 0 {
-        return Err(value("iptables-resync", "0", "must be 1 to 86400 seconds"));
-    }
+    let interval = |flag| match number(parsed, flag, 86_400)? {
+        0 => Err(value(flag, "0", "must be 1 to 86400 seconds")),
+        seconds => Ok(Duration::from_secs(seconds)),
+    };
     let (log_level, log_format) = logging(parsed)?;
     Ok(Config {
         endpoints,
@@ -283,7 +285,8 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
         ip_masq: parsed.bool("ip-masq"),
         forward_rules: parsed.bool("iptables-forward-rules"),
         docker_forward_rules: parsed.bool("iptables-forward-rules") && parsed.bool("docker-forward-rules"),
-        iptables_resync: Duration::from_secs(resync_s),
+        iptables_resync: interval("iptables-resync")?,
+        cloud_resync: interval("cloud-resync")?,
         subnet_file: PathBuf::from(text(parsed, "subnet-file")),
         saved_subnet_file: parsed
             .value("saved-subnet-file")

@@ -10,8 +10,9 @@ use super::stack::Stack;
 use super::{DaemonError, leftovers, source_check};
 use crate::backend::DataPath;
 use crate::backend::shortcut::{self, Half, Reach};
+use crate::cloud::{self, CloudHost};
 use crate::config::Config;
-use crate::config::network::NetworkConfig;
+use crate::config::network::{BackendConfig, NetworkConfig};
 use crate::datapath::status::Source;
 use crate::diagnosis::probe::{ProbeContext, SharedSenders};
 use crate::filter::{Basis, BasisChoice, Firewall, FirewallConfig};
@@ -79,6 +80,13 @@ impl StackSetup<'_> {
             ));
         }
         let external = &host_watch.endpoint().external;
+        if let BackendConfig::Cloud(cloud) = &network.backend {
+            let (address, leases, resync) = (external.address, known_targets.clone(), config.cloud_resync);
+            tasks.spawn(cloud::keep(
+                cloud.clone(),
+                CloudHost { network: us.network, own, address, leases, resync },
+            ));
+        }
         let context = ProbeContext {
             heard: SharedSenders::default(),
             wanted,

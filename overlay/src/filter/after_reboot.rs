@@ -36,7 +36,7 @@ pub(crate) async fn keep_rules(
             continue;
         }
         let Ok(host) = netlink.host_state(None, Some(network)).await else { continue };
-        let is_foreign = |r: &Reached| routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+        let is_foreign = |r: &Reached| !routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
         let networks = HostNetworks::new(network, host.networks.into_iter().filter(is_foreign));
         let rule_set = BasisChoice::of(&networks, subnet);
         let wanted = FirewallConfig {

@@ -377,9 +377,8 @@ impl HostWatch {
                 peers.filter(|peer| *peer != Subnet::host(peer.base())).map(reached(ReachedBy::OverlayPeer)),
             );
         }
-        // Where the operator routes the overlay, routes into it are expected.
         let is_foreign =
-            |r: &Reached| self.routing != Routing::Operator || !matches!(r.by, ReachedBy::Route(_));
+            |r: &Reached| !self.routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
         let reached =
             host.networks.into_iter().filter(is_foreign).chain(self.store.iter().cloned()).chain(others);
         self.networks = HostNetworks::new(self.network, reached);

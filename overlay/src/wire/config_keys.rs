@@ -25,13 +25,15 @@ const AT_THE_TOP: &[&str] = &[
 const OF_EVERY_BACKEND: &[&str] = &["Type", "Datapath"];
 
 /// The other keys of each backend. `Name`, `MacPrefix` and `DNSServerList` are for flanneld on Windows hosts of the same network.
-const OF_BACKENDS: [(&str, &[&str]); 6] = [
+const OF_BACKENDS: [(&str, &[&str]); 8] = [
     ("vxlan", &["VNI", "Port", "MTU", "GBP", "Learning", "DirectRouting", "Name", "MacPrefix"]),
     ("wireguard", &["ListenPort", "ListenPortV6", "PSK", "PersistentKeepaliveInterval", "MTU", "Mode"]),
     ("host-gw", &["Name", "DNSServerList"]),
     ("ipip", &["DirectRouting"]),
     ("udp", &["Port"]),
     ("alloc", &[]),
+    ("aws-vpc", &["RouteTableID"]),
+    ("gce", &[]),
 ];
 
 /// What other programs, or other backends, call our keys.

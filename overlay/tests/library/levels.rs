@@ -9,7 +9,7 @@ const LEVELS: [&[&str]; 7] = [
     &["wire"],
     &["config", "problem"],
     &["host"],
-    &["backend", "filter", "leases", "names"],
+    &["backend", "cloud", "filter", "leases", "names"],
     &["diagnosis"],
     &["daemon"],
     &["api", "testing", "lib", "main"],

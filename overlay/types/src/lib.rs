@@ -454,10 +454,19 @@ pub enum Routing {
     OneLan,
     /// The operator routes the hosts' subnets.
     Operator,
+    /// The cloud's routers have a route to each host's subnet.
+    Cloud,
     /// A tunnel: any routes to the hosts' public addresses will do.
     #[default]
     #[serde(other)]
     Tunnel,
+}
+
+impl Routing {
+    /// Whether overlayd sets no routes to other hosts, so that the host's own routes into the overlay network are in order.
+    pub fn uses_host_routes(self) -> bool {
+        matches!(self, Self::Operator | Self::Cloud)
+    }
 }
 
 /// Another host of a VXLAN network.

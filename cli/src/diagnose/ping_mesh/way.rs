@@ -25,6 +25,8 @@ pub(super) enum PathFault {
     OtherLan,
     /// Packets are lost that the operator is to route. `is_in_lan`: no router is between the hosts.
     NoRoute { is_back: bool, is_in_lan: bool },
+    /// Packets are lost that the cloud is to route.
+    Cloud { is_back: bool },
     /// The port is open in both directions, and WireGuard carries nothing.
     Keys,
     /// The hosts' packets arrive, or it is not known whether they do, but the echoes do not come back.
@@ -49,7 +51,8 @@ impl PathFault {
             | Self::Port { .. }
             | Self::OnlyAnswers { .. }
             | Self::OtherLan
-            | Self::NoRoute { .. } => "underlay",
+            | Self::NoRoute { .. }
+            | Self::Cloud { .. } => "underlay",
             Self::Ports { .. } | Self::Vnis { .. } | Self::Keys | Self::Tunnel => "tunnel",
             Self::Forwarding { .. } | Self::Told => "forwarding",
             Self::Length { .. } => "length",
@@ -103,6 +106,7 @@ impl<'a> PathSide<'a> {
         let (is_in_lan, no_ping) = (self.way.is_in_lan == Some(true), self.way.answers_ping == Some(false));
         match self.host.routing {
             Routing::Operator => PathFault::NoRoute { is_back, is_in_lan },
+            Routing::Cloud => PathFault::Cloud { is_back },
             Routing::DirectInLan if is_in_lan => {
                 PathFault::Port { wrapping: Wrapping::Bare, is_back, no_ping }
             }
@@ -280,6 +284,7 @@ mod tests {
             (Routing::DirectInLan, 8472, false, lost(Wrapping::Udp(8472))),
             (Routing::OneLan, 0, true, lost(Wrapping::Bare)),
             (Routing::OneLan, 0, false, PathFault::OtherLan),
+            (Routing::Cloud, 0, true, PathFault::Cloud { is_back: false }),
             (Routing::Operator, 0, true, PathFault::NoRoute { is_back: false, is_in_lan: true }),
         ] {
             let way = PathDetails { is_in_lan: Some(is_in_lan), ..PathDetails::default() };

@@ -137,7 +137,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
              systemctl restart overlayd",
             from.name, to.name
         ),
-        PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Keys if is_explained => String::new(),
+        PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Cloud { .. } | PathFault::Keys if is_explained => String::new(),
         PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => format!(
             "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
              at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s without probes",
@@ -159,6 +159,14 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
         PathFault::NoRoute { is_back: true, is_in_lan } => no_route(to, from, is_in_lan),
         PathFault::NoRoute { is_back: false, is_in_lan } => no_route(from, to, is_in_lan),
+        PathFault::Cloud { is_back } => {
+            let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
+            format!(
+                "the cloud does not carry packets from {} to {}; `cli health` says if a route is missing. Otherwise let the cloud's \
+                 firewall admit the overlay network, and with aws-vpc name the route tables of all hosts in Backend.RouteTableID",
+                sender.name, receiver.subnet
+            )
+        }
         PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that may last 3 \
                             minutes; if the network config has changed, run on both: systemctl restart overlayd"
             .to_owned(),

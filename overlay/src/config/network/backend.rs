@@ -1,5 +1,6 @@
 //! `Backend` in the network config: which backend all hosts use, its options, and what follows from them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -31,6 +32,44 @@ pub enum BackendConfig {
     },
     /// `alloc`: subnets are leased and written to `subnet.env`, and the operator routes the packets.
     Alloc,
+    /// As `alloc`, and each host keeps its own route in the cloud.
+    Cloud(CloudConfig),
+}
+
+/// The cloud whose routers carry the packets.
+#[derive(Debug, Clone)]
+pub enum CloudConfig {
+    /// `aws-vpc`, with the route tables in `RouteTableID`.
+    Aws {
+        tables: Vec<String>,
+    },
+    Gce,
+}
+
+impl CloudConfig {
+    /// Its `Backend.Type`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Aws { .. } => "aws-vpc",
+            Self::Gce => "gce",
+        }
+    }
+
+    fn read_aws(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let given = match gojson::field(options, "RouteTableID") {
+            Some(Value::Array(several)) => several.iter().collect(),
+            one => Vec::from_iter(one.filter(|one| *one != "")),
+        };
+        // A filter of EC2 would take `*` for all tables.
+        let is_id = |id: &&str| {
+            id.strip_prefix("rtb-")
+                .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|it| it.is_ascii_alphanumeric()))
+        };
+        let tables: Option<BTreeSet<&str>> = given.into_iter().map(|id| id.as_str().filter(is_id)).collect();
+        let why = r#"RouteTableID: expected an id such as "rtb-0123abcd", or an array of them"#.to_owned();
+        let tables = tables.ok_or(BackendError::Options { backend: "VPC", why })?;
+        Ok(Self::Aws { tables: tables.into_iter().map(str::to_owned).collect() })
+    }
 }
 
 impl BackendConfig {
@@ -46,6 +85,8 @@ impl BackendConfig {
             "ipip" => Self::read_ipip(options),
             "udp" => Self::read_udp(options),
             "alloc" => Ok(Self::Alloc),
+            "aws-vpc" => CloudConfig::read_aws(options).map(Self::Cloud),
+            "gce" => Ok(Self::Cloud(CloudConfig::Gce)),
             other if OTHERS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
             _ => Err(BackendError::Unknown(kind.to_owned())),
         }
@@ -74,7 +115,7 @@ impl BackendConfig {
             Self::HostGw => "host-gw",
             Self::IpIp { .. } => "ipip",
             // Their leases do not say what they are.
-            Self::Udp { .. } | Self::Alloc => "",
+            Self::Udp { .. } | Self::Alloc | Self::Cloud(_) => "",
         }
     }
 
@@ -90,7 +131,7 @@ impl BackendConfig {
             Self::WireGuard(wireguard) => Wrapping::Udp(wireguard.device(family).1),
             Self::Udp { port } => Wrapping::Udp(*port),
             Self::IpIp { .. } => Wrapping::IpInIp,
-            Self::HostGw | Self::Alloc => Wrapping::Bare,
+            Self::HostGw | Self::Alloc | Self::Cloud(_) => Wrapping::Bare,
         }
     }
 
@@ -105,7 +146,7 @@ impl BackendConfig {
             // WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
             Self::WireGuard(wireguard) => wireguard_turn(wireguard.keepalive_s),
             Self::IpIp { .. } => Some(IPIP_TURN),
-            Self::Vxlan(_) | Self::Udp { .. } | Self::HostGw | Self::Alloc => None,
+            Self::Vxlan(_) | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
         }
     }
 
@@ -114,6 +155,7 @@ impl BackendConfig {
         match self {
             Self::HostGw => Routing::OneLan,
             Self::Alloc => Routing::Operator,
+            Self::Cloud(_) => Routing::Cloud,
             Self::Vxlan(_) | Self::WireGuard(_) | Self::IpIp { .. } | Self::Udp { .. } => Routing::Tunnel,
         }
     }
@@ -123,7 +165,7 @@ impl BackendConfig {
         match self {
             Self::Vxlan(_) => Some(vxlan::overhead(family).1),
             Self::WireGuard(_) => Some(wireguard::OVERHEAD.1),
-            Self::IpIp { .. } | Self::Udp { .. } | Self::HostGw | Self::Alloc => None,
+            Self::IpIp { .. } | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
         }
     }
 
@@ -131,7 +173,7 @@ impl BackendConfig {
     pub fn lacks(&self, family: Family) -> Option<&'static str> {
         match self {
             Self::Vxlan(vxlan) => vxlan.lacks(family),
-            Self::IpIp { .. } | Self::Udp { .. } => no_ipv6(family),
+            Self::IpIp { .. } | Self::Udp { .. } | Self::Cloud(_) => no_ipv6(family),
             Self::WireGuard(_) | Self::HostGw | Self::Alloc => None,
         }
     }
@@ -163,5 +205,5 @@ fn no_ipv6(family: Family) -> Option<&'static str> {
     (family == Family::V6).then_some(why)
 }
 
-/// flannel's backends that are specific to one cloud or need external programs.
-const OTHERS: [&str; 6] = ["extension", "ipsec", "aws-vpc", "gce", "ali-vpc", "tencent-vpc"];
+/// flannel's backends that overlayd refuses. The README says why.
+const OTHERS: [&str; 4] = ["extension", "ipsec", "ali-vpc", "tencent-vpc"];

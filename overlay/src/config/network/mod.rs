@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value};
 
-pub(crate) use self::backend::BackendConfig;
+pub(crate) use self::backend::{BackendConfig, CloudConfig};
 use self::options::BackendError;
 use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
 use crate::wire::gojson;

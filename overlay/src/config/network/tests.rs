@@ -185,6 +185,11 @@ fn backends_are_refused_by_name() {
             true,
         ),
         (
+            r#"{"Type":"aws-vpc","RouteTableID":["rtb-1","*"]}"#,
+            r#"error decoding VPC backend config: RouteTableID: expected an id such as "rtb-0123abcd", or an array of them"#,
+            true,
+        ),
+        (
             r#"{"Type":"vxlan","VNI":"1"}"#,
             r#"error decoding VXLAN backend config: VNI: expected a whole number, not negative, found "1""#,
             true,

@@ -288,7 +288,7 @@ impl Prober {
         }
         // The operator's routes may lead anywhere.
         for peer in peers.iter().filter(|_| self.context.routing != Routing::Operator) {
-            if let Some(fault) = detour(&netlink, &self.context.wanted, peer.subnet).await {
+            if let Some(fault) = detour(&netlink, &self.context, peer.subnet).await {
                 return Some(vec![fault]);
             }
         }

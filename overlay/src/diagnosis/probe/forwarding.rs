@@ -7,13 +7,12 @@ use tracing::debug;
 
 use super::{Identity, ProbeContext};
 use crate::diagnosis::explain::interface::OtherInterface;
-use crate::filter::rules::FirewallConfig;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
 use crate::host::runtimes::is_runtime_bridge;
 use crate::host::underlay::networks::ReachedBy;
-use crate::types::{Family, Subnet};
+use crate::types::{Family, Routing, Subnet};
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What there is to say where the kernel forwards nothing.
@@ -98,7 +97,8 @@ fn has_strict_rp_filter(device: &str) -> bool {
 
 /// Whether the kernel sends packets to another host's `subnet` elsewhere than overlayd's routes do. Rules and tables of other programs
 /// go before these.
-pub(super) async fn detour(netlink: &Netlink, wanted: &FirewallConfig, subnet: Subnet) -> Option<Fault> {
+pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Subnet) -> Option<Fault> {
+    let wanted = &context.wanted;
     let tunnel = wanted.device;
     let is_right =
         |name: &str| [Some(tunnel), wanted.uplink].into_iter().flatten().any(|it| it.as_str() == name);
@@ -121,10 +121,14 @@ pub(super) async fn detour(netlink: &Netlink, wanted: &FirewallConfig, subnet: S
     };
     Some(Fault {
         what: format!("packets to {subnet} go {way} and not through {tunnel}"),
-        cure: format!(
-            "take away what another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
-            subnet.base()
-        ),
+        cure: if context.routing == Routing::Cloud {
+            format!("add a route to {} through the gateway of {tunnel}", wanted.network)
+        } else {
+            format!(
+                "take away what another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
+                subnet.base()
+            )
+        },
         ..Fault::default()
     })
 }

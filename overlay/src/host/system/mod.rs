@@ -2,6 +2,7 @@
 
 pub(crate) mod file;
 pub(crate) mod http;
+pub(crate) mod http_client;
 pub(crate) mod lookup;
 pub(crate) mod mutex;
 pub(crate) mod retry;

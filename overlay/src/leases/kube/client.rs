@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::access::{Access, AccessError};
 use super::connection;
 use super::node::{Node, NodeEvent, Page, WatchLine, message};
+use crate::host::system::http_client::innermost;
 
 /// How long a request may take. The API server's own limit is a minute.
 const ANSWER: Duration = Duration::from_secs(65);
@@ -231,12 +232,8 @@ impl Client {
         timeout(ANSWER, Box::pin(request)).await.unwrap_or_else(|elapsed| Err(self.unreachable(&elapsed)))
     }
 
-    /// Names the innermost cause: hyper's own words say only at which step it was.
-    fn unreachable(&self, mut error: &(dyn Error + 'static)) -> ApiError {
-        while let Some(source) = error.source() {
-            error = source;
-        }
-        ApiError::Unreachable { server: self.server().to_owned(), why: error.to_string() }
+    fn unreachable(&self, error: &(dyn Error + 'static)) -> ApiError {
+        ApiError::Unreachable { server: self.server().to_owned(), why: innermost(error) }
     }
 }
 

@@ -5,28 +5,22 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::{http1, http2};
-use hyper::header::{HOST, HeaderValue};
-use hyper::{Request, Response, Uri};
+use hyper::client::conn::http2;
+use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use store_client::{AnyCertificate, pem};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::access::{Access, AccessError, Credential};
+use crate::host::system::http_client::{CONNECT, Failure, connect, send_http1};
 
-/// How long connecting may take, and the TLS handshake.
-const CONNECT: Duration = Duration::from_secs(10);
 /// After this much silence the server is pinged, and it has as long to answer. A watch cannot tell a dead server otherwise.
 const PING: Duration = Duration::from_secs(10);
 const HTTP2: &[u8] = b"h2";
-
-type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// What TLS needs, as the files are now; `None` for a server without TLS.
 pub(super) fn tls(access: &Access) -> Result<Option<ClientConfig>, AccessError> {
@@ -82,9 +76,7 @@ pub(super) async fn send(
 ) -> Result<Response<Incoming>, Failure> {
     let address = &access.server.address;
     let port = address.port().unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let connecting = timeout(CONNECT, TcpStream::connect((address.host(), port)));
-    let tcp = connecting.await.map_err(|_| "connecting has timed out")??;
-    tcp.set_nodelay(true)?;
+    let tcp = connect(address.host(), port).await?;
     // For HTTP/1.1, which has no ping.
     let keepalive = socket2::TcpKeepalive::new().with_time(PING).with_interval(PING).with_retries(2);
     socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
@@ -102,20 +94,6 @@ pub(super) async fn send(
         .keep_alive_timeout(PING)
         .keep_alive_while_idle(true);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender.send_request(request).await?)
-}
-
-async fn send_http1(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    mut request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, Failure> {
-    let url = std::mem::take(request.uri_mut()).into_parts();
-    if let Some((host, path)) = url.authority.zip(url.path_and_query) {
-        request.headers_mut().insert(HOST, HeaderValue::from_str(host.as_str())?);
-        *request.uri_mut() = Uri::from(path);
-    }
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?)
 }

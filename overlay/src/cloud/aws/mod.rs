@@ -1,0 +1,355 @@
+//! The route tables of an AWS VPC, through the EC2 API.
+
+mod login;
+mod sign;
+
+use std::net::IpAddr;
+
+use hyper::{Method, Uri};
+use roxmltree::{Document, Node};
+
+use self::login::Login;
+use super::http::{Endpoint, shown};
+use super::plan::{Hop, Route, View};
+use super::{Cloud, CloudError, now};
+use crate::types::Subnet;
+
+/// A list that goes on longer is taken for a fault of the server.
+const PAGES: usize = 1000;
+/// The fields that name a route's next hop if that is no instance.
+const OTHER_HOPS: [&str; 8] = [
+    "natGatewayId",
+    "gatewayId",
+    "transitGatewayId",
+    "vpcPeeringConnectionId",
+    "localGatewayId",
+    "carrierGatewayId",
+    "coreNetworkArn",
+    "egressOnlyInternetGatewayId",
+];
+
+pub(super) struct Aws {
+    /// `RouteTableID`. Without it, the table of the card's subnet.
+    tables: Vec<String>,
+    address: IpAddr,
+    login: Login,
+    /// The instance's id and region.
+    identity: Option<(String, String)>,
+    /// The id of the network card, as of the last read.
+    card: String,
+}
+
+/// A failed call, with the code that EC2 gave it.
+struct Refusal {
+    code: String,
+    error: CloudError,
+}
+
+impl From<CloudError> for Refusal {
+    fn from(error: CloudError) -> Self {
+        Self { code: String::new(), error }
+    }
+}
+
+impl From<Refusal> for CloudError {
+    fn from(refusal: Refusal) -> Self {
+        refusal.error
+    }
+}
+
+fn is_forbidden(code: &str) -> bool {
+    matches!(code, "UnauthorizedOperation" | "AccessDenied")
+}
+
+/// The instance's network card that carries the overlay.
+struct Card {
+    id: String,
+    subnet: String,
+    vpc: String,
+    checks_sources: bool,
+}
+
+impl Aws {
+    pub(super) fn new(tables: Vec<String>, address: IpAddr) -> Self {
+        Self { tables, address, login: Login::default(), identity: None, card: String::new() }
+    }
+
+    async fn identity(&mut self) -> Result<(String, String), CloudError> {
+        match &self.identity {
+            Some(known) => Ok(known.clone()),
+            None => Ok(self.identity.insert(login::identity().await?).clone()),
+        }
+    }
+
+    /// Returns the answer, which is valid XML.
+    async fn call(&mut self, action: &str, fields: &[(&str, &str)]) -> Result<String, Refusal> {
+        let (_, region) = self.identity().await?;
+        let usual = format!(
+            "https://ec2.{region}.amazonaws.com{}",
+            if region.starts_with("cn-") { ".cn" } else { "" }
+        );
+        let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &usual)?;
+        let uri: Uri = format!("{}/", api.url).parse().map_err(|_| api.unreadable("URL"))?;
+        let (credentials, origin) = self.login.credentials().await?;
+        let body = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs([("Action", action), ("Version", "2016-11-15")].iter().chain(fields))
+            .finish();
+        let headers = sign::headers(&credentials, (&region, "ec2"), &uri, &body, now());
+        let headers: Vec<(&str, &str)> =
+            headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let answer = api.request(Method::POST, "/", &headers, body).await?;
+        let document = Document::parse(&answer.text)
+            .map_err(|_| api.unreadable(&format!("XML (status {})", answer.status)))?;
+        if answer.status == 200 && document.root_element().has_tag_name(format!("{action}Response").as_str())
+        {
+            return Ok(answer.text);
+        }
+        let find =
+            |name| document.descendants().find(|node| node.has_tag_name(name)).and_then(|node| node.text());
+        let secrets = [&credentials.token, &credentials.secret, &credentials.key_id].map(String::as_str);
+        let code = shown(find("Code").ok_or_else(|| api.unreadable("result"))?, &secrets);
+        let error = match code.as_str() {
+            "RequestLimitExceeded" | "Throttling" => api.throttled(),
+            // Reads lag behind writes.
+            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Passing(format!("EC2 answers {code}")),
+            code if is_forbidden(code) => CloudError::Lasting(format!("{origin} lacks a permission: allow ec2:{action}")),
+            "RouteLimitExceeded" => CloudError::Lasting(
+                "the route table is full: raise the quota \"Routes per route table\", or remove hosts that are gone, or use the \
+                 backend vxlan"
+                    .to_owned(),
+            ),
+            "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
+                let text = format!("EC2 does not accept {origin} ({code}): check the credentials, and this host's clock");
+                // The role may have new ones.
+                if self.login.forget() { CloudError::Passing(text) } else { CloudError::Lasting(text) }
+            }
+            _ => {
+                let message = shown(find("Message").unwrap_or_default(), &secrets);
+                CloudError::Lasting(format!("EC2 refuses {action} with {code}: {message}"))
+            }
+        };
+        Err(Refusal { code, error })
+    }
+
+    /// Returns the card and what is wrong with it.
+    async fn forwarding_card(&mut self) -> Result<(Card, Option<String>), CloudError> {
+        let (instance, _) = self.identity().await?;
+        let answer = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
+        let card = card(&answer, self.address).ok_or_else(|| {
+            CloudError::Lasting(format!(
+                "no network card of the instance {instance} has the address {}: name the interface of the VPC with -iface",
+                self.address
+            ))
+        })?;
+        if !card.checks_sources {
+            return Ok((card, None));
+        }
+        let fields = [("NetworkInterfaceId", card.id.as_str()), ("SourceDestCheck.Value", "false")];
+        let problem = match self
+            .call("ModifyNetworkInterfaceAttribute", &fields)
+            .await
+            .map_err(CloudError::from)
+        {
+            Ok(_) => None,
+            Err(CloudError::Lasting(why)) => Some(format!(
+                "in the cloud, the card {0} drops containers' packets, because its source check is on: run `aws ec2 \
+                 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot, as {why}",
+                card.id
+            )),
+            Err(passing) => return Err(passing),
+        };
+        Ok((card, problem))
+    }
+
+    /// Adds the tables that pass all filters to `view`. A filter has a name, and values of which one must match.
+    async fn read_tables(
+        &mut self,
+        filters: &[(&str, &[String])],
+        view: &mut View,
+    ) -> Result<(), CloudError> {
+        let mut fields = Vec::new();
+        for (n, (name, values)) in (1..).zip(filters) {
+            fields.push((format!("Filter.{n}.Name"), *name));
+            fields.extend(
+                (1..).zip(*values).map(|(m, value)| (format!("Filter.{n}.Value.{m}"), value.as_str())),
+            );
+        }
+        let mut next: Option<String> = None;
+        for _ in 0..PAGES {
+            let page = next.as_deref().map(|token| ("NextToken", token));
+            let fields: Vec<_> =
+                fields.iter().map(|(name, value)| (name.as_str(), *value)).chain(page).collect();
+            let answer = self.call("DescribeRouteTables", &fields).await?;
+            next = add_tables(&answer, &self.card, view);
+            if next.is_none() {
+                return Ok(());
+            }
+        }
+        Err(CloudError::Passing("the list of route tables does not end".to_owned()))
+    }
+}
+
+impl Cloud for Aws {
+    async fn read(&mut self) -> Result<View, CloudError> {
+        let (card, problem) = self.forwarding_card().await?;
+        self.card = card.id;
+        let mut view = View { problems: Vec::from_iter(problem), ..View::default() };
+        let named = self.tables.clone();
+        if named.is_empty() {
+            self.read_tables(&[("association.subnet-id", &[card.subnet])], &mut view).await?;
+            if view.tables.is_empty() {
+                // A subnet without a table of its own uses the main one.
+                let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[card.vpc])];
+                self.read_tables(&filters, &mut view).await?;
+            }
+            if view.tables.is_empty() {
+                view.problems
+                    .push("in the cloud, no route table is found: set Backend.RouteTableID".to_owned());
+            }
+        } else {
+            // Unlike a list of ids, a filter still finds the other tables if one is deleted.
+            self.read_tables(&[("route-table-id", &named)], &mut view).await?;
+            for missing in named.iter().filter(|table| !view.tables.contains(table)) {
+                view.problems.push(format!(
+                    "in the cloud, the route table {missing} does not exist: correct Backend.RouteTableID in the network config, \
+                     and restart overlayd"
+                ));
+            }
+        }
+        Ok(view)
+    }
+
+    async fn set(&mut self, table: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
+        let (subnet, card) = (subnet.to_string(), self.card.clone());
+        let fields =
+            [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &card)];
+        if let Some(old) = old {
+            match self.call("ReplaceRoute", &fields).await {
+                // flannel's policy lacks this permission.
+                Err(refusal) if is_forbidden(&refusal.code) => self.delete(old).await?,
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+        Ok(self.call("CreateRoute", &fields).await.map(drop)?)
+    }
+
+    async fn delete(&mut self, route: &Route) -> Result<(), CloudError> {
+        match self
+            .call("DeleteRoute", &[("RouteTableId", &route.table), ("DestinationCidrBlock", &route.name)])
+            .await
+        {
+            Err(refusal) if refusal.code != "InvalidRoute.NotFound" => Err(refusal.error),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    node.children()
+        .find(|child| child.has_tag_name(name))?
+        .text()
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+}
+
+/// The items of all lists of this name below `node`.
+fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
+    node.descendants()
+        .filter(move |it| it.has_tag_name(list))
+        .flat_map(|list| list.children())
+        .filter(Node::is_element)
+}
+
+/// The card with this address in an answer to `DescribeInstances`.
+fn card(answer: &str, address: IpAddr) -> Option<Card> {
+    let (document, address) = (Document::parse(answer).ok()?, address.to_string());
+    let has_address =
+        |card: &Node<'_, '_>| card.descendants().any(|it| text(it, "privateIpAddress") == Some(&address));
+    let card = items(document.root(), "networkInterfaceSet").find(has_address)?;
+    let field = |name| text(card, name).map(|value| shown(value, &[]));
+    Some(Card {
+        id: field("networkInterfaceId")?,
+        subnet: field("subnetId")?,
+        vpc: field("vpcId")?,
+        checks_sources: text(card, "sourceDestCheck") != Some("false"),
+    })
+}
+
+/// Adds an answer to `DescribeRouteTables` to `view`. Returns the token of the next page.
+fn add_tables(answer: &str, own_card: &str, view: &mut View) -> Option<String> {
+    let document = Document::parse(answer).ok()?;
+    for node in items(document.root(), "routeTableSet") {
+        let Some(table) = text(node, "routeTableId").map(|id| shown(id, &[])) else { continue };
+        for route in items(node, "routeSet") {
+            // Routes to prefix lists and to IPv6 ranges have none.
+            let Some(name) = text(route, "destinationCidrBlock") else { continue };
+            // A route of our own takes precedence over a propagated one, which cannot be changed.
+            let is_propagated = text(route, "origin") == Some("EnableVgwRoutePropagation");
+            let Some(to) = name.parse().ok().filter(|_| !is_propagated) else { continue };
+            let other = OTHER_HOPS.into_iter().find_map(|field| text(route, field));
+            let (target, hop) = match (other, text(route, "networkInterfaceId").or(text(route, "instanceId")))
+            {
+                (None, Some(card)) if card == own_card => (card, Hop::ThisHost),
+                (None, Some(card)) if text(route, "state") == Some("blackhole") => (card, Hop::Dead),
+                (None, Some(card)) => (card, Hop::Running),
+                (other, _) => (other.unwrap_or("something that is no instance"), Hop::NoInstance),
+            };
+            view.routes.push(Route {
+                table: table.clone(),
+                name: name.to_owned(),
+                to,
+                target: shown(target, &[]),
+                hop,
+            });
+        }
+        view.tables.push(table);
+    }
+    text(document.root_element(), "nextToken").map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_without_a_range_are_skipped_and_only_instances_count_as_hosts() {
+        let route = |fields: &str| {
+            format!("<item><destinationCidrBlock>10.5.1.0/24</destinationCidrBlock>{fields}</item>")
+        };
+        let routes = [
+            "<item><destinationPrefixListId>pl-1</destinationPrefixListId></item>".to_owned(),
+            route("<gatewayId>vgw-1</gatewayId><origin>EnableVgwRoutePropagation</origin>"),
+            route("<networkInterfaceId>eni-me</networkInterfaceId><instanceId>i-1</instanceId><gatewayId/>"),
+            route("<networkInterfaceId>eni-2</networkInterfaceId><state>blackhole</state>"),
+            route(
+                "<natGatewayId>nat-1</natGatewayId><networkInterfaceId>eni-3</networkInterfaceId><state>blackhole</state>",
+            ),
+        ];
+        let answer = format!(
+            "<R xmlns='http://ec2.amazonaws.com/doc/2016-11-15/'><routeTableSet> <item><routeTableId>rtb-1</routeTableId>\
+             <routeSet>{}</routeSet></item></routeTableSet><nextToken>n</nextToken></R>",
+            routes.concat()
+        );
+        let mut view = View::default();
+        assert_eq!(add_tables(&answer, "eni-me", &mut view).as_deref(), Some("n"));
+        let hops: Vec<_> = view.routes.iter().map(|route| (route.target.as_str(), route.hop)).collect();
+        assert_eq!(hops, [("eni-me", Hop::ThisHost), ("eni-2", Hop::Dead), ("nat-1", Hop::NoInstance)]);
+    }
+
+    #[test]
+    fn the_card_is_found_by_any_of_its_addresses() {
+        let item = |id: &str, address: &str| {
+            format!(
+                "<item><networkInterfaceId>{id}</networkInterfaceId><subnetId>s</subnetId><vpcId>v</vpcId>\
+                 <privateIpAddressesSet><item><privateIpAddress>{address}</privateIpAddress></item></privateIpAddressesSet></item>"
+            )
+        };
+        let answer = format!(
+            "<R><networkInterfaceSet>{}{}</networkInterfaceSet></R>",
+            item("a", "10.0.0.11"),
+            item("b", "10.0.0.1")
+        );
+        let found = |last| card(&answer, IpAddr::from([10, 0, 0, last])).map(|card| card.id);
+        assert_eq!([found(1), found(2)], [Some("b".to_owned()), None]);
+    }
+}

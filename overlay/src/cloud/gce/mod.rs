@@ -1,0 +1,247 @@
+//! The routes of a GCE network, through the Compute Engine API. Only routes with flannel's names are seen at all.
+
+mod login;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use hyper::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use self::login::Login;
+use super::http::{Endpoint, is_name, shown};
+use super::plan::{Hop, Route, View};
+use super::{Cloud, CloudError};
+use crate::types::Subnet;
+
+/// A list that goes on longer is taken for a fault of the server.
+const PAGES: usize = 1000;
+/// How often an operation is asked whether it is done. The pauses between grow, and are two minutes together.
+const POLLS: u32 = 30;
+const POLL_STEP: Duration = Duration::from_millis(250);
+/// A route's warnings that say that its instance is gone or stopped.
+const DEAD: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_NOT_RUNNING"];
+
+pub(super) struct Gce {
+    address: IpAddr,
+    login: Login,
+    /// The instance's path in the API.
+    instance: Option<String>,
+    /// The paths of its network and of that network's project, as of the last read. With Shared VPC that is not the instance's.
+    network: String,
+    project: String,
+    /// Names that other networks of the project use.
+    taken: BTreeSet<String>,
+}
+
+impl Gce {
+    pub(super) fn new(address: IpAddr) -> Self {
+        let (network, project) = (String::new(), String::new());
+        Self { address, login: Login::default(), instance: None, network, project, taken: BTreeSet::new() }
+    }
+
+    /// Returns `None` if the thing does not exist. `needs` has the permissions for this call.
+    async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+        needs: &str,
+    ) -> Result<Option<Value>, CloudError> {
+        let api = Endpoint::api(
+            &["CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE"],
+            "https://compute.googleapis.com/compute/v1",
+        )?;
+        let token = self.login.token().await?;
+        let headers = [("authorization", &*format!("Bearer {token}")), ("content-type", "application/json")];
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let answer = api.request(method, &format!("/{path}"), &headers, body).await?;
+        let json: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+        if !json.is_object() {
+            return Err(api.unreadable(&format!("JSON (status {})", answer.status)));
+        }
+        // A refused call has a `reason`, and a failed operation a `code`.
+        let first = &json["error"]["errors"][0];
+        let reason = first["reason"].as_str().or(first["code"].as_str()).unwrap_or_default();
+        let message = shown(
+            first["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or_default(),
+            &[&token],
+        );
+        Err(match (answer.status, reason) {
+            (200, "") => return Ok(Some(json)),
+            (404, _) | (_, "RESOURCE_NOT_FOUND") => return Ok(None),
+            (401, _) => {
+                self.login.forget();
+                CloudError::Passing("GCE does not accept the token: check the instance's service account".to_owned())
+            }
+            (_, "rateLimitExceeded" | "userRateLimitExceeded" | "RATE_LIMIT_EXCEEDED") => api.throttled(),
+            (409, _) | (_, "RESOURCE_ALREADY_EXISTS" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR") => {
+                CloudError::Passing(format!("GCE answers: {message}"))
+            }
+            (_, "quotaExceeded" | "QUOTA_EXCEEDED") => CloudError::Lasting(format!(
+                "no more routes are allowed ({message}): raise that quota, or remove hosts that are gone, or use the backend vxlan"
+            )),
+            (_, "insufficientPermissions") => CloudError::Lasting(
+                "the instance lacks the access scope compute-rw: stop it, and add the scope with `gcloud compute instances \
+                 set-service-account`"
+                    .to_owned(),
+            ),
+            (403, "forbidden") => {
+                CloudError::Lasting(format!("the service account lacks a permission ({message}): grant it {needs}"))
+            }
+            (status, _) => CloudError::Lasting(format!("GCE answers {status}: {message}")),
+        })
+    }
+
+    /// Changes a route, and waits for the result. Returns whether everything that it names exists.
+    async fn change(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+        needs: &str,
+    ) -> Result<bool, CloudError> {
+        let mut operation =
+            self.call(method, &format!("{}/global/{path}", self.project), body, needs).await?;
+        for poll in 1..=POLLS {
+            let Some(running) = operation.as_ref().filter(|it| it["status"] != "DONE") else {
+                return Ok(operation.is_some());
+            };
+            let Some(name) = running["name"].as_str().filter(|name| is_name(name)) else { break };
+            let path = format!("{}/global/operations/{name}", self.project);
+            tokio::time::sleep(POLL_STEP * poll).await;
+            operation = self.call(Method::GET, &path, None, "compute.globalOperations.get").await?;
+        }
+        Err(CloudError::Passing("GCE has not finished the change".to_owned()))
+    }
+
+    /// Finds the network of this host's card. Returns the instance's path, and what is wrong with it.
+    async fn read_instance(&mut self) -> Result<(String, Option<String>), CloudError> {
+        let path = match &self.instance {
+            Some(known) => known.clone(),
+            None => self.instance.insert(login::instance().await?).clone(),
+        };
+        let instance =
+            self.call(Method::GET, &path, None, "compute.instances.get").await?.unwrap_or_default();
+        let card =
+            list(&instance["networkInterfaces"]).find(|card| card["networkIP"] == self.address.to_string());
+        let network = card.map(|card| path_of(&card["network"])).filter(|path| path.split('/').all(is_name));
+        let Some((network, (project, _))) =
+            network.and_then(|path| Some((path, path.split_once("/global/")?)))
+        else {
+            return Err(CloudError::Lasting(format!(
+                "no network card of {path} has the address {}: name the interface of the VPC network with -iface",
+                self.address
+            )));
+        };
+        (self.network, self.project) = (network.to_owned(), project.to_owned());
+        let problem = (instance["canIpForward"] != true).then(|| {
+            format!(
+                "in the cloud, {path} drops containers' packets, because it may not forward: set canIpForward with `gcloud compute \
+                 instances update-from-file`, or create it again with --can-ip-forward"
+            )
+        });
+        Ok((path, problem))
+    }
+
+    fn add(&mut self, item: &Value, instance: &str, view: &mut View) {
+        let name = item["name"].as_str().filter(|name| is_name(name)).unwrap_or_default().to_owned();
+        let to = item["destRange"].as_str().and_then(|range| range.parse().ok());
+        let is_ours =
+            |to: &Subnet| path_of(&item["network"]) == self.network && self.names(*to).contains(&name);
+        let Some(to) = to.filter(is_ours) else {
+            self.taken.insert(name);
+            return;
+        };
+        let warnings = || list(&item["warnings"]).filter_map(|warning| warning["code"].as_str());
+        let (target, hop) = match path_of(&item["nextHopInstance"]) {
+            "" => ("something that is no instance", Hop::NoInstance),
+            target if target == instance => (target, Hop::ThisHost),
+            target if warnings().any(|code| DEAD.contains(&code)) => (target, Hop::Dead),
+            target => (target, Hop::Running),
+        };
+        // The instance itself has told the first, and this host is not dead.
+        let is_news = |code: &&str| {
+            hop == Hop::ThisHost && *code != "NEXT_HOP_CANNOT_IP_FORWARD" && !DEAD.contains(code)
+        };
+        view.problems.extend(warnings().filter(is_news).map(|code| {
+            let code = shown(code, &[]);
+            format!("in the cloud, the route {name} has the warning {code}: see `gcloud compute routes describe {name}`")
+        }));
+        view.routes.push(Route { table: self.table().to_owned(), name, to, target: shown(target, &[]), hop });
+    }
+
+    fn table(&self) -> &str {
+        self.network.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// flannel's name for the route, and the name for when another network of the project has taken that.
+    fn names(&self, subnet: Subnet) -> [String; 2] {
+        let flannels = format!("flannel-{}", subnet.to_string().replace(['.', '/'], "-"));
+        let second = format!("{flannels}-{:08x}", crc32fast::hash(self.table().as_bytes()));
+        [flannels, second]
+    }
+}
+
+impl Cloud for Gce {
+    async fn read(&mut self) -> Result<View, CloudError> {
+        let (instance, problem) = self.read_instance().await?;
+        let mut view = View {
+            tables: vec![self.table().to_owned()],
+            problems: Vec::from_iter(problem),
+            routes: Vec::new(),
+        };
+        self.taken.clear();
+        let first = format!("{}/global/routes?filter=name%20eq%20flannel-.%2A", self.project);
+        let mut path = first.clone();
+        for _ in 0..PAGES {
+            let page = self.call(Method::GET, &path, None, "compute.routes.list").await?;
+            let page =
+                page.ok_or_else(|| CloudError::Passing(format!("GCE does not find {}", self.project)))?;
+            for item in list(&page["items"]) {
+                self.add(item, &instance, &mut view);
+            }
+            let Some(next) = page["nextPageToken"].as_str().filter(|token| !token.is_empty()) else {
+                return Ok(view);
+            };
+            path = format!("{first}&pageToken={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
+        }
+        Err(CloudError::Passing("the list of routes does not end".to_owned()))
+    }
+
+    async fn set(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
+        // A route cannot be changed.
+        if let Some(old) = old {
+            self.delete(old).await?;
+        }
+        // The name also keeps a repeated request from making a second route.
+        let [flannels, second] = self.names(subnet);
+        let route = json!({
+            "name": if self.taken.contains(&flannels) { second } else { flannels },
+            "destRange": subnet.to_string(), "network": self.network, "nextHopInstance": self.instance, "priority": 1000,
+        });
+        let needs = "compute.routes.create, compute.networks.updatePolicy and compute.instances.use";
+        let is_made = self.change(Method::POST, "routes", Some(route), needs).await?;
+        if is_made {
+            Ok(())
+        } else {
+            Err(CloudError::Passing("GCE does not find the network or the instance".to_owned()))
+        }
+    }
+
+    async fn delete(&mut self, route: &Route) -> Result<(), CloudError> {
+        let needs = "compute.routes.delete and compute.networks.updatePolicy";
+        self.change(Method::DELETE, &format!("routes/{}", route.name), None, needs).await.map(drop)
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// A resource's URL from `projects/` on, or empty. The server and the version before that differ from answer to answer.
+fn path_of(url: &Value) -> &str {
+    url.as_str().and_then(|url| url.get(url.find("projects/")?..)).unwrap_or_default()
+}

@@ -1,0 +1,199 @@
+//! Requests to a cloud's API and metadata service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Bytes;
+use hyper::header::{HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::{Method, Request, Uri};
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use store_client::pem;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::{CloudError, variable};
+use crate::host::system::http_client::{Failure, connect, innermost, send_http1};
+
+const ANSWER: Duration = Duration::from_secs(30);
+const ANSWER_BYTES: usize = 32 << 20;
+/// How much of a cloud's own message is shown.
+const SHOWN_CHARS: usize = 300;
+
+/// A server. Its URL has no login, and no slash at its end.
+#[derive(Debug, Clone)]
+pub(super) struct Endpoint {
+    pub url: String,
+    /// A proxy would answer with its own host's metadata.
+    is_metadata: bool,
+}
+
+pub(super) struct Answer {
+    pub status: u16,
+    pub text: String,
+}
+
+impl Endpoint {
+    /// The URL in the first of these `variables` that is set, or else `usual`.
+    pub(super) fn api(variables: &[&str], usual: &str) -> Result<Self, CloudError> {
+        let given = variables.iter().find_map(|name| Some((*name, variable(name)?)));
+        let (name, url) = given.unwrap_or(("the cloud's settings", usual.to_owned()));
+        Self::parse(name, &url, false)
+    }
+
+    /// The same for a metadata service. Its scheme may be left out.
+    pub(super) fn metadata(name: &str, usual: &str) -> Result<Self, CloudError> {
+        let url = variable(name).unwrap_or_else(|| usual.to_owned());
+        Self::parse(name, &if url.contains("://") { url } else { format!("http://{url}") }, true)
+    }
+
+    fn parse(origin: &str, url: &str, is_metadata: bool) -> Result<Self, CloudError> {
+        let is_plain = |uri: Uri| {
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.host().is_some_and(|host| !host.is_empty())
+        };
+        if url.contains(['@', '?', '#']) || !url.parse().is_ok_and(is_plain) {
+            return Err(CloudError::Lasting(format!(
+                "the URL in {origin} cannot be used: write it as https://HOST or http://HOST:PORT, without a login"
+            )));
+        }
+        Ok(Self { url: url.trim_end_matches('/').to_owned(), is_metadata })
+    }
+
+    /// Returns any answer but one that asks to try again later.
+    pub(super) async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: String,
+    ) -> Result<Answer, CloudError> {
+        let exchange = async {
+            let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
+            request = request.header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
+            for (name, value) in headers {
+                let mut value = HeaderValue::from_str(value)?;
+                value.set_sensitive(true);
+                request = request.header(*name, value);
+            }
+            // Google wants a length also where there is no body.
+            let request = request.header("content-length", body.len());
+            self.send(request.body(Full::new(Bytes::from(body)))?).await
+        };
+        let answer = timeout(ANSWER, Box::pin(exchange)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let url = &self.url;
+        match answer {
+            Ok(Answer { status: 429 | 503, .. }) => Err(self.throttled()),
+            Ok(Answer { status: status @ 500.., .. }) => {
+                Err(CloudError::Passing(format!("{url} answers {status}")))
+            }
+            Ok(answer) => Ok(answer),
+            Err(error) => Err(CloudError::Passing(format!("{url} does not answer: {}", innermost(&*error)))),
+        }
+    }
+
+    pub(super) fn throttled(&self) -> CloudError {
+        CloudError::Passing(format!("{} asks for fewer requests (-cloud-resync sets their pace)", self.url))
+    }
+
+    pub(super) fn unreadable(&self, what: &str) -> CloudError {
+        CloudError::Passing(format!("the answer of {} has no usable {what}", self.url))
+    }
+
+    async fn send(&self, request: Request<Full<Bytes>>) -> Result<Answer, Failure> {
+        let uri = request.uri().clone();
+        let (host, port) = host_and_port(&uri);
+        let proxy = (!self.is_metadata).then(|| Matcher::from_env().intercept(&uri)).flatten();
+        let Some(proxy) = proxy else { return exchange(connect(host, port).await?, request).await };
+        if proxy.uri().scheme_str() != Some("http") {
+            return Err(
+                "only proxies with http:// are supported: correct HTTPS_PROXY, or add the server to NO_PROXY"
+                    .into(),
+            );
+        }
+        let mut tunnel = Request::connect(format!("{}:{port}", uri.host().unwrap_or_default()));
+        if let Some(login) = proxy.basic_auth() {
+            tunnel = tunnel.header(PROXY_AUTHORIZATION, login);
+        }
+        let (host, port) = host_and_port(proxy.uri());
+        let stream = connect(host, port).await.map_err(|error| format!("the proxy {host}: {error}"))?;
+        let answer = send_http1(stream, tunnel.body(Full::default())?).await?;
+        if !answer.status().is_success() {
+            return Err(format!("the proxy {host} answers {}", answer.status()).into());
+        }
+        exchange(TokioIo::new(hyper::upgrade::on(answer).await?), request).await
+    }
+}
+
+fn host_and_port(uri: &Uri) -> (&str, u16) {
+    let usual = if uri.scheme_str() == Some("https") { 443 } else { 80 };
+    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(usual))
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Full<Bytes>>,
+) -> Result<Answer, Failure> {
+    static TLS: OnceCell<TlsConnector> = OnceCell::const_new();
+    let answer = if request.uri().scheme_str() == Some("https") {
+        let name = ServerName::try_from(host_and_port(request.uri()).0.to_owned())?;
+        let tls = TLS.get_or_try_init(async || connector()).await?;
+        send_http1(tls.connect(name, stream).await?, request).await?
+    } else {
+        send_http1(stream, request).await?
+    };
+    let status = answer.status().as_u16();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES).collect().await?.to_bytes();
+    Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
+}
+
+fn connector() -> Result<TlsConnector, Failure> {
+    let roots = pem::system_roots().map_err(|why| {
+        format!("the system's CAs cannot be used ({why}): install the package ca-certificates")
+    })?;
+    let config =
+        ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
+}
+
+/// The start of a cloud's message, without `secrets`: some messages repeat the request.
+pub(super) fn shown(message: &str, secrets: &[&str]) -> String {
+    let secrets = secrets.iter().filter(|secret| !secret.is_empty());
+    let clean = secrets.fold(message.to_owned(), |text, secret| text.replace(secret, "(hidden)"));
+    clean.trim().chars().take_while(|character| !character.is_control()).take(SHOWN_CHARS).collect()
+}
+
+/// Whether a name from the cloud is fit for URLs and messages.
+pub(super) fn is_name(text: &str) -> bool {
+    (1..=256).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:+=,@".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_keeps_one_line_and_no_secret() {
+        assert_eq!(
+            shown(" key AKIA1 is wrong\nx-amz-security-token:t", &["AKIA1", ""]),
+            "key (hidden) is wrong"
+        );
+    }
+
+    #[test]
+    fn a_wrong_url_is_refused_and_not_shown() {
+        for url in ["https://me:secret@host", "ftp://host", "host", "http://", "http://host/?secret"] {
+            let error = Endpoint::parse("NAME", url, false).map(drop).map_err(|error| error.to_string());
+            assert!(error.is_err_and(|text| text.contains("NAME") && !text.contains("secret")), "{url}");
+        }
+        assert!(
+            Endpoint::parse("NAME", "http://[fd00::1]:80/a/", false).is_ok_and(|it| it.url.ends_with("/a"))
+        );
+    }
+}

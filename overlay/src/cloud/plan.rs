@@ -1,0 +1,275 @@
+//! Decides which cloud routes to change, and when to look again. Pure.
+//!
+//! A route does not say who made it, and other clusters and operators share the table. So a route of another subnet is deleted
+//! only if it has no lease, and either its instance is gone or this host has seen it with a lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::types::Subnet;
+
+/// After so many rounds with a passing error, it is a problem.
+pub(super) const FAILURES_TO_TELL: u32 = 3;
+/// A route must be without a lease in so many rounds. A lease may be gone only for a moment, or the watch may lag.
+const ROUNDS_WITHOUT_LEASE: u32 = 2;
+/// Each host adds this to the time between rounds. All hosts share one quota of calls.
+const PER_HOST: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Route {
+    /// The route table of AWS, or the network of GCE.
+    pub table: String,
+    /// What the cloud needs to find the route in its table.
+    pub name: String,
+    pub to: Subnet,
+    /// The next hop.
+    pub target: String,
+    pub hop: Hop,
+}
+
+/// What a route leads to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hop {
+    ThisHost,
+    Running,
+    /// An instance that is stopped or deleted.
+    Dead,
+    /// A gateway, a peering or the like, which neither flannel nor overlayd sets.
+    NoInstance,
+}
+
+/// What one round has read.
+#[derive(Debug, Default)]
+pub(super) struct View {
+    /// The tables that need this host's route.
+    pub tables: Vec<String>,
+    pub routes: Vec<Route>,
+    /// What is wrong besides, with the cures.
+    pub problems: Vec<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Change<'a> {
+    /// `is_repair`: the route was right before.
+    Set {
+        table: &'a str,
+        old: Option<&'a Route>,
+        is_repair: bool,
+    },
+    Delete(&'a Route),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    /// This host's routes come first.
+    pub changes: Vec<Change<'a>>,
+    pub problems: Vec<String>,
+    /// Whether this host's route depends on the next round.
+    pub is_waiting: bool,
+}
+
+/// What earlier rounds have shown of a route.
+#[derive(Debug, Default, Clone, Copy)]
+struct History {
+    had_lease: bool,
+    rounds_without_lease: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct Planner {
+    network: Subnet,
+    own: Subnet,
+    /// By table, destination and target: a route that was changed starts anew.
+    history: BTreeMap<(String, Subnet, String), History>,
+    /// The tables in which this host's route has been right.
+    was_right: BTreeSet<String>,
+}
+
+impl Planner {
+    pub(super) fn new(network: Subnet, own: Subnet) -> Self {
+        Self { network, own, history: BTreeMap::new(), was_right: BTreeSet::new() }
+    }
+
+    /// `leased` has the other hosts' subnets.
+    pub(super) fn plan<'a>(&mut self, view: &'a View, leased: &BTreeSet<Subnet>) -> Plan<'a> {
+        let earlier = std::mem::take(&mut self.history);
+        let (mut expired, mut strangers) = (Vec::new(), Vec::new());
+        let is_of_a_host = |route: &&Route| route.to != self.own && route.hop != Hop::NoInstance;
+        for route in view.routes.iter().filter(is_of_a_host).filter(|it| self.network.contains_subnet(it.to))
+        {
+            let key = (route.table.clone(), route.to, route.target.clone());
+            let mut history = earlier.get(&key).copied().unwrap_or_default();
+            if leased.contains(&route.to) {
+                history = History { had_lease: true, rounds_without_lease: 0 };
+            } else if history.had_lease || route.to.len() == self.own.len() {
+                history.rounds_without_lease = history.rounds_without_lease.saturating_add(1);
+                let is_certain = history.rounds_without_lease >= ROUNDS_WITHOUT_LEASE;
+                if history.had_lease || route.hop == Hop::Dead {
+                    expired.extend(is_certain.then_some(Change::Delete(route)));
+                } else {
+                    strangers.push((route, is_certain));
+                }
+            }
+            self.history.insert(key, history);
+        }
+        let mut plan = Plan::default();
+        for table in &view.tables {
+            let stranger =
+                strangers.iter().filter(|(it, _)| it.table == *table).max_by_key(|(_, certain)| *certain);
+            self.plan_own_route(table, view, stranger.copied(), &mut plan);
+        }
+        plan.changes.extend(expired);
+        plan
+    }
+
+    /// `stranger` is a host's route in the same table that no lease explains, and whether that is certain.
+    fn plan_own_route<'a>(
+        &mut self,
+        table: &'a str,
+        view: &'a View,
+        stranger: Option<(&Route, bool)>,
+        plan: &mut Plan<'a>,
+    ) {
+        let (network, own) = (self.network, self.own);
+        let old = view.routes.iter().filter(|route| route.table == table && route.to == own);
+        let old = old.max_by_key(|route| route.hop == Hop::ThisHost);
+        let is_repair = self.was_right.contains(table);
+        if let Some((stranger, true)) = stranger {
+            plan.problems.push(format!(
+                "in the cloud, {table} has routes into {network} without a lease, such as {} to {}. If another cluster has made \
+                 them, give one of the two another Network; otherwise delete them",
+                stranger.to, stranger.target
+            ));
+        }
+        match old {
+            Some(Route { hop: Hop::ThisHost, .. }) => drop(self.was_right.insert(table.to_owned())),
+            // It would cut off a host of the other cluster.
+            Some(Route { hop: Hop::Running, .. })
+                if !is_repair && stranger.is_some_and(|(_, certain)| !certain) =>
+            {
+                plan.is_waiting = true;
+            }
+            Some(Route { hop, target, .. })
+                if *hop == Hop::NoInstance || *hop == Hop::Running && !is_repair && stranger.is_some() =>
+            {
+                plan.problems.push(format!(
+                    "in the cloud, the route to {own} in {table} leads to {target}, so other hosts miss this host's containers. \
+                     It may be somebody else's, and overlayd leaves it alone: delete it, or choose another Network"
+                ));
+            }
+            old => plan.changes.push(Change::Set { table, old, is_repair }),
+        }
+    }
+}
+
+/// The time until the next round, after `failures` rounds with passing errors. `random` is from 0 to 1, and keeps hosts that
+/// start together from calling together.
+pub(super) fn pause(resync: Duration, hosts: usize, failures: u32, random: f64) -> Duration {
+    let usual = resync.max(PER_HOST.saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX)));
+    let backing_off = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(usual * 4);
+    (if failures == 0 { usual } else { backing_off }).mul_f64(1.0 + random / 4.0)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn subnet(third: u8) -> Subnet {
+        format!("10.5.{third}.0/24").parse().unwrap()
+    }
+
+    fn route(to: Subnet, target: &str, hop: Hop) -> Route {
+        Route { table: "t".to_owned(), name: to.to_string(), to, target: target.to_owned(), hop }
+    }
+
+    fn planner() -> Planner {
+        Planner::new("10.5.0.0/16".parse().unwrap(), subnet(1))
+    }
+
+    /// One round, in words.
+    fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
+        let view = View { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
+        let plan = planner.plan(&view, &leased.iter().copied().map(subnet).collect());
+        let words = plan.changes.iter().map(|change| match change {
+            Change::Set { old: None, .. } => "create".to_owned(),
+            Change::Set { old: Some(old), .. } => format!("replace {}", old.target),
+            Change::Delete(route) => format!("delete {}", route.target),
+        });
+        let problems = plan.problems.iter().map(|_| "problem".to_owned());
+        words.chain(problems).chain(plan.is_waiting.then(|| "wait".to_owned())).collect()
+    }
+
+    #[test]
+    fn the_own_route_is_made_replaced_or_left_alone() {
+        let first = |hop| round(&mut planner(), &[route(subnet(1), "x", hop)], &[]);
+        assert_eq!(round(&mut planner(), &[], &[]), ["create"]);
+        assert!(first(Hop::ThisHost).is_empty());
+        assert_eq!(first(Hop::Dead), ["replace x"]);
+        assert_eq!(first(Hop::Running), ["replace x"]);
+        assert_eq!(first(Hop::NoInstance), ["problem"]);
+    }
+
+    #[test]
+    fn a_route_goes_after_its_lease_unless_that_returns_or_the_route_is_changed() {
+        let routes = |target| [route(subnet(1), "me", Hop::ThisHost), route(subnet(2), target, Hop::Running)];
+        let mut planner = planner();
+        for leased in [&[2][..], &[], &[2], &[]] {
+            assert!(round(&mut planner, &routes("b"), leased).is_empty());
+        }
+        assert_eq!(round(&mut planner, &routes("b"), &[]), ["delete b"]);
+        assert!(round(&mut planner, &routes("c"), &[]).is_empty());
+        assert_eq!(round(&mut planner, &routes("c"), &[]), ["problem"]);
+    }
+
+    #[test]
+    fn a_second_cluster_with_the_same_network_takes_nothing_from_the_first() {
+        let routes = [route(subnet(1), "a", Hop::Running), route(subnet(2), "b", Hop::Running)];
+        let mut second = planner();
+        assert_eq!(round(&mut second, &routes, &[]), ["wait"]);
+        assert_eq!(round(&mut second, &routes, &[]), ["problem", "problem"]);
+        // The lease was only late.
+        assert_eq!(round(&mut second, &routes, &[2]), ["replace a"]);
+    }
+
+    #[test]
+    fn many_hosts_share_the_quota_and_back_off() {
+        let seconds = |hosts, failures| pause(Duration::from_secs(30), hosts, failures, 0.0).as_secs();
+        assert_eq!([seconds(3, 0), seconds(1000, 0)], [30, 500]);
+        assert_eq!([1, 2, 3, 7, 8, u32::MAX].map(|failures| seconds(3, failures)), [1, 2, 4, 64, 120, 120]);
+    }
+
+    proptest! {
+        #[test]
+        fn only_routes_of_lost_leases_and_dead_hosts_are_deleted(
+            rounds in prop::collection::vec(
+                (prop::collection::vec((0..3_u8, 1..5_u8, 0..3_usize), 0..6), prop::collection::btree_set(2..5_u8, 0..3)),
+                1..12,
+            ),
+        ) {
+            let (mut planner, mut with_lease) = (planner(), BTreeSet::new());
+            for (routes, leased) in rounds {
+                let leased: BTreeSet<Subnet> = leased.into_iter().map(subnet).collect();
+                let routes = routes.into_iter().map(|(form, third, hop)| {
+                    let to = match form {
+                        0 => format!("10.6.{third}.0/24").parse().unwrap(),
+                        1 => format!("10.5.{third}.0/25").parse().unwrap(),
+                        _ => subnet(third),
+                    };
+                    route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NoInstance][hop])
+                });
+                let view = View { tables: vec!["t".to_owned()], routes: routes.collect(), problems: Vec::new() };
+                for change in planner.plan(&view, &leased).changes {
+                    let (Change::Delete(route) | Change::Set { old: Some(route), .. }) = change else { continue };
+                    prop_assert!(route.hop != Hop::NoInstance && !leased.contains(&route.to));
+                    prop_assert!((1..5).any(|third| route.to == subnet(third)));
+                    let was_ours = route.to == subnet(1) || with_lease.contains(&(route.to, route.target.clone()));
+                    prop_assert!(route.hop == Hop::Dead || was_ours);
+                }
+                with_lease.extend(view.routes.into_iter().filter(|it| leased.contains(&it.to)).map(|it| (it.to, it.target)));
+            }
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! The backends `aws-vpc` and `gce`, against the clouds of `clouds.py`. The namespaces have no way out, and every overlayd is told
+//! where its servers are.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, tcp_exchange};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::process::Process;
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::{http, prepared, programs, shortcut};
+
+use crate::mesh_pair::{A, B, ContainerPair};
+
+/// Instances without overlayd.
+const STRANGER: &str = "192.168.31.200";
+const TERMINATED: &str = "192.168.31.201";
+
+struct Cloud<'f> {
+    backend: &'static str,
+    fabric: &'f Fabric,
+    dir: TempDir,
+    server: Process,
+}
+
+impl<'f> Cloud<'f> {
+    fn start(fabric: &'f Fabric, backend: &'static str) -> Result<Self> {
+        // A cloud's router forwards every packet itself.
+        for (name, value) in
+            [("ip_forward", "1"), ("conf/all/send_redirects", "0"), ("conf/br0/send_redirects", "0")]
+        {
+            fabric.outside.sysctl(&format!("net/ipv4/{name}"), value)?;
+        }
+        let dir = tempfile::tempdir()?;
+        let mut command = fabric.outside.command(prepared::python("clouds")?)?;
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clouds.py")).arg(backend).arg(dir.path());
+        command.arg(ROUTER.to_string()).args(fabric.hosts.iter().map(|host| host.address.to_string()));
+        let mut server = Process::spawn("cloud", command, &dir.path().join("log"))?;
+        server.wait_for_log("the cloud is ready", PATIENCE)?;
+        Ok(Self { backend, fabric, dir, server })
+    }
+
+    /// Calls a method of the server.
+    fn call(&self, method: &str, arguments: &Value) -> Result<Value> {
+        let (target, body) = (format!("/test/{method}"), arguments.to_string());
+        let request = http::Request {
+            method: "POST",
+            target: &target,
+            body: Some(("application/json", &body)),
+            ..Default::default()
+        };
+        let reply =
+            http::send(Some(&self.fabric.outside), SocketAddr::from((ROUTER, 8080)), &request, PATIENCE)?;
+        reply.json().with_context(|| self.server.log_tail())
+    }
+
+    fn set(&self, name: &str, value: impl Into<Value>) -> Result<()> {
+        self.call("set", &json!([name, value.into()])).map(drop)
+    }
+
+    fn state(&self, field: &str) -> Result<Value> {
+        Ok(self.call("state", &json!([]))?[field].take())
+    }
+
+    fn wait_route(&self, to: &str, host: impl Into<Value>) -> Result<()> {
+        let host = host.into();
+        wait_for(&format!("the route to {to} to lead to {host}"), PATIENCE, || {
+            let routes = self.state("routes")?;
+            ensure!(routes[to] == host, "{routes}; {}", self.state("faults")?);
+            Ok(())
+        })
+    }
+
+    fn flags(&self) -> Vec<String> {
+        let mut flags = vec!["-cloud-resync=1".to_owned(), "-v=5".to_owned(), "NO_PROXY=*".to_owned()];
+        flags.extend([
+            format!("HOME={}", self.dir.path().display()),
+            format!("AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{ROUTER}:8080/"),
+            format!("AWS_ENDPOINT_URL_EC2=http://{ROUTER}:8080"),
+            format!("GCE_METADATA_HOST={ROUTER}:8080"),
+            format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=http://{ROUTER}:8080/compute/v1/"),
+        ]);
+        let inherited =
+            ["AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_EC2_METADATA_DISABLED"];
+        flags.extend(
+            inherited.iter().chain(&["GOOGLE_APPLICATION_CREDENTIALS"]).map(|name| format!("{name}=")),
+        );
+        flags
+    }
+
+    /// Two hosts in the subnets 1 and 2. `second` has further flags for the second one.
+    fn pair(&self, mut options: Value, second: &[String]) -> Result<ContainerPair<'f>> {
+        options["Type"] = self.backend.into();
+        let config = json!({"Network": "172.17.0.0/16", "SubnetMin": "172.17.1.0", "SubnetMax": "172.17.2.0", "Backend": options});
+        let overlay = Overlay::new(self.fabric, &config.to_string())?;
+        let node = |host, more: &[String]| {
+            let flags = [&self.flags(), more].concat();
+            overlay.node(host, &flags.iter().map(String::as_str).collect::<Vec<_>>())
+        };
+        let nodes = vec![node(0, &[])?, node(1, second)?];
+        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+        Ok(ContainerPair { fabric: self.fabric, nodes, boxes, overlay })
+    }
+
+    /// No request was malformed, and nothing that the programs say has a credential.
+    fn check_manners(&self, pair: &mut ContainerPair<'_>) -> Result<()> {
+        ensure!(self.state("faults")? == json!([]), "{}", self.state("faults")?);
+        let mut said = pair.cli(&["health"])?.stdout;
+        for node in &mut pair.nodes {
+            said += &node.process()?.log();
+        }
+        let secrets: Vec<String> = serde_json::from_value(self.state("secrets")?)?;
+        let shown = secrets.iter().find(|secret| said.contains(&secret[..secret.len().min(20)]));
+        ensure!(!secrets.is_empty() && shown.is_none(), "{shown:?} is in {said}");
+        Ok(())
+    }
+}
+
+fn subnet(node: &Node<'_>) -> String {
+    format!("{}/24", node.env.base)
+}
+
+const NO_PROBLEMS: &str = "hosts: 2 of 2 report, no problems";
+
+fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let cloud = Cloud::start(&fabric, backend)?;
+    let foreign =
+        [("172.18.5.0/24", TERMINATED), ("172.17.6.0/24", "gateway"), ("172.17.8.0/22", TERMINATED)];
+    for (to, host) in
+        foreign.into_iter().chain([("172.17.7.0/24", TERMINATED), ("172.17.1.0/24", TERMINATED)])
+    {
+        cloud.call("route", &json!([to, host]))?;
+    }
+    cloud.call("terminate", &json!([TERMINATED]))?;
+    let mut pair = cloud.pair(json!({"Datapath": "rust"}), &[])?;
+    let [first, second] = [0, 1].map(|node| subnet(&pair.nodes[node]));
+    cloud.wait_route(&first, A)?;
+    cloud.wait_route(&second, B)?;
+    cloud.wait_route("172.17.7.0/24", Value::Null)?;
+    pair.whole()?;
+    let exchange = || tcp_exchange(&pair.boxes[0].ns, &pair.boxes[1].ns, pair.boxes[1].address);
+    ensure!(exchange()? == pair.boxes[0].address, "the source is masqueraded");
+    shortcut::wait_taken(&shortcut::through(&pair.nodes), || exchange().map(drop))?;
+    pair.says_in_health(NO_PROBLEMS)?;
+    // As flannel writes it.
+    let lease = pair
+        .overlay
+        .store()
+        .value(&format!("/coreos.com/network/subnets/{}", first.replace('/', "-")), true)?;
+    ensure!(!lease.contains("Backend"), "{lease}");
+
+    // A restart changes nothing, a deleted route comes back, and so does one that leads elsewhere.
+    let before = cloud.state("writes")?.as_array().map_or(0, Vec::len);
+    pair.nodes[0].stop()?;
+    pair.nodes[0].start()?;
+    pair.nodes[0].process()?.wait_for_log("checked the cloud's routes", PATIENCE)?;
+    for host in [Value::Null, STRANGER.into()] {
+        cloud.call("route", &json!([second, host]))?;
+        cloud.wait_route(&second, B)?;
+    }
+    let writes: Vec<String> = serde_json::from_value(cloud.state("writes")?)?;
+    ensure!(writes[before..].iter().all(|write| write.ends_with(&second)), "{writes:?}");
+    cloud.check_manners(&mut pair)?;
+
+    // A stopped daemon keeps its route, until its lease is gone. Another cluster's route stays.
+    pair.nodes[1].stop()?;
+    cloud.call("route", &json!(["172.17.9.0/24", STRANGER]))?;
+    pair.says_in_health("without a lease, such as 172.17.9.0/24")?;
+    ping(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
+    pair.cli(&["rm", &format!("/coreos.com/network/subnets/{}", second.replace('/', "-"))])?.ok()?;
+    cloud.wait_route(&second, Value::Null)?;
+    let left = foreign.into_iter().chain([("172.17.9.0/24", STRANGER), (&first, A)]).collect::<Value>();
+    ensure!(cloud.state("routes")? == left, "{}", cloud.state("routes")?);
+    Ok(())
+}
+
+#[test]
+fn aws_routes_follow_the_leases() -> Result<()> {
+    routes_follow_the_leases("aws-vpc")
+}
+
+#[test]
+fn gce_routes_follow_the_leases() -> Result<()> {
+    routes_follow_the_leases("gce")
+}
+
+/// `refusals` has what is forbidden at first, each with its cure.
+fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let cloud = Cloud::start(&fabric, backend)?;
+    cloud.set("forbidden", refusals.map(|(action, _)| action))?;
+    cloud.set("fault", "away")?;
+    // The second host has a key, and asks by TLS through a proxy.
+    let file = |name: &str| cloud.dir.path().join(name).display().to_string();
+    std::fs::write(
+        file("proxy.conf"),
+        format!("Port 3128\nListen {ROUTER}\nLogLevel Connect\nBasicAuth me word\n"),
+    )?;
+    let mut command = fabric.outside.command(programs::tool("tinyproxy")?)?;
+    command.args(["-d", "-c", &file("proxy.conf")]);
+    let mut proxy = Process::spawn("tinyproxy", command, file("proxy.log").as_ref())?;
+    let second = [
+        format!("AWS_SHARED_CREDENTIALS_FILE={}", file("key")),
+        format!("GOOGLE_APPLICATION_CREDENTIALS={}", file("key")),
+        format!("SSL_CERT_FILE={}", file("cloud.pem")),
+        format!("AWS_ENDPOINT_URL_EC2=https://{ROUTER}:8443"),
+        format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=https://{ROUTER}:8443/compute/v1/"),
+        format!("HTTPS_PROXY=http://me:word@{ROUTER}:3128"),
+        format!("HTTP_PROXY=http://me:word@{ROUTER}:3128"),
+        "NO_PROXY=localhost".to_owned(),
+    ];
+    let mut pair = cloud.pair(json!({}), &second)?;
+    pair.says_in_health("answers 502")?;
+    cloud.set("fault", Value::Null)?;
+    refusals.iter().try_for_each(|(_, cure)| pair.says_in_health(cure))?;
+    wait_for("ping-mesh to blame the cloud", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.exits(1)?.contains("the cloud"), "{out}");
+        Ok(())
+    })?;
+    cloud.set("limit", 1)?;
+    cloud.set("forbidden", json!([]))?;
+    pair.says_in_health("or remove hosts that are gone")?;
+    cloud.set("limit", 50)?;
+    pair.whole()?;
+    proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
+
+    for (fault, words) in [("throttle", "asks for fewer requests"), ("odd", "(hidden)")] {
+        cloud.set("fault", fault)?;
+        pair.says_in_health(words)?;
+        ping(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
+        cloud.check_manners(&mut pair)?;
+    }
+    cloud.set("fault", Value::Null)?;
+    pair.says_in_health(NO_PROBLEMS)?;
+    // The first host's credentials end early, and then have a short life.
+    cloud.set("lifetime", 60)?;
+    cloud.call("expire_logins", &json!([]))?;
+    let first = subnet(&pair.nodes[0]);
+    cloud.call("route", &json!([first, null]))?;
+    cloud.wait_route(&first, A)?;
+    cloud.check_manners(&mut pair)
+}
+
+#[test]
+fn aws_problems_have_cures() -> Result<()> {
+    let refusals = [
+        ("CreateRoute", "allow ec2:CreateRoute"),
+        ("ModifyNetworkInterfaceAttribute", "--no-source-dest-check"),
+    ];
+    problems_have_cures("aws-vpc", refusals)
+}
+
+#[test]
+fn gce_problems_have_cures() -> Result<()> {
+    let refusals =
+        [("compute.routes.insert", "grant it compute.routes.create"), ("canIpForward", "--can-ip-forward")];
+    problems_have_cures("gce", refusals)
+}
+
+#[test]
+fn aws_keeps_several_tables_with_flannels_permissions() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let cloud = Cloud::start(&fabric, "aws-vpc")?;
+    cloud.set("forbidden", ["ReplaceRoute"])?;
+    cloud.call("route", &json!(["172.17.1.0/24", STRANGER]))?;
+    let tables = cloud.call("tables", &json!([]))?;
+    let mut pair = cloud.pair(json!({"RouteTableID": [tables[0], tables[1], "rtb-0"]}), &[])?;
+    pair.says_in_health("the route table rtb-0 does not exist")?;
+    let wanted: Value = pair.nodes.iter().map(|node| (subnet(node), node.host.address.to_string())).collect();
+    for table in [&tables[0], &tables[1]] {
+        wait_for("both routes", PATIENCE, || {
+            let routes = cloud.call("routes", &json!([table]))?;
+            ensure!(routes == wanted, "{routes}");
+            Ok(())
+        })?;
+    }
+    cloud.check_manners(&mut pair)
+}
+
+#[test]
+fn gce_leaves_a_name_to_another_network() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let cloud = Cloud::start(&fabric, "gce")?;
+    cloud.call("route", &json!(["172.17.1.0/24", STRANGER, "projects/shared/global/networks/other"]))?;
+    let mut pair = cloud.pair(json!({}), &[])?;
+    pair.whole()?;
+    let mut names: Vec<String> = serde_json::from_value(cloud.call("names", &json!([]))?)?;
+    names.sort();
+    ensure!(
+        names.len() == 3 && [&names[0], &names[2]] == ["flannel-172-17-1-0-24", "flannel-172-17-2-0-24"],
+        "{names:?}"
+    );
+    cloud.check_manners(&mut pair)
+}
