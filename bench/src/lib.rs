@@ -5,6 +5,7 @@
 //! | `store` | three Weft stores with three members of Debian's etcd, under the same load |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | how fast thousands of leases are programmed, with what the kernel itself takes for them |
+//! | `hosts` | `cli ping-mesh` over all paths of 100 daemons with its sample, and how long 1,000 hosts take to lease at once |
 //! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
 //! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
@@ -20,6 +21,7 @@ mod application;
 mod by_hand;
 mod datapath;
 mod entries;
+mod hosts;
 mod leases;
 mod load;
 mod load_v3;
@@ -63,6 +65,8 @@ enum Benchmark {
     Leases(leases::LeasesArgs),
     /// The same with thousands of Nodes in Kubernetes, and what their updates cost (needs root and strace).
     Nodes(nodes::NodesArgs),
+    /// How long ping-mesh takes to name one closed firewall among many hosts, and many hosts to lease at once (needs root).
+    Hosts(hosts::HostsArgs),
     /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
     Names(names::NamesArgs),
     /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool, conntrack and redis-server).
@@ -88,6 +92,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Store(args) => store::run(&args)?,
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
+        Benchmark::Hosts(args) => hosts::run(&args)?,
         Benchmark::Names(args) => names::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// No topic has the name of a command, whose help `cli help` prints too.
-const PAGES: [(&str, &str); 12] = [
+const PAGES: [(&str, &str); 13] = [
     ("application", include_str!("../../docs/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
     ("compose", include_str!("../../docs/compose.md")),
@@ -13,6 +13,7 @@ const PAGES: [(&str, &str); 12] = [
     ("moving", include_str!("../../docs/install/moving.md")),
     ("names", include_str!("../../docs/names.md")),
     ("overlayd", include_str!("../../docs/overlay.md")),
+    ("problems", include_str!("../../docs/problems.md")),
     ("recovery", include_str!("../../docs/recovery.md")),
     ("security", include_str!("../../docs/security.md")),
     ("users", include_str!("../../docs/users.md")),

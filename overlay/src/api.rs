@@ -45,7 +45,7 @@ pub mod kube {
 
 pub mod leases {
     pub use crate::leases::Skipped;
-    pub use crate::leases::lease::events::listing;
+    pub use crate::leases::lease::events::{Listing, listing};
     pub use crate::leases::lease::peers::Judgement;
 }
 
@@ -89,7 +89,7 @@ pub mod sysctl {
 }
 
 pub mod wire {
-    pub use crate::wire::{cni, config_keys, env, lease, mesh, refusal, saved_subnet, shell};
+    pub use crate::wire::{cni, config_keys, env, lease, mesh, problem, refusal, saved_subnet, shell};
 }
 
 pub mod wireguard {

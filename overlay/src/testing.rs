@@ -36,7 +36,44 @@ pub mod kube {
 }
 
 pub mod leases {
+    use std::net::IpAddr;
+    use std::time::Duration;
+
+    use crate::config::Config;
+    use crate::config::network::NetworkConfig;
+    use crate::host::underlay::networks::HostNetworks;
+    use crate::leases::KeeperSettings;
     pub use crate::leases::lease::alloc::choose;
+    use crate::leases::registry::Registry;
+    use crate::leases::source::Leases as _;
+    use crate::types::{HostId, Subnet, VtepMac};
+    use crate::wire::lease::LeaseValue;
+
+    /// Leases a subnet as a starting overlayd does, for a host that does not exist.
+    ///
+    /// # Errors
+    /// When it gets none.
+    pub async fn acquire(
+        registry: &Registry,
+        config: &Config,
+        network: &NetworkConfig,
+        address: IpAddr,
+    ) -> anyhow::Result<Subnet> {
+        let mac = VtepMac::locally_administered(rand::random());
+        let settings = KeeperSettings {
+            value: LeaseValue::vxlan(address, mac),
+            id: HostId::Vtep(mac),
+            network: network.network,
+            range: network.range,
+            host: HostNetworks::default(),
+            previous: None,
+            ipv6: None,
+            has_moved: false,
+            renew_margin: Duration::from_secs(3600),
+            seed: rand::random(),
+        };
+        Ok(registry.acquire(config, settings).await?.0.subnet)
+    }
 }
 
 pub mod names {

@@ -120,7 +120,7 @@ class Aws(Cloud):
 
     def routes(self, table=None):
         by_card = {card: host for host, card in self.cards.items()}
-        routes = [route for route in self.backend.get_route_table(table or self.table).routes.values() if not route.local]
+        routes = [route for route in self.backend.get_route_table(table or self.table).routes if not route.local]
         return {route.destination_cidr_block: by_card[route.interface.id] if route.interface else "gateway" for route in routes}
 
     def forwards(self, host):

@@ -9,7 +9,7 @@ use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping, tcp_exchange};
 use weft_tests::flannel;
-use weft_tests::nodes::CONFIG_KEY;
+use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::pki;
 use weft_tests::process::Process;
@@ -34,6 +34,7 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
 
 /// What is printed behind the verdict that the cluster is healthy. At its end may be something about disks, which other programs keep busy.
 fn sections(out: &Output) -> Result<Vec<String>> {
+    let out = out.clone().without_codes();
     let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
     Ok(sections.lines().take_while(|line| !line.starts_with("disks: ")).map(str::to_owned).collect())
 }
@@ -224,6 +225,10 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         "{node}ip_forward is 0, so containers cannot reach other hosts: run `{cure}` there, which lasts until the next boot"
     );
     is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    let strict = health_outside(&fabric, &["--strict", "-o", "json"])?;
+    let json: serde_json::Value = serde_json::from_str(strict.exits(1)?)?;
+    let findings = json["findings"].as_array().context("findings")?;
+    ensure!(findings.iter().any(|it| it["code"] == "ip-forward" && it["severity"] == "error"), "{json}");
     ns.run("sysctl", "-w net.ipv4.ip_forward=1")?.ok()?;
 
     // A dockerd that was started without subnet.env.
@@ -314,6 +319,30 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     wait_for("the one that reports", SOON, || {
         let said = nodes(&fabric)?;
         ensure!(said[0].starts_with("hosts: 1 of "), "{said:#?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<()> {
+    let fabric = Fabric::new(&ADDRESSES[..1])?;
+    let overlay = Overlay::new(&fabric, crate::mesh_pair::CONFIG)?;
+    wait_for("no problem", SOON, || {
+        // Other tests may keep the disk busy.
+        let out = health_outside(&fabric, &["--strict"])?;
+        ensure!(out.code == Some(0) || out.stdout.contains("[slow-disk]"), "{out}");
+        Ok(())
+    })?;
+    let out = health_outside(&fabric, &["--strict", "--prefix", "/typo"])?;
+    ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
+    let list = format!("-containers-file={}", overlay.file("missing.json").display());
+    let mut node = overlay.node(0, &["-names", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
+    node.process()?.wait_for_log("[names-no-list] ", PATIENCE)?;
+    ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);
+    wait_for("the problem", SOON, || {
+        health_outside(&fabric, &[])?.ok()?;
+        let out = health_outside(&fabric, &["--strict"])?;
+        ensure!(out.exits(1)?.contains("\n  [names-no-list] "), "{out}");
         Ok(())
     })
 }

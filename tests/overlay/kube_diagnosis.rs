@@ -70,6 +70,17 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     says("health", 1, &["node-b: it announces", "node-public-ip says 192.168.31.99"])?;
     annotate("node-public-ip", None)?;
 
+    annotate("public-ip-overwrite", Some("192.168.31.63"))?;
+    says("health", 1, &["[same-address] "])?;
+    annotate("public-ip-overwrite", None)?;
+    let condition = |status: &str| {
+        let condition = json!({"type": "NetworkUnavailable", "status": status, "reason": "NoRouteCreated"});
+        api.request("PATCH", "/api/v1/nodes/node-a/status", &json!({"status": {"conditions": [condition]}}))
+    };
+    condition("True")?;
+    says("health", 1, &["[node-not-ready] node-a", "NetworkUnavailable"])?;
+    condition("False")?;
+
     api.add_node("far", Ipv4Addr::new(192, 168, 31, 98), &["10.9.0.0/24"])?;
     add_pod_without_plugin(&api)?;
     pods[1].host.ns.sysctl("net/bridge/bridge-nf-call-iptables", "0")?;

@@ -36,7 +36,7 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
 
 /// What `cli health` says of the overlay; the store's verdict stays as it is.
 fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
-    let out = cli(fabric, "health")?;
+    let out = cli(fabric, "health")?.without_codes();
     let (store, overlay) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
     ensure!(store.lines().count() == 1, "{out}");
     Ok(overlay.lines().take_while(|line| !line.starts_with("hosts: ")).map(str::to_owned).collect())

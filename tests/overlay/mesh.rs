@@ -48,7 +48,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
-    let out = stage.cli(1, &["ping-mesh"])?;
+    let out = stage.cli(1, &["ping-mesh"])?.without_codes();
     // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
     ensure!(!out.exits(1)?.contains("unreachable"), "{out}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;

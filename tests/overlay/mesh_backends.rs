@@ -64,7 +64,7 @@ fn mend_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
         )?;
     }
     let cures =
-        [A, B].map(|host| format!("run on {host}: iptables -I INPUT -p udp --dport {port} -j ACCEPT"));
+        [A, B].map(|host| format!("run on {host}: iptables -A INPUT -p udp --dport {port} -j ACCEPT"));
     let text = broken(&pair, &[&cures[0], &cures[1], "0 of 2 paths"])?;
     ensure!(!text.contains("Keepalive") && (port == 8472 || !text.contains("8472")), "{text}");
     follow(&mut pair, &text)?;

@@ -52,6 +52,26 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
+    // Around the moment at which the other host sends its long probes.
+    for late_ms in [1250, 1500] {
+        wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
+        let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
+        late.signal(Signal::SIGSTOP)?;
+        let running = std::thread::spawn(move || command::run(&mut cli));
+        std::thread::sleep(std::time::Duration::from_millis(late_ms));
+        late.signal(Signal::SIGCONT)?;
+        let out = running.join().ok().context("a panic")??;
+        let report: Value = serde_json::from_str(&out.stdout)?;
+        let findings = report["findings"].as_array().context("findings")?;
+        ensure!(findings.iter().all(|it| it["severity"] != "error"), "{late_ms} ms late: {out}");
+    }
+    Ok(())
+}
+
 fn no_stand_in(host: &Host) -> Result<()> {
     let links = host.ns.ip("-o link")?;
     ensure!(!links.contains("mesh."), "{links}");
@@ -118,7 +138,7 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
         &none,
         &format!(
             "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
-             {B}: iptables -I INPUT -p udp --dport 8473 -j ACCEPT"
+             {B}: iptables -A INPUT -p udp --dport 8473 -j ACCEPT"
         ),
         &format!("{A} -> {B}: unreachable: none of 3 probes answered"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
@@ -137,9 +157,9 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
             name.trim()
         ),
         &format!(
-            "{A} -> {B}: unreachable: none of 3 probes answered; {B} does not answer a ping on the underlay either"
+            "{A} -> {B}: not tested: {B} has not taken part, and answers no probe, nor a ping on the underlay"
         ),
-        "mesh is broken: 2 hosts, 0 of 2 paths",
+        "mesh is not fully tested: 2 hosts, 0 of 2 paths; none has failed, 2 not tested",
     ])?;
     Ok(())
 }
@@ -162,16 +182,16 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     );
     pair.mend(&pair.told(&[&forwarding, &cut, &back, broken])?)?;
 
-    let filter = |rule: &str, number: &str| {
+    let filter = |rule: &str, place: &str| {
         format!(
-            "{B} (<S>): {BETWEEN}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD{number} {ALL}"
+            "{B} (<S>): {BETWEEN}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {place} {ALL}"
         )
     };
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
-    pair.mend(&pair.told(&[&filter("policy DROP", ""), &cut, &back, broken])?)?;
+    pair.mend(&pair.told(&[&filter("policy DROP", "-A FORWARD"), &cut, &back, broken])?)?;
 
     host.ns.run("iptables", "-I FORWARD -j DROP")?.ok()?;
-    pair.mend(&pair.told(&[&filter("-j DROP", " 1"), &cut, &back, broken])?)?;
+    pair.mend(&pair.told(&[&filter("-j DROP", "-I FORWARD 1"), &cut, &back, broken])?)?;
 
     // Nothing of this host begins a connection any more, not even to the store.
     let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
@@ -436,7 +456,7 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
         let named = format!(
-            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -p udp --dport 8472 -j ACCEPT"
+            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A} -p udp --dport 8472 -j ACCEPT"
         );
         pair.mend(&pair.told(&[&named, there, back, broken])?)?;
     }

@@ -49,8 +49,9 @@ impl<'f> ContainerPair<'f> {
         Ok(command)
     }
 
+    /// Its output, without the problems' codes.
     pub(crate) fn cli(&self, args: &[&str]) -> Result<Output> {
-        command::run(&mut self.command(args)?)
+        Ok(command::run(&mut self.command(args)?)?.without_codes())
     }
 
     /// Waits until the containers reach each other and the command says so.

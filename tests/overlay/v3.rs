@@ -147,6 +147,18 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
             Ok(())
         })?;
     }
+    // Only short leases come from checking.
+    let lasting = || -> Result<usize> {
+        let is_lasting = |id: &&str| {
+            etcdctl(fabric, &["lease", "timetolive", id]).is_ok_and(|it| it.contains("TTL(86400s)"))
+        };
+        Ok(etcdctl(fabric, &["lease", "list"])?.lines().skip(1).filter(is_lasting).count())
+    };
+    let before = lasting()?;
+    for _ in 0..3 {
+        cli(fabric, "health")?;
+    }
+    ensure!(before > 0 && lasting()? == before, "{} leases after {before}", lasting()?);
 
     // A restart keeps the subnet, over a store that was restarted, too, and whose history is gone.
     overlay.store.members[0].kill9()?;

@@ -1,9 +1,12 @@
 //! The commands that show the state of a cluster and say what is wrong with it. They change nothing that lasts.
 
+mod collect;
 pub(crate) mod containers;
 pub(crate) mod datapath;
 pub(crate) mod health;
 pub(crate) mod host_names;
 pub(crate) mod kube;
+mod picture;
 pub(crate) mod ping_mesh;
+mod problem;
 mod section;

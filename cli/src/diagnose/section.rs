@@ -1,12 +1,4 @@
-//! How each part of the report is printed: a heading, and a line for each problem.
-
-use std::io::{self, Write};
-
-/// Prints a heading that ends with the number of problems, and a line for each.
-pub(crate) fn print_section(out: &mut dyn Write, heading: &str, problems: &[String]) -> io::Result<()> {
-    writeln!(out, "{heading}, {}", count(problems.len(), "problem"))?;
-    problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
-}
+//! Numbers and lists of names, in words.
 
 /// `no leases`, `1 lease`, `2 leases`.
 pub(crate) fn count(number: usize, what: &str) -> String {

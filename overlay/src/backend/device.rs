@@ -17,7 +17,7 @@ use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkStat
 use crate::host::kernel::sysctl;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
-use crate::problem::repeated_warning::should_log;
+use crate::problem::should_log;
 use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
 
 /// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing

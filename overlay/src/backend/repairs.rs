@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tracing::{debug, info};
 
 use crate::host::kernel::state::Change;
-use crate::problem::repeated_warning::should_log;
+use crate::problem::should_log;
 use crate::problem::stats::count_repair;
 
 /// How many simultaneous repairs of one kind are logged individually.

@@ -21,7 +21,7 @@ use crate::host::kernel::own_routes::OwnRoute;
 use crate::host::kernel::state::Route;
 use crate::host::underlay::iface::External;
 use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::repeated_warning::Troubles;
+use crate::problem::{Code, Problems};
 use crate::types::{Mtu, Peer, Subnet, Vni};
 
 /// How packets reach other hosts.
@@ -52,7 +52,7 @@ pub(super) struct Routed {
     /// Whether what other backends have left is gone.
     is_clean: bool,
     /// The hosts that are not reached for want of a tunnel.
-    far: Troubles,
+    far: Problems,
 }
 
 /// This host and its place in the network.
@@ -73,7 +73,7 @@ impl Routed {
         let backend = if let RouteMode::Cloud(name) = way { name } else { "host-gw" };
         let status = Arc::new(DeviceStatus::of(backend, &external.name, external.mtu, 0, external.address));
         let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
-        Self { host, way, tunnel, status, is_clean: false, far: Troubles::default() }
+        Self { host, way, tunnel, status, is_clean: false, far: Problems::new(Code::Routes) }
     }
 
     /// What keeps packets from leaving unencrypted while there is no route through the tunnel, and those for the own subnet from leaving at all.

@@ -23,8 +23,8 @@ use tracing::{debug, info, warn};
 
 use self::plan::{Change, Planner, Route, View};
 use crate::config::network::CloudConfig;
-use crate::problem::repeated_warning::Troubles;
 use crate::problem::stats;
+use crate::problem::{Code, Problems};
 use crate::types::Subnet;
 use crate::wire::mesh::ProbeTarget;
 
@@ -81,7 +81,7 @@ async fn keep_in(mut cloud: impl Cloud, mut host: CloudHost) {
         return;
     }
     let mut planner = Planner::new(host.network, host.own);
-    let (mut troubles, mut lasting, mut failures) = (Troubles::default(), Vec::new(), 0);
+    let (mut troubles, mut lasting, mut failures) = (Problems::new(Code::CloudRoutes), Vec::new(), 0);
     loop {
         let (mut problems, mut passing) = (Vec::new(), Vec::new());
         let outcome = round(&mut cloud, &mut planner, &host).await;

@@ -51,7 +51,7 @@ use crate::host::system::service_manager::tell;
 use crate::host::{HostError, saved_subnet};
 use crate::leases::source::{self, SourceError};
 use crate::names::{Names, Role};
-use crate::problem::recent_warnings;
+use crate::problem;
 use crate::wire::mesh::node_report::{ENDED, STOPPED};
 
 /// Before a start that may fail as the last one has.
@@ -144,7 +144,7 @@ async fn run_with_restarts(
     // lease.
     let mut mac = rand::random();
     loop {
-        recent_warnings::withdraw_lasting();
+        problem::withdraw_lasting();
         let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;

@@ -181,6 +181,8 @@ impl Start<'_> {
             compare: device_changed,
             compared: is_ready,
         };
+        let reporter = Arc::new(reporter);
+        self.reports.send_replace(Some(Arc::clone(&reporter)));
         tasks.spawn(reporter.serve(is_asked));
 
         let saver = Saver::new(config, self.render(&env), endpoint.public_ip);

@@ -22,7 +22,7 @@ use crate::host::kernel::sysctl;
 use crate::host::runtimes::Runtime;
 use crate::host::watch::HostWatch;
 use crate::leases::ThisHost;
-use crate::problem::repeated_warning::log_only;
+use crate::problem::{Code, log_only};
 use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
 use crate::wire::env::Previous;
 
@@ -74,10 +74,13 @@ impl StackSetup<'_> {
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
             let parameter = sysctl::forwarding(family);
-            log_only(&format!(
-                "containers cannot reach other hosts by {family}, because {parameter} is 0: start the container runtime, which turns it on, \
+            log_only(
+                Code::IpForward,
+                &format!(
+                    "containers cannot reach other hosts by {family}, because {parameter} is 0: start the container runtime, which turns it on, \
                  or run `sysctl -w {parameter}=1`, which lasts until the next boot"
-            ));
+                ),
+            );
         }
         let external = &host_watch.endpoint().external;
         if let BackendConfig::Cloud(cloud) = &network.backend {
@@ -109,10 +112,13 @@ impl StackSetup<'_> {
             None if self.config.cni_conf.is_some() => Runtime::Cni,
             None => Runtime::Unknown,
         };
-        log_only(&format!(
-            "this host's subnet is {own} now, and was {before}: {}, so that containers move to the new one",
-            runtime.new_subnet()
-        ));
+        log_only(
+            Code::BridgeAddress,
+            &format!(
+                "this host's subnet is {own} now, and was {before}: {}, so that containers move to the new one",
+                runtime.new_subnet()
+            ),
+        );
     }
 
     /// Starts the shortcut if it is enabled; otherwise removes what a previous run left of it. Returns `source` extended by

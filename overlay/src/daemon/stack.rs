@@ -13,10 +13,10 @@ use crate::filter::{BasisChoice, SourceCheck};
 use crate::host::watch::HostWatch;
 use crate::leases::source::Upkeep;
 use crate::leases::{LeaseTable, Skipped, ThisHost, VerdictChange, peer_log};
-use crate::problem::repeated_warning::{RepeatedWarning, Trouble, Troubles, log_only, log_warn};
 use crate::problem::stats;
+use crate::problem::{Code, Problems, log_only, log_warn};
 use crate::types::{Family, Peer, Subnet};
-use crate::wire::lease::{Lease, LeaseName};
+use crate::wire::lease::{Lease, LeaseName, parse_subnet_key};
 use crate::wire::mesh::ProbeTarget;
 
 /// How often the kernel's state is reconciled with the leases.
@@ -45,11 +45,11 @@ pub(super) struct Stack {
     table: LeaseTable,
     /// Leases that are ignored because they overlap this host's own networks. Only this host knows, so it tells `cli
     /// health`.
-    apart: BTreeMap<Skipped, Trouble>,
+    apart: Problems,
     /// The host's own routes into other hosts' subnets, which bypass the overlay.
-    detours: Troubles,
+    detours: Problems,
     /// Set while programming the device fails.
-    failing: RepeatedWarning,
+    failing: Problems,
     /// Whether the kernel has the desired state, so that packets can pass.
     pub(super) is_ready: bool,
 }
@@ -72,9 +72,9 @@ impl Stack {
             us,
             targets,
             rule_set,
-            apart: BTreeMap::new(),
-            detours: Troubles::default(),
-            failing: RepeatedWarning::default(),
+            apart: Problems::new(Code::LeaseIgnored),
+            detours: Problems::new(Code::Routes),
+            failing: Problems::new(Code::Routes),
             is_ready: false,
         }
     }
@@ -137,21 +137,21 @@ impl Stack {
             Some(VerdictChange::Added(peers)) => {
                 peer_log::log_changes(&BTreeMap::new(), &peers);
                 stats::leases(self.table.leases().len());
-                self.targets.send_modify(|targets| add_targets(targets.get_or_insert_default(), &peers));
+                if self.is_second() {
+                    self.targets.send_replace(Some(self.mesh_targets()));
+                } else {
+                    self.targets.send_modify(|targets| add_targets(targets.get_or_insert_default(), &peers));
+                }
                 return PeerChange::Added(peers);
             }
             Some(VerdictChange::Other(before)) => before,
         };
         let now = self.table.verdict();
-        self.apart.retain(|skip, _| now.apart.contains(skip));
-        for skip in &now.apart {
-            let told = || Trouble::new(&format!("the lease {} is ignored: it {}", skip.subnet, skip.why));
-            self.apart.entry(skip.clone()).or_insert_with(told);
-        }
-        let known: BTreeSet<&Skipped> = before.left_out().collect();
-        for skip in now.left_out().filter(|skip| !known.contains(skip)) {
-            let line = format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
-            log_only(&line);
+        let line = |skip: &Skipped| format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
+        self.apart.set(now.apart.iter().map(line));
+        let known: BTreeSet<&Skipped> = before.skipped.iter().collect();
+        for skip in now.skipped.iter().filter(|skip| !known.contains(skip)) {
+            log_only(Code::LeaseIgnored, &line(skip));
         }
         peer_log::log_changes(&before.peers, &now.peers);
         stats::leases(self.table.leases().len());
@@ -176,7 +176,18 @@ impl Stack {
         let target = |lease: &Lease| {
             let (subnet, peer) = (lease.subnet, self.table.verdict().peers.get(&lease.subnet));
             let skip = why.get(&subnet).filter(|_| peer.is_none()).map(|why| (*why).to_owned());
-            ProbeTarget { subnet, public_ip: peer.map_or(lease.value.public_ip, |peer| peer.public_ip), skip }
+            let host = lease
+                .rest
+                .strip_prefix('&')
+                .and_then(parse_subnet_key)
+                .filter(|_| self.is_second())
+                .unwrap_or(subnet);
+            ProbeTarget {
+                subnet,
+                host,
+                public_ip: peer.map_or(lease.value.public_ip, |peer| peer.public_ip),
+                skip,
+            }
         };
         let mut targets: Vec<ProbeTarget> =
             self.table.leases().filter(|lease| lease.subnet != self.own()).map(target).collect();
@@ -266,7 +277,10 @@ impl Stack {
 fn add_targets(targets: &mut Vec<ProbeTarget>, peers: &BTreeMap<Subnet, Peer>) {
     for (subnet, peer) in peers {
         if let Err(place) = targets.binary_search_by_key(subnet, |target| target.subnet) {
-            targets.insert(place, ProbeTarget { subnet: *subnet, public_ip: peer.public_ip, skip: None });
+            targets.insert(
+                place,
+                ProbeTarget { subnet: *subnet, host: *subnet, public_ip: peer.public_ip, skip: None },
+            );
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::backend::{self, Backend, vxlan};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::datapath::status::Source;
-use crate::diagnosis::{Exchange, Health, Mailbox, StoreKeys};
+use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
 use crate::filter::{TunnelFilter, after_reboot, source_check};
 use crate::host::claim::VniClaim;
 use crate::host::kernel::netlink::Netlink;
@@ -58,6 +58,8 @@ pub(super) struct Start<'a> {
     pub(super) has_moved: bool,
     /// Passes the data path's status to `/metrics`.
     pub(super) carries: watch::Sender<Option<Arc<dyn Source>>>,
+    /// Passes what finds this host's problems there too.
+    pub(super) reports: watch::Sender<Option<Arc<Reporter>>>,
 }
 
 /// Starts all parts and runs the main loop. `mac` is the address for a new device, and is set to the one in the lease.
@@ -87,9 +89,10 @@ pub(super) async fn start(
     protect_host_routes(&netlink, &host_watch, &left).await;
     let (ready, is_ready) = watch::channel(false);
     let (carries, carrying) = watch::channel(None);
+    let (reports, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
-        tasks.spawn(health.serve(is_ready.clone(), carrying, netlink.clone()));
+        tasks.spawn(health.serve(is_ready.clone(), carrying, reporter, netlink.clone()));
     }
     let mailbox = Mailbox::default();
     let (leases, network) =
@@ -99,8 +102,19 @@ pub(super) async fn start(
         Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
         None => Exchange::Kube(mailbox),
     };
-    let start =
-        Start { config, netlink, filter, leases, network, backend, exchange, left, has_moved, carries };
+    let start = Start {
+        config,
+        netlink,
+        filter,
+        leases,
+        network,
+        backend,
+        exchange,
+        left,
+        has_moved,
+        carries,
+        reports,
+    };
 
     let host = start.survey(host_watch, endpoint, resumed, *mac).await?;
     let (status, _vni) = start.claim_files_and_vni().await?;

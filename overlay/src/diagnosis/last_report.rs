@@ -10,7 +10,8 @@ use tracing::debug;
 use crate::config::Config;
 use crate::host::kernel::sysctl;
 use crate::host::system::file;
-use crate::leases::registry::{self, Condition};
+use crate::leases::registry;
+use crate::problem::Code;
 use crate::types::Family;
 use crate::wire::env::Previous;
 use crate::wire::mesh::node_report::{NodeReport, REPORT_TTL_S, report_key};
@@ -37,8 +38,8 @@ async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     if report.hostname != sysctl::hostname() {
         return None;
     }
-    report.complaints = vec![why];
+    (report.complaints, report.codes) = (vec![why], vec![Code::OverlaydStopped]);
     report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
-    network.keys.put(&key, text, Some(REPORT_TTL_S), Condition::Always).await.ok().map(drop)
+    network.keys.rewrite(&key, text, REPORT_TTL_S).await.ok()
 }

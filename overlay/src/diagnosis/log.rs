@@ -26,7 +26,7 @@ use crate::config::{Config, LogFormat};
 use crate::host::system::file;
 use crate::host::system::mutex::lock;
 use crate::host::system::service_manager::{self, tell};
-use crate::problem::recent_warnings::Keeper;
+use crate::problem::Keeper;
 
 const PROGRAM: &str = "overlayd";
 /// For how many seconds repeated lines are suppressed.

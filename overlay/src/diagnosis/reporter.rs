@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use store_client::{ClientError, pem};
@@ -21,10 +22,10 @@ use crate::host::kernel::sysctl;
 use crate::host::runtimes::Runtime;
 use crate::host::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::host::underlay::iface::External;
-use crate::problem::recent_warnings;
-use crate::problem::repeated_warning::standing;
+use crate::problem::{self, Code};
 use crate::types::{Family, Mtu};
-use crate::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S};
+use crate::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S, Warning};
+use crate::wire::problem::Severity;
 
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const COMPARISON: Duration = Duration::from_millis(500);
@@ -54,12 +55,12 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
-    pub(crate) async fn serve(mut self, mut asked: watch::Receiver<u64>) {
-        let mut was_refused = false;
+    pub(crate) async fn serve(self: Arc<Self>, mut asked: watch::Receiver<u64>) {
+        let (mut compared, mut was_refused) = (self.compared.clone(), false);
         loop {
-            self.compared.mark_unchanged();
+            compared.mark_unchanged();
             let _ = self.compare.try_send(());
-            let _ = tokio::time::timeout(COMPARISON, self.compared.changed()).await;
+            let _ = tokio::time::timeout(COMPARISON, compared.changed()).await;
             let value = match serde_json::to_string(&self.report().await) {
                 Ok(value) => value,
                 Err(error) => return warn!("node report: {error}"),
@@ -128,22 +129,27 @@ impl Reporter {
         Ok(slices::faults(self.me.subnet, self.mtu.get(), first, &named))
     }
 
-    async fn report(&self) -> NodeReport {
-        let mut complaints = standing();
+    pub(crate) async fn report(&self) -> NodeReport {
+        let (errors, warnings): (Vec<_>, Vec<_>) =
+            problem::all().into_iter().partition(|it| it.code.severity() == Severity::Error);
+        let mut found: Vec<(Code, String)> = errors.into_iter().map(|it| (it.code, it.text)).collect();
+        let unread = |error: NetlinkError| vec![error.to_string()];
         let bridge = self.containers().await.unwrap_or_else(|error| {
-            complaints.push(error.to_string());
+            found.push((Code::BridgeAddress, error.to_string()));
             None
         });
-        match self.without_ipv6(bridge.as_ref()).await {
-            Ok(found) => complaints.extend(found),
-            Err(error) => complaints.push(error.to_string()),
-        }
-        match self.faults_of_named_networks(bridge.as_ref()).await {
-            Ok(found) => complaints.extend(found),
-            Err(error) => complaints.push(error.to_string()),
-        }
+        let without_ipv6 = self.without_ipv6(bridge.as_ref()).await.map_or_else(unread, Vec::from_iter);
+        found.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
+        let of_named = self.faults_of_named_networks(bridge.as_ref()).await.unwrap_or_else(unread);
+        found.extend(of_named.into_iter().map(|text| (Code::BridgeAddress, text)));
         let shut = shut_devices(&self.netlink, &self.me).await;
-        complaints.extend(shut.iter().chain(&connections()).map(in_words));
+        found.extend(shut.iter().chain(&connections()).map(|fault| (fault.code, in_words(fault))));
+        let (codes, complaints) = found.into_iter().unzip();
+        let warning = |it: problem::Problem| Warning {
+            age_s: it.age().map(|age| age.as_secs()),
+            code: Some(it.code),
+            text: it.text,
+        };
         let mut encryption = Vec::from_iter(encryption::state(&self.me).await);
         if let Some(ipv6) = &self.ipv6 {
             encryption.extend(encryption::state(ipv6).await);
@@ -161,7 +167,8 @@ impl Reporter {
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
             complaints,
-            warnings: recent_warnings::now(),
+            codes,
+            warnings: warnings.into_iter().map(warning).collect(),
             encryption,
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),

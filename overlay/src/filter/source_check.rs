@@ -14,7 +14,7 @@ use super::reconciler::{self, Outcome, Record, Subject};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
 use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::Troubles;
+use crate::problem::{Code, Problems};
 use crate::types::{Family, Peer, Subnet, Vni, VxlanPeer};
 
 /// How often the lapse is put off.
@@ -33,7 +33,7 @@ struct State {
     /// As last read. A table that is written again counts on from here.
     drops: Drops,
     record: Record,
-    spoilt_rulesets: Troubles,
+    spoilt_rulesets: Problems,
 }
 
 struct Written {
@@ -57,7 +57,7 @@ impl SourceCheck {
             written: None,
             drops: Drops::default(),
             record: Record::default(),
-            spoilt_rulesets: Troubles::default(),
+            spoilt_rulesets: Problems::new(Code::OwnRules),
         };
         state.check();
         Self(Arc::new(Mutex::new(state)))

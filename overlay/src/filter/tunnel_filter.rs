@@ -23,8 +23,7 @@ use crate::host::saved_config::read_config;
 use crate::host::system::file;
 use crate::host::system::lookup::addresses;
 use crate::host::underlay::networks::{Reached, ReachedBy};
-use crate::problem::recent_warnings::{log_lasting, withdraw};
-use crate::problem::repeated_warning::{RepeatedWarning, log_warn};
+use crate::problem::{Code, Problems, log_warn};
 use crate::types::{Family, Subnet, Vni};
 use crate::wire::mesh::ProbeTarget;
 
@@ -93,9 +92,9 @@ struct State {
     members: BTreeSet<IpAddr>,
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
     is_owner: bool,
-    unsaved: RepeatedWarning,
-    /// What the log has said of routes that containers may not take, as far as it still holds.
-    gaps: Vec<String>,
+    unsaved: Problems,
+    /// The routes that containers may not take.
+    gaps: Problems,
 }
 
 struct Kept {
@@ -272,8 +271,8 @@ impl State {
             saved,
             members: BTreeSet::new(),
             is_owner: false,
-            unsaved: RepeatedWarning::default(),
-            gaps: Vec::new(),
+            unsaved: Problems::new(Code::OwnRules),
+            gaps: Problems::new(Code::EncryptionGap),
         };
         if let Some(network) = read_config(&config.kept("config.json")) {
             state.keep_for(&encrypted(&network));
@@ -318,10 +317,7 @@ impl State {
     }
 
     fn warn_of_gaps(&mut self) {
-        let now: Vec<String> = self.kept.iter().filter_map(|kept| kept.filter.gap()).collect();
-        self.gaps.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
-        now.iter().filter(|line| !self.gaps.contains(line)).for_each(|line| log_lasting(line));
-        self.gaps = now;
+        self.gaps.set(self.kept.iter().filter_map(|kept| kept.filter.gap()));
     }
 
     fn save(&mut self) {

@@ -21,7 +21,7 @@ use super::saved_config::read_config;
 use super::system::file::{read, remove, write_atomically};
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
-use crate::problem::repeated_warning::{RepeatedWarning, log_warn};
+use crate::problem::{Code, Problems, log_warn};
 use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
 
 /// How often the lists are checked, and a bridge that still has an earlier subnet.
@@ -85,7 +85,7 @@ pub(crate) fn withdraw(config: &Config) {
 }
 
 async fn keep(own: PathBuf, text: String) {
-    let mut failing = RepeatedWarning::default();
+    let mut failing = Problems::new(Code::Cni);
     loop {
         sleep(CHECK).await;
         match repair(&own, &text) {
@@ -111,7 +111,7 @@ fn repair(own: &Path, text: &str) -> Result<(), String> {
 async fn watch_roots_list(file: PathBuf, own: PathBuf) {
     let (wanted, path) = (roots_list(&file, &own), file.display());
     let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
-    let mut wrong = RepeatedWarning::default();
+    let mut wrong = Problems::new(Code::Cni);
     let mut was_open = false;
     loop {
         let found = fs::read(&file);
@@ -145,7 +145,7 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
 async fn free_bridge(netlink: Netlink, network: CniNetwork) {
     let bridge = network.bridge();
     let subnets: Vec<_> = [network.subnet].into_iter().chain(network.ipv6).collect();
-    let mut waiting = RepeatedWarning::default();
+    let mut waiting = Problems::new(Code::Cni);
     loop {
         match netlink.free_bridge(&bridge, &subnets).await {
             Ok(None) => return,

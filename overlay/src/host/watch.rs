@@ -21,9 +21,8 @@ use super::underlay::iface::Interface;
 use super::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
 use crate::config::network::BackendConfig;
 use crate::config::{Config, public_ip_flag};
-use crate::problem::recent_warnings::{log_lasting, withdraw};
-use crate::problem::repeated_warning::RepeatedWarning;
 use crate::problem::stats;
+use crate::problem::{Code, Problems, log_lasting};
 use crate::types::{Family, Peer, Routing, Subnet, Vni};
 use crate::wire::env::Previous;
 
@@ -52,11 +51,11 @@ pub(crate) struct HostWatch {
     /// When an inspection last found nothing wrong.
     last_good: Option<Instant>,
     /// Set while no packets can pass.
-    cut_off: RepeatedWarning,
+    cut_off: Problems,
     /// Set while our own subnet hides one of the host's networks.
-    hidden: RepeatedWarning,
-    /// The logged warnings about overlaps with the overlay network that still hold. `None` until the peers are known.
-    overlaps: Option<Vec<String>>,
+    hidden: Problems,
+    /// The overlaps with the overlay network. `None` until the peers are known.
+    overlaps: Option<Problems>,
 }
 
 impl HostWatch {
@@ -91,12 +90,15 @@ impl HostWatch {
             info!("Defaulting external address to interface address ({public_ip})");
         }
         if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) && *public_ip != external.address {
-            log_lasting(&format!(
-                "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
+            log_lasting(
+                Code::Setting,
+                &format!(
+                    "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
                  drop them: give -iface {public_ip}, or leave out -iface",
-                public_ip_flag(underlay),
-                external.address
-            ));
+                    public_ip_flag(underlay),
+                    external.address
+                ),
+            );
         }
         if family == Family::V6 {
             // A container cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
@@ -115,8 +117,8 @@ impl HostWatch {
             members: BTreeSet::new(),
             networks: HostNetworks::default(),
             last_good: None,
-            cut_off: RepeatedWarning::default(),
-            hidden: RepeatedWarning::default(),
+            cut_off: Problems::new(Code::HostAddress),
+            hidden: Problems::new(Code::Overlap),
             overlaps: None,
         };
         Ok((host_watch, endpoint))
@@ -232,14 +234,10 @@ impl HostWatch {
     /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
     /// Once there are none, it looks no more.
     pub(crate) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
-        if self.overlaps.as_ref().is_some_and(Vec::is_empty) {
-            return;
+        if self.overlaps.as_ref().is_none_or(Problems::is_standing) {
+            let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
+            self.overlaps.get_or_insert_with(|| Problems::new(Code::NetworkOverlap)).set(now);
         }
-        let before = self.overlaps.take().unwrap_or_default();
-        let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
-        before.iter().filter(|line| !now.contains(line)).for_each(|line| withdraw(line));
-        now.iter().filter(|line| !before.contains(line)).for_each(|line| log_lasting(line));
-        self.overlaps = Some(now);
     }
 
     /// How the host reaches a member of the store.

@@ -19,7 +19,7 @@ use super::client::{addresses_in, question};
 use super::table::{Claim, Table, Verdict};
 use super::{PORT, ZONE, server_address};
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::{log_info, log_warn};
+use crate::problem::{log_info, log_warn};
 use crate::types::{Family, Subnet};
 
 /// How long a container is asked about after the last query for one of its names.

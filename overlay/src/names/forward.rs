@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::message::{Query, Transport, code};
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 use crate::types::Family;
 
 /// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.

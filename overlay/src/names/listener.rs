@@ -14,7 +14,7 @@ use super::message::Transport;
 use super::port_holder;
 use super::server::Server;
 use crate::host::system::service_manager;
-use crate::problem::repeated_warning::Troubles;
+use crate::problem::{Code, Problems};
 
 const BACKLOG: i32 = 128;
 
@@ -39,7 +39,7 @@ pub(super) struct Listener {
     task: JoinSet<()>,
     /// Why the last attempt has failed.
     failure: Option<io::ErrorKind>,
-    trouble: Troubles,
+    trouble: Problems,
 }
 
 impl Listener {
@@ -56,7 +56,7 @@ impl Listener {
             address: None,
             task: JoinSet::new(),
             failure: None,
-            trouble: Troubles::default(),
+            trouble: Problems::new(Code::NamesServer),
         }
     }
 

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::records::Records;
 use super::table::Table;
 use crate::host::system::file;
-use crate::problem::repeated_warning::Troubles;
+use crate::problem::{Code, Problems};
 use crate::types::Subnet;
 
 /// The least time between two writes.
@@ -78,13 +78,13 @@ pub(super) struct Saver {
     table: watch::Receiver<Table>,
     /// The table's version in the file.
     version: u64,
-    trouble: Troubles,
+    trouble: Problems,
 }
 
 impl Saver {
     pub(super) fn new(path: PathBuf, table: watch::Receiver<Table>) -> Self {
         let version = table.borrow().version();
-        Self { path, table, version, trouble: Troubles::default() }
+        Self { path, table, version, trouble: Problems::new(Code::NamesServer) }
     }
 
     pub(super) async fn run(mut self) {

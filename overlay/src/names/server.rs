@@ -24,7 +24,7 @@ use super::resolvers::Resolvers;
 use super::searches::Searches;
 use super::table::Table;
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 
 /// How many queries may wait for the host's name servers or for the list: in all, and of one client.
 const WAITING: (usize, usize) = (256, 128);

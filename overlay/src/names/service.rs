@@ -32,7 +32,7 @@ use super::{PORT, records, server_address};
 use crate::config::{Config, NamesOptions};
 use crate::host::kernel::sysctl;
 use crate::host::system::file;
-use crate::problem::repeated_warning::{Troubles, log_only};
+use crate::problem::{Code, Problems};
 use crate::types::{Family, Subnet};
 use crate::wire::env::Previous;
 use crate::wire::lease::LeaseName;
@@ -100,8 +100,9 @@ impl Names {
             withdrawn: Withdrawn::default(),
             list: sender,
             listed: Instant::now(),
-            list_trouble: Troubles::default(),
-            resolver_trouble: Troubles::default(),
+            no_list: Problems::new(Code::NamesNoList),
+            list_trouble: Problems::new(Code::NamesList),
+            resolver_trouble: Problems::new(Code::NamesServer),
             listeners,
             server: Arc::clone(&server),
         };
@@ -200,9 +201,10 @@ struct HostFiles {
     list: watch::Sender<LocalList>,
     /// When there was a list last.
     listed: Instant,
-    list_trouble: Troubles,
+    no_list: Problems,
+    list_trouble: Problems,
     resolv_conf: FileWatch,
-    resolver_trouble: Troubles,
+    resolver_trouble: Problems,
     listeners: [Listener; 2],
     server: Arc<Server>,
 }
@@ -269,18 +271,16 @@ impl HostFiles {
             Ok(list) => {
                 (self.listed, self.is_leaving) = (Instant::now(), is_leaving);
                 self.list_trouble.set(None);
+                self.no_list.set(None);
                 list.map(LocalList::Present)
             }
             Err(_) if self.listed.elapsed() < LIST_PATIENCE => None,
             Err(error) => {
                 let path = self.options.containers_file.display();
                 let text = format!("this host's containers have no names, because {error} ({path})");
-                if !matches!(error, NoList::NoWriter) {
-                    self.list_trouble.set([text]);
-                } else if self.read != LocalList::Missing {
-                    // `cli health` sees that in the host's record.
-                    log_only(&text);
-                }
+                let has_writer = !matches!(error, NoList::NoWriter);
+                self.list_trouble.set(has_writer.then(|| text.clone()));
+                self.no_list.set((!has_writer).then_some(text));
                 Some(LocalList::Missing)
             }
         };

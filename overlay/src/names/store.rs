@@ -25,7 +25,7 @@ use super::drain::{self, Drain};
 use super::known::{self, HostServices};
 use super::records::{self, Change, HostContainers, Records};
 use super::table::Table;
-use crate::problem::repeated_warning::Troubles;
+use crate::problem::{Code, Problems};
 use crate::types::Subnet;
 use crate::wire::lease::LeaseName;
 
@@ -36,6 +36,8 @@ const RENEWAL: Duration = Duration::from_secs(8);
 const RETRY: Duration = Duration::from_secs(1);
 /// The least time between two looks at this host's services. Every host's containers change the table.
 const SERVICES_SPACING: Duration = Duration::from_millis(100);
+/// Records in one answer of a listing.
+const PAGE: i64 = 2000;
 /// What one transaction takes. etcd's defaults allow 128 operations and 1.5 MiB.
 const BATCH_CHANGES: usize = 100;
 const BATCH_BYTES: usize = 512 << 10;
@@ -141,7 +143,7 @@ pub(super) async fn keep_services(
     mut table: watch::Receiver<Table>,
     change: impl Fn(&Table) -> Option<(Change, Option<String>)>,
 ) {
-    let (dir, mut trouble) = (records::dir(prefix), Troubles::default());
+    let (dir, mut trouble) = (records::dir(prefix), Problems::new(Code::NamesStore));
     loop {
         let wanted = change(&table.borrow_and_update());
         let outcome = match wanted {
@@ -181,6 +183,9 @@ fn operation(dir: &str, (key, value): Change, lease: i64) -> RequestOp {
 
 /// The end of a sentence about a write that the store has refused.
 fn refusal(dir: &str, error: &ClientError) -> String {
+    if error.is_unavailable() {
+        return format!("because the store does not answer: {error}");
+    }
     let cure = if error.to_string().contains("a node's certificate") {
         "; members of earlier releases do not let nodes write there: upgrade them".to_owned()
     } else if error.is_permission_denied() {
@@ -195,10 +200,21 @@ fn refusal(dir: &str, error: &ClientError) -> String {
 
 /// All records, and the store's revision.
 async fn list(client: &Client, dir: &str) -> Result<(Records, i64), ClientError> {
-    let (key, range_end) = (dir.to_owned().into(), end_of_prefix(dir.as_bytes()).into());
-    let answer = client.range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
-    let records = answer.kvs.iter().filter_map(|kv| record(dir, kv)).collect();
-    Ok((records, answer.header.map_or(0, |header| header.revision)))
+    let range_end = end_of_prefix(dir.as_bytes()).into();
+    let mut page =
+        RangeRequest { key: dir.to_owned().into(), range_end, limit: PAGE, ..RangeRequest::default() };
+    let mut records = Records::new();
+    loop {
+        let answer = client.range(page.clone()).await?;
+        if page.revision == 0 {
+            page.revision = answer.header.map_or(0, |header| header.revision);
+        }
+        records.extend(answer.kvs.iter().filter_map(|kv| record(dir, kv)));
+        let Some(last) = answer.kvs.last().filter(|_| answer.more) else {
+            return Ok((records, page.revision));
+        };
+        page.key = [&last.key[..], &[0]].concat().into();
+    }
 }
 
 fn record(dir: &str, kv: &KeyValue) -> Option<(String, String)> {
@@ -208,13 +224,12 @@ fn record(dir: &str, kv: &KeyValue) -> Option<(String, String)> {
 
 /// Keeps the table's records equal to those in the store, for ever. While the store is away they stay as they are.
 pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>) {
-    let (dir, mut trouble) = (records::dir(prefix), Troubles::default());
+    let (dir, mut trouble) = (records::dir(prefix), Problems::new(Code::NamesStore));
     loop {
         let error = match list(client, &dir).await {
             Ok((records, revision)) => {
                 trouble.set(None);
-                table.send_modify(|table| table.set_records(&records));
-                drop(records);
+                table.send_modify(|table| table.take_records(records));
                 let error = watch_after(client, &dir, revision, table).await;
                 debug!("reading all names again: {error}");
                 sleep(RETRY).await;
@@ -282,7 +297,7 @@ impl Publisher {
     /// Keeps the store equal to `wanted`, and as it is while that is `None`. `seen` has what the store tells all hosts, and so shows
     /// changes by somebody else. Ends when the sender of `wanted` is dropped.
     pub async fn run(mut self, mut wanted: watch::Receiver<Option<Records>>, seen: watch::Receiver<Table>) {
-        let (mut due, mut trouble) = (Instant::now(), Troubles::default());
+        let (mut due, mut trouble) = (Instant::now(), Problems::new(Code::NamesStore));
         loop {
             let records = wanted.borrow_and_update().clone();
             let mut outcome = Ok(());

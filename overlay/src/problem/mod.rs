@@ -1,12 +1,245 @@
-//! Records what goes wrong, so that any subject can warn without knowing who reads it. `diagnosis` shows the
-//! records in `cli health` and `/metrics`. They are in memory; the only output here is the log.
+//! Records what goes wrong, so that any subject can report it without knowing who reads it. `diagnosis` shows the records in `cli
+//! health` and `/metrics`. They are in memory; the only output here is the log.
 //!
-//! | file | records |
+//! | reported by | is listed |
 //! |---|---|
-//! | [`repeated_warning`] | ongoing problems, until they are resolved |
-//! | [`recent_warnings`] | the log's other warnings |
-//! | [`stats`] | repairs, and how the store answers |
+//! | [`Problems`] | until it is resolved or dropped |
+//! | [`log_lasting`] | until the daemon starts anew |
+//! | [`log_warn`], `warn!`, `error!` | for [`KEPT`] after the last time: nothing tells whether it still holds |
+//! | [`log_only`] | not: `cli health` examines that itself |
 
-pub(crate) mod recent_warnings;
-pub(crate) mod repeated_warning;
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
 pub(crate) mod stats;
+mod throttle;
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber, info, warn};
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::Context;
+
+pub(crate) use self::throttle::{Recent, should_log};
+pub(crate) use crate::wire::problem::Code;
+use crate::wire::problem::Severity;
+
+/// How long a warning of the log is kept that is not logged again.
+const KEPT: Duration = Duration::from_secs(300);
+/// How many of them are kept, and how many characters of each.
+const MOST: usize = 20;
+const LONGEST: usize = 1000;
+
+static LISTED: Mutex<Listed> = Mutex::new(Listed(Vec::new()));
+
+/// Something that is wrong on this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Problem {
+    pub code: Code,
+    /// With the cure.
+    pub text: String,
+    until: Until,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Until {
+    /// By the [`Problems`] with this number.
+    Resolved(u64),
+    Restart,
+    /// [`KEPT`] after this.
+    Expired(Instant),
+}
+
+impl Problem {
+    /// How long ago it was logged last; `None` if it is known to hold now.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        if let Until::Expired(logged) = self.until { Some(logged.elapsed()) } else { None }
+    }
+}
+
+/// Oldest first.
+struct Listed(Vec<Problem>);
+
+impl Listed {
+    /// For problems that nobody resolves. The oldest warning of the log gives way.
+    fn keep(&mut self, code: Code, text: &str, until: Until) {
+        let text: String = text.chars().take(LONGEST).collect();
+        self.0.retain(|it| matches!(it.until, Until::Resolved(_)) || it.text != text);
+        self.0.push(Problem { code, text, until });
+        let is_logged = |it: &Problem| it.code == Code::Logged;
+        if self.0.iter().filter(|it| is_logged(it)).count() > MOST
+            && let Some(oldest) = self.0.iter().position(is_logged)
+        {
+            self.0.remove(oldest);
+        }
+    }
+
+    fn at(&mut self, now: Instant) -> Vec<Problem> {
+        self.0.retain(
+            |it| !matches!(it.until, Until::Expired(logged) if now.saturating_duration_since(logged) >= KEPT),
+        );
+        self.0.clone()
+    }
+}
+
+fn listed() -> MutexGuard<'static, Listed> {
+    LISTED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// All that is listed now, oldest first.
+pub(crate) fn all() -> Vec<Problem> {
+    listed().at(Instant::now())
+}
+
+/// The same without warnings.
+pub(crate) fn errors() -> Vec<Problem> {
+    all().into_iter().filter(|it| it.code.severity() == Severity::Error).collect()
+}
+
+/// The problems of one kind that one part of the daemon has now.
+#[derive(Debug)]
+pub(crate) struct Problems {
+    code: Code,
+    number: u64,
+    texts: BTreeSet<String>,
+}
+
+impl Problems {
+    pub(crate) fn new(code: Code) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self { code, number: NEXT.fetch_add(1, Ordering::Relaxed), texts: BTreeSet::new() }
+    }
+
+    /// Replaces them, and logs the new ones.
+    pub(crate) fn set(&mut self, texts: impl IntoIterator<Item = String>) {
+        let (texts, until) = (BTreeSet::from_iter(texts), Until::Resolved(self.number));
+        if texts == self.texts {
+            return;
+        }
+        listed().0.retain(|it| it.until != until || texts.contains(&it.text));
+        for text in texts.difference(&self.texts) {
+            listed().0.push(Problem { code: self.code, text: text.clone(), until });
+            log_only(self.code, text);
+        }
+        self.texts = texts;
+    }
+
+    /// Replaces them by one, which is logged again from time to time while this is called.
+    pub(crate) fn warn(&mut self, text: &str) {
+        self.set([text.to_owned()]);
+        log_only(self.code, text);
+    }
+
+    pub(crate) fn is_standing(&self) -> bool {
+        !self.texts.is_empty()
+    }
+
+    /// Returns whether there were any.
+    pub(crate) fn resolve(&mut self) -> bool {
+        let was_standing = self.is_standing();
+        self.set(None);
+        was_standing
+    }
+}
+
+impl Drop for Problems {
+    fn drop(&mut self) {
+        self.resolve();
+    }
+}
+
+/// Reports what stays so while the daemon runs.
+pub(crate) fn log_lasting(code: Code, text: &str) {
+    listed().keep(code, text, Until::Restart);
+    log_only(code, text);
+}
+
+/// The daemon starts anew, and finds again what still holds.
+pub(crate) fn withdraw_lasting() {
+    listed().0.retain(|it| it.until != Until::Restart);
+}
+
+/// Logs a warning, unless it was logged a moment ago.
+pub(crate) fn log_warn(text: &str) {
+    listed().keep(Code::Logged, text, Until::Expired(Instant::now()));
+    if should_log(text) {
+        warn!("{text}");
+    }
+}
+
+/// Logs a problem without listing it, unless it was logged a moment ago.
+pub(crate) fn log_only(code: Code, text: &str) {
+    if should_log(text) {
+        warn!(%code, "[{code}] {text}");
+    }
+}
+
+/// Logs at the level `info`, unless the line was logged a moment ago.
+pub(crate) fn log_info(line: &str) {
+    if should_log(line) {
+        info!("{line}");
+    }
+}
+
+/// The layer of the log that lists its other warnings and errors, so that no code that warns has to think of it.
+pub(crate) struct Keeper;
+
+impl<S: Subscriber> Layer<S> for Keeper {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let about = event.metadata();
+        if *about.level() <= Level::WARN && about.target() != module_path!() {
+            event.record(&mut |field: &Field, value: &dyn Debug| {
+                if field.name() == "message" {
+                    listed().keep(Code::Logged, &format!("{value:?}"), Until::Expired(Instant::now()));
+                }
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_warning_goes_unless_it_lasts_or_comes_again() {
+        let (start, mut listed) = (Instant::now(), Listed(Vec::new()));
+        listed.keep(Code::SlowPath, "lasting", Until::Restart);
+        for n in 0..100 {
+            listed.keep(Code::Logged, &format!("once {n}"), Until::Expired(start));
+        }
+        listed.keep(Code::Logged, "once 99", Until::Expired(start + KEPT));
+        assert_eq!(listed.at(start).len(), MOST + 1);
+        let left: Vec<String> = listed.at(start + KEPT).into_iter().map(|it| it.text).collect();
+        assert_eq!(left, ["lasting", "once 99"]);
+    }
+
+    #[test]
+    fn each_problem_is_listed_once_and_until_it_is_resolved() {
+        let listed = || {
+            let own = all().into_iter().filter(|it| it.text.starts_with("test: "));
+            own.map(|it| (it.code, it.text)).collect::<Vec<_>>()
+        };
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(Keeper), || {
+            warn!(target: "overlay::other", field = 1, "test: {}", "plain");
+            info!(target: "overlay::other", "test: good news");
+            log_only(Code::Routes, "test: examined");
+            let mut routes = Problems::new(Code::Routes);
+            routes.warn("test: first");
+            routes.warn("test: second");
+            assert_eq!(
+                listed(),
+                [(Code::Logged, "test: plain".to_owned()), (Code::Routes, "test: second".to_owned())]
+            );
+            assert!(routes.resolve() && !routes.resolve());
+            routes.warn("test: dropped");
+        });
+        assert_eq!(listed().len(), 1);
+    }
+}

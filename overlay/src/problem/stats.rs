@@ -2,8 +2,6 @@
 //!
 //! They are global, because repairs happen in parts that know nothing of each other.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
-
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

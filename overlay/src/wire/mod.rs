@@ -13,6 +13,7 @@ pub mod handover;
 pub mod lease;
 mod lease_key;
 pub mod mesh;
+pub mod problem;
 pub mod refusal;
 pub mod saved_subnet;
 pub mod shell;

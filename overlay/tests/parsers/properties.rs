@@ -147,7 +147,7 @@ fn datagrams(data: &[u8]) {
     let (subnet, public_ip) = (Subnet::containing([10, 1, 2, 0].into(), 24), [192, 0, 2, 1].into());
     let subnet = subnet.expect("a /24");
     let start = EPOCH.with(|epoch| *epoch);
-    let mut round = ProbeRound::new(7, vec![ProbeTarget { subnet, public_ip, skip: None }]);
+    let mut round = ProbeRound::new(7, vec![ProbeTarget { subnet, host: subnet, public_ip, skip: None }]);
     let sent = 3;
     for sequence in 0..sent {
         round.sent(subnet.base(), sequence, start);

@@ -44,6 +44,18 @@ impl Output {
         }
         Ok(&self.stdout)
     }
+
+    /// The same without the codes at the start of lines, such as `[ip-forward] `.
+    #[must_use]
+    pub fn without_codes(self) -> Self {
+        let plain = |line: &str| match line.split_once('[') {
+            Some((indent, rest)) if indent.trim().is_empty() => {
+                rest.split_once("] ").map_or_else(|| line.to_owned(), |(_, text)| indent.to_owned() + text)
+            }
+            _ => line.to_owned(),
+        };
+        Self { stdout: self.stdout.split_inclusive('\n').map(plain).collect(), ..self }
+    }
 }
 
 impl fmt::Display for Output {

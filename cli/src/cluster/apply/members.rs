@@ -36,7 +36,15 @@ pub(crate) fn settings(
         variables
             .extend(["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].map(|name| (name, files::CRL.to_owned())));
     }
+    variables.extend(compaction(present));
     files::with_variables(present, "", &variables)
+}
+
+/// The setting that bounds the store's history, unless the operator has chosen one. Every report and every name adds to the history. An API
+/// server compacts after minutes by itself, so it needs nothing that is this old.
+pub(crate) fn compaction(settings: &str) -> Option<(&'static str, String)> {
+    let has_one = settings.lines().any(|line| line.trim_start().starts_with("ETCD_AUTO_COMPACTION_"));
+    (!has_one).then(|| ("ETCD_AUTO_COMPACTION_RETENTION", "1h".to_owned()))
 }
 
 /// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its

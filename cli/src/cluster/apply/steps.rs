@@ -364,7 +364,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
             _ if format == "json" => self.screen.answer("mesh", &output.stdout),
             Some(line) if output.code == Some(0) => self.screen.step(line),
             _ => {
-                self.fail("not all hosts reach each other:");
+                self.fail("not all hosts were seen to reach each other:");
                 self.screen.print((output.stdout + &output.stderr).trim_end());
             }
         }

@@ -9,17 +9,18 @@ use serde::Serialize;
 
 use super::inventory::{Entry, Host, Inventory, is_in};
 use super::shadowed::shadowed;
-use crate::diagnose::section::{count, print_section, several};
+use crate::diagnose::problem::{Code, Problems};
+use crate::diagnose::section::{count, several};
 
-/// How many problems are printed at most, and how many notes. The JSON has all.
+/// How many notes are printed at most. The JSON has all.
 const MOST_LINES: usize = 20;
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Findings {
     in_overlay: usize,
     outside: usize,
     /// What is wrong, each with what to do.
-    pub(super) problems: Vec<String>,
+    pub(crate) problems: Problems,
     /// What may be meant as it is.
     pub(super) notes: Vec<String>,
 }
@@ -28,14 +29,18 @@ impl Findings {
     pub(super) fn of(inventory: &Inventory) -> Self {
         let entries = inventory.entries();
         let in_overlay = entries.iter().filter(|entry| entry.inside.is_some()).count();
-        let lists = inventory.hosts.iter().flat_map(|host| {
-            of_list(host, inventory.is_managed).into_iter().map(move |problem| (problem, host))
-        });
+        let mut problems = Problems::default();
+        problems.add_each(inventory.hosts.iter().flat_map(|host| {
+            let code = if host.list().is_some() { Code::NamesList } else { Code::NamesNoList };
+            of_list(host, inventory.is_managed).into_iter().map(move |text| (host.name.clone(), code, text))
+        }));
+        let outside = stranded(&entries, inventory.is_managed).into_iter();
+        problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
         let nameless = with_hosts(entries.iter().filter_map(nameless));
         Self {
             in_overlay,
             outside: entries.len() - in_overlay,
-            problems: [with_hosts(lists), with_hosts(stranded(&entries, inventory.is_managed))].concat(),
+            problems,
             notes: [
                 with_hosts(shadowed(inventory, &entries)),
                 with_hosts(inventory.hosts.iter().filter_map(drained)),
@@ -51,22 +56,13 @@ impl Findings {
     /// Prints a line with the numbers, and one for each problem and note.
     pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         let outside = if self.outside > 0 { format!(", {} outside", self.outside) } else { String::new() };
-        let heading = format!("containers: {} in the overlay{outside}", self.in_overlay);
-        if self.problems.len() <= MOST_LINES {
-            print_section(out, &heading, &self.problems)?;
-        } else {
-            writeln!(out, "{heading}, {}", count(self.problems.len(), "problem"))?;
-            print_first(out, "", &self.problems)?;
+        self.problems
+            .print_section(out, &format!("containers: {} in the overlay{outside}", self.in_overlay))?;
+        self.notes.iter().take(MOST_LINES).try_for_each(|line| writeln!(out, "  note: {line}"))?;
+        match self.notes.len().saturating_sub(MOST_LINES) {
+            0 => Ok(()),
+            more => writeln!(out, "  and {more} more, which -o json shows"),
         }
-        print_first(out, "note: ", &self.notes)
-    }
-}
-
-fn print_first(out: &mut dyn Write, kind: &str, lines: &[String]) -> io::Result<()> {
-    lines.iter().take(MOST_LINES).try_for_each(|line| writeln!(out, "  {kind}{line}"))?;
-    match lines.len().saturating_sub(MOST_LINES) {
-        0 => Ok(()),
-        more => writeln!(out, "  and {more} more, which -o json shows"),
     }
 }
 

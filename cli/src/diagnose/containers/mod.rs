@@ -27,6 +27,7 @@ use overlay::api::{
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};
+use super::problem::Code;
 use crate::{
     common::{
         exit::Exit,
@@ -146,6 +147,11 @@ pub(crate) async fn check(
         store.apis().await.ok().filter(|apis| apis.v3)?;
         names::read(store, prefix).await.ok()
     };
-    let inventory = Inventory::new(leases, tokio::time::timeout(limit, read).await.ok()??, listed);
+    let Ok(published) = tokio::time::timeout(limit, read).await else {
+        let (dir, mut findings) = (format!("{prefix}/names"), Findings::default());
+        findings.problems.add(Code::Unread, [&dir], format!("cannot read {dir}: no answer within {limit:?}"));
+        return Some(findings);
+    };
+    let inventory = Inventory::new(leases, published?, listed);
     inventory.has_names().then(|| Findings::of(&inventory))
 }

@@ -58,7 +58,7 @@ struct InventoryJson<'a> {
     containers: Vec<ContainerJson<'a>>,
     hosts: Vec<HostJson<'a>>,
     services_without_address: Vec<ServiceJson<'a>>,
-    problems: Vec<String>,
+    problems: crate::diagnose::problem::Problems,
     notes: Vec<String>,
 }
 

@@ -69,14 +69,14 @@ web2  Cache       172.17.2.2    cache
 web2  a..b        172.17.2.3    0123456789ab
 web2  stray       -             (outside the overlay, in the network mine)
 containers: 4 in the overlay, 4 outside, 5 problems
-  host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, run \
+  [names-no-list] host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, run \
 `cli cluster up`
-  web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
+  [names-no-list] web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
 weft-containers.service` there
-  web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there says why
-  web2: stray is outside the overlay, so other hosts cannot reach it: start such containers with `--network weft`, or run `docker \
+  [names-list] web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there says why
+  [container-outside] web2: stray is outside the overlay, so other hosts cannot reach it: start such containers with `--network weft`, or run `docker \
 network connect weft NAME`
-  web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
+  [container-outside] web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
 file that brings it in
   note: web1 and web2 use the name cache: cache.weft.internal leads to the containers of all of them
   note: web2: the container 0123456789ab goes by its ID, because its name is none in DNS: it is empty, or has an empty part between dots

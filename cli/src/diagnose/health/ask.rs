@@ -1,9 +1,6 @@
 //! Asks every overlayd for a report through the store. [`overlay::api::wire::mesh::node_report`] defines request and report.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay::{
     api::{
@@ -15,16 +12,17 @@ use overlay::{
     },
     types::Subnet,
 };
-use store_client::ClientError;
+use store_client::{ClientError, Node};
 use time::OffsetDateTime;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 
-use crate::common::output::read_json;
+use crate::{
+    common::output::read_json,
+    diagnose::collect::{Awaited, collect},
+};
 
 /// How long to wait for a host that has never reported, as flanneld does not, or whose overlayd has ended.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause before the reports are read, the first time and again.
-const PAUSE: Duration = Duration::from_millis(50);
 /// How many complaints and warnings of a host, and addresses of its bridge, are printed at most.
 pub(super) const MOST: usize = 20;
 
@@ -35,8 +33,8 @@ pub(super) struct Answers {
     pub(super) fresh: BTreeMap<Subnet, (NodeReport, OffsetDateTime)>,
     /// What the other hosts have written before, or as they ended.
     pub(super) earlier: BTreeMap<Subnet, NodeReport>,
-    /// The hosts of which the caller says itself why they have sent none.
-    pub(super) explained: BTreeSet<Subnet>,
+    /// Why a host has sent none, where that is known.
+    pub(super) unseen: BTreeMap<Subnet, String>,
 }
 
 impl Answers {
@@ -58,36 +56,44 @@ pub(super) async fn ask(
 ) -> Result<Answers, ClientError> {
     let (key, ttl_s) = (request_key(prefix), Some(REQUEST_TTL_S));
     let asked = keys.put(&key, String::new(), ttl_s, Condition::Always).await?.modified_index;
-    let (begin, dir) = (Instant::now(), reports_dir(prefix));
-    let mut answers = Answers::default();
-    loop {
-        // Less often as time goes by: all reports together may be long.
-        sleep(PAUSE.max(begin.elapsed() / 8)).await;
-        let is_late = begin.elapsed() >= PATIENCE;
-        let listing = match timeout_at(begin + limit.max(PATIENCE), keys.list(&dir, false)).await {
-            Err(_) => return Ok(answers),
-            Ok(Err(error)) if error.is_key_not_found() => None,
-            Ok(listing) => listing?.node,
+    let mut awaited =
+        Reports { prefix, leases, asked, begin: Instant::now(), limit, answers: Answers::default() };
+    collect(keys, &reports_dir(prefix), limit, &mut awaited).await.map(|()| awaited.answers)
+}
+
+struct Reports<'a> {
+    prefix: &'a str,
+    leases: &'a [Lease],
+    /// The index of the request.
+    asked: u64,
+    begin: Instant,
+    limit: Duration,
+    answers: Answers,
+}
+
+impl Awaited for Reports<'_> {
+    fn add(&mut self, node: Node) {
+        let report = read(node.value.as_deref().unwrap_or_default());
+        let Some(report) = report.filter(|report| node.key == report_key(self.prefix, report.subnet)) else {
+            return;
         };
-        let now = OffsetDateTime::now_utc();
-        for node in listing.iter().flat_map(|dir| &dir.nodes) {
-            let report = read(node.value.as_deref().unwrap_or_default());
-            let Some(report) = report.filter(|report| node.key == report_key(prefix, report.subnet)) else {
-                continue;
-            };
-            if node.modified_index > asked && !report.is_last() {
-                answers.fresh.entry(report.subnet).or_insert((report, now));
-            } else {
-                answers.earlier.insert(report.subnet, report);
-            }
+        if node.modified_index > self.asked && !report.is_last() {
+            self.answers.fresh.entry(report.subnet).or_insert((report, OffsetDateTime::now_utc()));
+        } else {
+            self.answers.earlier.insert(report.subnet, report);
         }
-        let is_awaited = |lease: &Lease| {
-            !answers.fresh.contains_key(&lease.subnet)
-                && (!is_late || answers.earlier_of(lease).is_some_and(|report| !report.is_last()))
-        };
-        if !leases.iter().any(is_awaited) {
-            return Ok(answers);
-        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        let fresh = &self.answers.fresh;
+        let is_running = |lease| self.answers.earlier_of(lease).is_some_and(|report| !report.is_last());
+        let patience = |lease| if is_running(lease) { self.limit.max(PATIENCE) } else { PATIENCE };
+        self.leases
+            .iter()
+            .filter(|lease| !fresh.contains_key(&lease.subnet))
+            .map(patience)
+            .max()
+            .map(|it| self.begin + it)
     }
 }
 

@@ -11,7 +11,8 @@ use time::OffsetDateTime;
 
 use super::renewal::Renewal;
 use crate::common::output::distinguished_name;
-use crate::diagnose::section::{print_section, several};
+use crate::diagnose::problem::{Code, Problems};
+use crate::diagnose::section::several;
 
 /// A certificate is a problem when it has fewer days left.
 const WARN_DAYS: i64 = 30;
@@ -31,7 +32,7 @@ pub(super) struct CertificateUse {
 pub(super) struct Certificates {
     in_use: Vec<InUse>,
     /// What is wrong, each with what to do.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Problems,
 }
 
 #[derive(Debug, Serialize)]
@@ -77,7 +78,7 @@ pub(super) fn judge(
     );
     let mut found: Vec<_> = known.into_values().chain(authorities).collect();
     found.sort_by_key(|(certificate, _)| certificate.days_left);
-    let problems = found.iter().filter_map(|(certificate, users)| {
+    let line = |certificate: &Certificate, users: &BTreeSet<&str>| {
         let Certificate { subject, days_left, not_before, not_after, .. } = certificate;
         let subject = distinguished_name(subject);
         let what = match certificate.status {
@@ -97,8 +98,13 @@ pub(super) fn judge(
         let users = several(users.iter().copied());
         let cure = renewal.of(certificate);
         Some(format!("the certificate {subject} of {users} {what} ({not_after}): {cure}{restart}"))
-    });
-    let problems: Vec<String> = problems.collect();
+    };
+    let mut problems = Problems::default();
+    for (certificate, users) in &found {
+        if let Some(line) = line(certificate, users) {
+            problems.add(Code::Certificate, users, line);
+        }
+    }
     let in_use = |(certificate, users): (Certificate, BTreeSet<&str>)| InUse {
         subject: certificate.subject,
         serial: certificate.serial,
@@ -132,7 +138,7 @@ pub(super) fn print_text(out: &mut dyn Write, certificates: &Certificates) -> io
         ..0 => "one has expired".to_owned(),
         left => format!("the first expires in {}", days(left)),
     };
-    print_section(out, &format!("certificates: {} in use, {first}", in_use.len()), problems)
+    problems.print_section(out, &format!("certificates: {} in use, {first}", in_use.len()))
 }
 
 #[cfg(test)]

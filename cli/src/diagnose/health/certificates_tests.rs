@@ -69,7 +69,7 @@ fn one_that_ends_soon_is_named_with_its_users_and_the_command() {
     assert_eq!(
         shown(&members, &[], 71),
         "certificates: 1 in use, the first expires in 29 days, 1 problem\n  \
-         the certificate CN=server of member m1, member m2, member m3 and 2 more expires in 29 days (2026-04-11T12:00:00Z): \
+         [certificate] the certificate CN=server of member m1, member m2, member m3 and 2 more expires in 29 days (2026-04-11T12:00:00Z): \
          in the directory of ca-key.pem, run `cli pki init --hosts 10.0.0.1,10.0.0.2 --out . --reuse-ca --force`, and replace \
          the old files with the new ones\n"
     );
@@ -108,12 +108,12 @@ fn a_member_that_is_down_is_in_the_new_certificate() {
     let judged =
         judge(&[used("member m1", &made["server"])], &[], &urls, false, BEGIN + Duration::days(90)).unwrap();
     assert!(
-        judged.problems[0]
+        judged.problems.lines()[0]
             .contains("`cli pki init --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --out . --reuse-ca --force`")
     );
     let managed =
         judge(&[used("member m1", &made["server"])], &[], &urls, true, BEGIN + Duration::days(90)).unwrap();
-    assert!(managed.problems[0].contains("run `cli cluster renew`"), "{:?}", managed.problems);
+    assert!(managed.problems.lines()[0].contains("run `cli cluster renew`"), "{:?}", managed.problems);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use crate::diagnose::section::print_section;
+use crate::diagnose::problem::{Code, Problems};
 
 /// Smaller differences are ignored: the header `Date` can be two seconds old.
 const TOLERATED_S: i64 = 10;
@@ -25,7 +25,7 @@ pub(super) struct ClockOffset {
 pub(super) struct Clocks {
     compared: Vec<ClockOffset>,
     /// What is wrong, each with what to do.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Problems,
 }
 
 /// How far the clock is ahead that gave an answer's header `Date`.
@@ -38,19 +38,25 @@ pub(super) fn judge(compared: Vec<ClockOffset>) -> Option<Clocks> {
     let least = compared.iter().map(|clock| clock.ahead_s).min()?;
     let most = compared.iter().map(|clock| clock.ahead_s).max()?;
     let is_off = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
-    let problems: Vec<String> = if compared.len() > 1 && is_off(least) && most - least < TOLERATED_S {
+    let mut problems = Problems::default();
+    if compared.len() > 1 && is_off(least) && most - least < TOLERATED_S {
         let (by, side) = difference(-least);
-        vec![format!(
+        let line = format!(
             "this machine's clock is {by} {side} all the others: run `timedatectl set-ntp true` on this machine"
-        )]
+        );
+        problems.add(Code::Clock, ["this machine"], line);
     } else {
-        let off = compared.iter().filter(|clock| is_off(clock.ahead_s));
-        off.map(|ClockOffset { of, ahead_s }| {
+        for ClockOffset { of, ahead_s } in compared.iter().filter(|clock| is_off(clock.ahead_s)) {
             let (by, side) = difference(*ahead_s);
-            format!("the clock of {of} is {by} {side} this machine's: run `timedatectl set-ntp true` there")
-        })
-        .collect()
-    };
+            problems.add(
+                Code::Clock,
+                [of],
+                format!(
+                    "the clock of {of} is {by} {side} this machine's: run `timedatectl set-ntp true` there"
+                ),
+            );
+        }
+    }
     (!problems.is_empty()).then_some(Clocks { compared, problems })
 }
 
@@ -60,7 +66,7 @@ fn difference(ahead_s: i64) -> (String, &'static str) {
 }
 
 pub(super) fn print_text(out: &mut dyn Write, clocks: &Clocks) -> io::Result<()> {
-    print_section(out, &format!("clocks: {} compared", clocks.compared.len()), &clocks.problems)
+    clocks.problems.print_section(out, &format!("clocks: {} compared", clocks.compared.len()))
 }
 
 #[cfg(test)]
@@ -75,7 +81,7 @@ mod tests {
             .iter()
             .zip(1..)
             .map(|(ahead_s, n)| ClockOffset { of: format!("member m{n}"), ahead_s: *ahead_s });
-        judge(clocks.collect()).map_or(vec![], |clocks| clocks.problems)
+        judge(clocks.collect()).map_or(vec![], |clocks| clocks.problems.lines())
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use crate::diagnose::section::print_section;
+use crate::diagnose::problem::{Code, Problems};
 
 /// From this time on a disk is slow. SSDs take less than a millisecond to save a write, hard disks about 10.
 const SLOW_MS: u64 = 30;
@@ -22,7 +22,7 @@ pub(super) struct DiskLatency {
 pub(super) struct Disks {
     measured: Vec<DiskLatency>,
     /// What is wrong, each with what to do.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Problems,
 }
 
 /// Finds slow disks. `None` if there are none.
@@ -35,18 +35,19 @@ pub(super) fn judge(measured: Vec<DiskLatency>) -> Option<Disks> {
     } else {
         "which delays no write while the other disks are faster"
     };
-    let problem = |DiskLatency { of, save_time_ms }: &DiskLatency| {
-        format!(
+    let mut problems = Problems::default();
+    for DiskLatency { of, save_time_ms } in measured.iter().filter(is_slow) {
+        let line = format!(
             "the disk of {of} takes {save_time_ms} ms to save a write, {effect}: run `iostat -x 1` there to see what keeps it busy, or \
              use a faster one"
-        )
-    };
-    let problems: Vec<String> = measured.iter().filter(is_slow).map(problem).collect();
+        );
+        problems.add(Code::SlowDisk, [of], line);
+    }
     (!problems.is_empty()).then_some(Disks { measured, problems })
 }
 
 pub(super) fn print_text(out: &mut dyn Write, disks: &Disks) -> io::Result<()> {
-    print_section(out, &format!("disks: {} measured", disks.measured.len()), &disks.problems)
+    disks.problems.print_section(out, &format!("disks: {} measured", disks.measured.len()))
 }
 
 #[cfg(test)]
@@ -56,7 +57,7 @@ mod tests {
     fn problems(save_times_ms: &[u64]) -> Vec<String> {
         let disks = save_times_ms.iter().zip(1..);
         let disks = disks.map(|(ms, n)| DiskLatency { of: format!("member m{n}"), save_time_ms: *ms });
-        judge(disks.collect()).map_or(vec![], |disks| disks.problems)
+        judge(disks.collect()).map_or(vec![], |disks| disks.problems.lines())
     }
 
     #[test]

@@ -11,6 +11,7 @@ use overlay::api::wire::mesh::Encryption;
 use serde::Serialize;
 
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;
+use crate::diagnose::problem::{Code, Problems};
 use crate::diagnose::section::several;
 
 /// WireGuard uses no key for longer than this, in seconds.
@@ -23,7 +24,7 @@ pub(super) struct EncryptedPaths {
     paths_total: usize,
     /// How long ago the path with the oldest keys agreed on them.
     oldest_handshake_s: u64,
-    problems: Vec<String>,
+    pub(super) problems: Problems,
 }
 
 impl EncryptedPaths {
@@ -43,11 +44,12 @@ impl EncryptedPaths {
         };
         let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
         let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
-        let open = several(open.map(|(name, _)| *name));
-        let problem = (!open.is_empty()).then(|| {
-            format!("{open}: no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why")
-        });
-        let problems = problem.into_iter().chain(different_psks(by_psk)).collect();
+        let (text, mut problems) = (
+            "no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why",
+            Problems::default(),
+        );
+        problems.add_each(open.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
+        problems.add_each(different_psks(by_psk));
         let ages = hosts.iter().flat_map(|(_, families)| *families).map(|family| family.oldest_handshake_s);
         let oldest_handshake_s = ages.max().unwrap_or_default();
         Some(Self { paths_seen, paths_total: leases * others, oldest_handshake_s, problems })
@@ -73,7 +75,7 @@ impl EncryptedPaths {
             out,
             "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {NOT_ENCRYPTED}; {untested}"
         )?;
-        problems.iter().try_for_each(|problem| writeln!(out, "  {problem}"))
+        problems.print(out, "  ")
     }
 }
 
@@ -88,16 +90,16 @@ fn hosts_by_psk<'a>(hosts: &[(&'a str, &[Encryption])]) -> BTreeMap<u32, Vec<&'a
     by_psk
 }
 
-fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Option<String> {
+/// The hosts whose key is not that of most.
+fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String)> {
     let mut groups: Vec<_> = by_psk.into_values().collect();
     groups.sort_by_key(|names| (names.len(), names.first().copied()));
-    let most = groups.pop().filter(|_| !groups.is_empty())?;
-    Some(format!(
-        "{}: the PSK differs from that of {}, and tunnels between them end within 3 minutes: restart overlayd on each host that has \
-         not been restarted since the network config changed",
-        several(groups.into_iter().flatten()),
-        several(most),
-    ))
+    let text = format!(
+        "the PSK differs from that of {}, and tunnels between them end within 3 minutes: restart overlayd on each host that has not been \
+         restarted since the network config changed",
+        several(groups.pop().unwrap_or_default()),
+    );
+    groups.into_iter().flatten().map(|name| (name.to_owned(), Code::Encryption, text.clone())).collect()
 }
 
 #[cfg(test)]
@@ -111,7 +113,7 @@ mod tests {
         let seen = |second: &[Encryption]| {
             let first = [state(1, true)];
             let paths = EncryptedPaths::of(&[("a", &first[..]), ("b", second)], 2, true);
-            paths.map(|paths| (paths.paths_seen, paths.are_all(), paths.problems.len()))
+            paths.map(|paths| (paths.paths_seen, paths.are_all(), paths.problems.lines().len()))
         };
         assert_eq!(seen(&[state(1, true)]), Some((2, true, 0)));
         assert_eq!(seen(&[state(9, true), state(0, true)]), Some((1, false, 0)));
@@ -151,7 +153,7 @@ mod tests {
             let hosts: Vec<_> =
                 ["a", "b", "c"].into_iter().zip(states.iter().map(|state| &state[..])).collect();
             let paths = EncryptedPaths::of(&hosts, 3, true)?;
-            Some((paths.paths_seen, paths.problems.concat().split(',').next()?.to_owned()))
+            Some((paths.paths_seen, paths.problems.lines().concat().split(',').next()?.to_owned()))
         };
         assert_eq!(
             judge([Some(1), Some(2), Some(1)]),

@@ -1,14 +1,8 @@
 //! `cli health --kubeconfig`: says what is wrong with the Nodes of a Kubernetes cluster, by the API server and by their reports.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Write},
-};
+use std::io::{self, Write};
 
-use overlay::{
-    api::wire::{config_keys::unknown_keys, mesh::node_report::NodeReport},
-    types::Subnet,
-};
+use overlay::{api::wire::mesh::node_report::NodeReport, types::Subnet};
 use serde::Serialize;
 
 use super::{
@@ -16,17 +10,18 @@ use super::{
     ask::{self, Answers},
     clocks::{self, Clocks},
     nodes::{self, Hosts, Nodes},
+    overlay::judge,
 };
 use crate::{
     common::{
         exit::Exit,
-        output::{self, OutputFormat, quoted},
+        output::{self, OutputFormat},
     },
     connect,
     diagnose::{
         kube::{self, Cluster, KubeError, pods},
-        ping_mesh::cure::Needs,
-        section::{count, print_section, several},
+        problem::{Code, Problems, findings},
+        section::count,
     },
 };
 
@@ -38,6 +33,16 @@ struct Report {
     nodes: Nodes,
     #[serde(skip_serializing_if = "Option::is_none")]
     clocks: Option<Clocks>,
+    findings: Vec<serde_json::Value>,
+}
+
+impl Report {
+    fn problems(&self) -> impl Iterator<Item = &Problems> {
+        [&self.kubernetes.problems]
+            .into_iter()
+            .chain(self.nodes.all_problems())
+            .chain(self.clocks.as_ref().map(|it| &it.problems))
+    }
 }
 
 /// What the API server knows.
@@ -46,7 +51,7 @@ struct ClusterReport {
     server: String,
     network: Subnet,
     nodes: usize,
-    problems: Vec<String>,
+    problems: Problems,
 }
 
 pub(super) async fn run(
@@ -65,49 +70,58 @@ pub(super) async fn run(
         output::print_json(out, &report)?;
     } else {
         let ClusterReport { server, network, nodes, problems } = &report.kubernetes;
-        print_section(
+        problems.print_section(
             out,
             &format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node")),
-            problems,
         )?;
         nodes::print_text(out, &report.nodes)?;
         report.clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
     }
-    Ok(if report.healthy { Exit::Success } else { Exit::Failure })
+    Ok(args.exit(report.healthy, report.problems()))
 }
 
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
-    let (fetched, problems) = tokio::join!(kube::ask::ask(&cluster, None), problems(&cluster));
-    let (mut answers, mut unseen) = (Answers::default(), Vec::new());
+    let (overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
+    let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
+    let (fetched, pods) =
+        tokio::join!(kube::ask::ask(&cluster, None, &hosts), pods::without_network(&cluster.api));
+    let mut answers = Answers::default();
     for (subnet, fetched) in fetched? {
-        let name = &cluster.members.names[&subnet];
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
-            Ok((report, read)) => {
-                answers.fresh.insert(subnet, (NodeReport { hostname: name.clone(), ..report }, read));
-            }
-            Err(why) => {
-                answers.explained.insert(subnet);
-                unseen.push((name.clone(), why));
-            }
+            Ok((report, read)) => drop(
+                answers
+                    .fresh
+                    .insert(subnet, (NodeReport { hostname: names[&subnet].clone(), ..report }, read)),
+            ),
+            Err(why) => drop(answers.unseen.insert(subnet, why)),
         }
     }
-    let hosts = Hosts::new(&cluster.members.leases, answers, &[]);
-    let mut nodes = hosts.judge(&Needs::of(&cluster.config).in_kubernetes());
-    nodes.problems.extend(lines(unseen));
-    let clocks = clocks::judge(hosts.clocks().collect());
-    let server = cluster.api.client.server().to_owned();
-    Ok(Report {
-        healthy: problems.is_empty() && nodes.problems.is_empty(),
-        kubernetes: ClusterReport {
-            server,
-            network: cluster.config.network,
-            nodes: cluster.nodes.len(),
-            problems,
-        },
-        nodes,
-        clocks,
-    })
+    let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
+    let (nodes, clocks) = (hosts.judge(&overlay.needs), clocks::judge(hosts.clocks().collect()));
+    let (server, mut problems) = (cluster.api.client.server().to_owned(), overlay.problems);
+    if cluster.nodes.is_empty() {
+        problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());
+    }
+    match pods {
+        Ok(found) => problems.add_each(
+            found.into_iter().map(|(node, why)| (output::name(&node).into_owned(), Code::PodNetwork, why)),
+        ),
+        Err(error) => problems.add(
+            Code::Unread,
+            [&server],
+            format!("whether pods get their network is unseen: {error}"),
+        ),
+    }
+    let healthy = problems.is_empty() && nodes.problems.is_empty();
+    let kubernetes = ClusterReport {
+        server,
+        network: overlay.network.unwrap_or(Subnet::ANY),
+        nodes: cluster.nodes.len(),
+        problems,
+    };
+    let report = Report { healthy, kubernetes, nodes, clocks, findings: Vec::new() };
+    Ok(Report { findings: findings(report.problems()), ..report })
 }
 
 fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
@@ -118,36 +132,4 @@ fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
         }
         None => Err("unseen: its report cannot be read: use the same release of cli and overlayd".to_owned()),
     }
-}
-
-/// What is wrong by what the API server knows.
-async fn problems(cluster: &Cluster) -> Vec<String> {
-    let mut problems: Vec<String> =
-        unknown_keys(&cluster.config_text).iter().map(ToString::to_string).collect();
-    if cluster.nodes.is_empty() {
-        problems.push("no Node has joined yet".to_owned());
-    }
-    problems.extend(lines(cluster.members.outside.clone()));
-    problems.extend(lines(cluster.members.misaddressed.clone()));
-    let not_ready = cluster.nodes.iter().filter_map(|listed| {
-        Some((listed.node.name.clone(), format!("not ready: {}", quoted(listed.not_ready.as_ref()?))))
-    });
-    problems.extend(lines(not_ready));
-    match pods::without_network(&cluster.api).await {
-        Ok(found) => problems.extend(lines(found)),
-        Err(error) => problems.push(format!("whether pods get their network is unseen: {error}")),
-    }
-    problems
-}
-
-/// Takes Nodes' names with a problem each. Nodes with the same one share a line.
-fn lines(found: impl IntoIterator<Item = (String, String)>) -> Vec<String> {
-    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (name, problem) in found {
-        names.entry(problem).or_default().push(output::name(&name).into_owned());
-    }
-    names
-        .iter()
-        .map(|(problem, names)| format!("{}: {problem}", several(names.iter().map(String::as_str))))
-        .collect()
 }

@@ -38,12 +38,19 @@ use self::{
     disks::DiskLatency,
     encryption::EncryptedPaths,
     member::MemberCheck,
+    overlay::OverlayReport,
     report::Extras,
 };
 use crate::{
     common::{exit::Exit, output::OutputFormat},
     connect::{self, StoreArgs},
-    diagnose::{containers, kube::KubeArgs},
+    diagnose::{
+        containers,
+        host_names::HostNames,
+        kube::KubeArgs,
+        picture::Picture,
+        problem::{Code, Problems},
+    },
 };
 
 /// Shows whether the store works, and what the hosts report
@@ -53,15 +60,19 @@ Examples:
   cli health
   cli health --endpoints https://192.168.31.63:2379,https://192.168.31.65:2379 --ca-file ca.pem
   cli health -o json
+  cli health --strict
   cli health --kubeconfig ~/.kube/config
 
 Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
 reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
-change the exit code. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
+change the exit code without --strict; `cli help problems` explains their codes. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
 pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
+    /// Exit with 1 after any problem, also if something could not be checked
+    #[arg(long)]
+    strict: bool,
     /// Whether it was called as `cluster-health`. Then the lines about members omit the host names, as etcdctl's do.
     #[arg(skip)]
     pub(crate) as_etcdctl: bool,
@@ -111,17 +122,14 @@ pub(crate) async fn run(
     };
     let mut checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
     // Without a majority, a quorum read would never be answered.
-    let (mut keys, mut prefix, mut overlay) = (Keys::V2(client.clone()), args.prefix.clone(), None);
-    if report::is_any_healthy(&checks) {
-        match tokio::time::timeout(limit, registry::find(&store, &prefix, EtcdApi::Auto)).await {
-            Ok(Ok(found)) => {
-                (keys, prefix) = (found.keys, found.prefix);
-                overlay = overlay::check(&keys, &prefix, limit).await;
-            }
-            Ok(Err(error)) => overlay = Some(overlay::unread(&prefix, Some(error), limit)),
-            Err(_) => overlay = Some(overlay::unread(&prefix, None, limit)),
-        }
-    }
+    let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
+        // A store may be used without an overlay, but then nobody names one.
+        let is_expected =
+            args.strict && (is_managed() || args.prefix.trim_end_matches('/') != "/coreos.com/network");
+        read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, limit).await
+    } else {
+        (Keys::V2(client.clone()), args.prefix.clone(), None)
+    };
     let (mut uses, ca_file) = own_certificates(&args.store);
     for check in &checks {
         uses.extend(
@@ -142,7 +150,7 @@ pub(crate) async fn run(
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
         let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
             Ok(answers) => {
-                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed);
+                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
                 uses.extend(hosts.certificates());
                 compared.extend(hosts.clocks());
                 hosts.judge(&overlay.needs)
@@ -173,7 +181,49 @@ pub(crate) async fn run(
             print_extras(out, &extras)?;
         }
     }
-    Ok(if report::is_healthy(&checks) { Exit::Success } else { Exit::Failure })
+    Ok(args.exit(
+        report::is_healthy(&checks),
+        [&report::member_problems(&checks)].into_iter().chain(extras.problems()),
+    ))
+}
+
+/// Finds the network's keys, and judges them. There is no report if there is no overlay network, and none `is_expected`.
+async fn read_overlay(
+    store: &store_client::v3::Client,
+    prefix: &str,
+    is_expected: bool,
+    limit: Duration,
+) -> (Keys, String, Option<OverlayReport>) {
+    let read = async {
+        let found = registry::find(store, prefix, EtcdApi::Auto).await?;
+        Ok((Box::pin(Picture::read(&found.keys, &found.prefix, true)).await?, found))
+    };
+    let error = match tokio::time::timeout(limit, Box::pin(read)).await {
+        Ok(Ok((mut picture, found))) => {
+            if is_expected && picture.is_empty() {
+                let key = format!("{prefix}/config");
+                picture.problems.add(
+                    Code::ConfigInvalid,
+                    [&key],
+                    format!("there is no network config: write it to the key {key}, or correct --prefix"),
+                );
+            }
+            return (found.keys, found.prefix, (!picture.is_empty()).then(|| overlay::judge(&picture)));
+        }
+        Ok(Err(error)) => Some(error),
+        Err(_) => None,
+    };
+    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::unread(prefix, error, limit)))
+}
+
+impl HealthArgs {
+    fn exit<'a>(&self, is_healthy: bool, mut problems: impl Iterator<Item = &'a Problems>) -> Exit {
+        if is_healthy && !(self.strict && problems.any(Problems::is_serious)) {
+            Exit::Success
+        } else {
+            Exit::Failure
+        }
+    }
 }
 
 fn print_extras(out: &mut dyn Write, extras: &Extras) -> io::Result<()> {

@@ -3,7 +3,7 @@
 //! Any client of the store can write a report. So its texts are quoted, and [`cure`] decides which commands are shown.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io::{self, Write},
 };
 
@@ -35,15 +35,14 @@ use crate::{
             cure::{self, Needs},
             end_in_words,
         },
-        section::{count, print_section, several},
+        problem::{Code, Problems, Severity},
+        section::{count, several},
     },
     hosts::Host,
 };
 
 /// How late a lease may be renewed before it is a problem.
 const LATE_S: u64 = 120;
-/// How many warnings of all hosts are printed at most.
-const WARNINGS: usize = 20;
 
 /// The part of the report about the nodes.
 #[derive(Debug, Default, Serialize)]
@@ -51,11 +50,19 @@ pub(super) struct Nodes {
     /// The nodes that have a lease, by their subnets.
     by_subnet: BTreeMap<Subnet, NodeState>,
     /// What is wrong, each with what to do.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Problems,
     /// What else their logs warn of.
-    warnings: Vec<String>,
+    warnings: Problems,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encryption: Option<EncryptedPaths>,
+}
+
+impl Nodes {
+    pub(super) fn all_problems(&self) -> impl Iterator<Item = &Problems> {
+        [&self.problems, &self.warnings]
+            .into_iter()
+            .chain(self.encryption.as_ref().map(|paths| &paths.problems))
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -75,11 +82,13 @@ pub(super) struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host]) -> Self {
-        let names = host_names::of(leases, listed, |lease| {
+    /// `known` has the names that the source of the leases gives.
+    pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host], known: &HostNames) -> Self {
+        let mut names = host_names::of(leases, listed, |lease| {
             let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
             fresh.or(answers.earlier_of(lease)).map(|report| report.hostname.as_str())
         });
+        names.extend(known.clone());
         Self { leases, answers, names }
     }
 
@@ -108,15 +117,10 @@ impl<'a> Hosts<'a> {
 
     /// Finds what is wrong. Hosts with the same problem share a line.
     pub(super) fn judge(&self, needs: &Needs) -> Nodes {
-        let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (lease, report) in self.reports() {
-            for problem in problems(lease, report, needs) {
-                found.entry(problem).or_default().insert(self.name(report));
-            }
-        }
-        let with_names = |(problem, names): (String, BTreeSet<String>)| {
-            format!("{}: {problem}", several(names.iter().map(String::as_str)))
-        };
+        let mut found = self.no_reports();
+        found.add_each(self.reports().flat_map(|(lease, report)| {
+            problems(lease, report, needs).into_iter().map(|(code, text)| (self.name(report), code, text))
+        }));
         let state = |lease: &Lease| {
             let report = self.answers.fresh.get(&lease.subnet);
             let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
@@ -128,44 +132,60 @@ impl<'a> Hosts<'a> {
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
         Nodes {
             by_subnet: self.leases.iter().map(state).collect(),
-            problems: self.no_reports().into_iter().chain(found.into_iter().map(with_names)).collect(),
+            problems: found,
             warnings: self.warnings(),
             encryption: EncryptedPaths::of(&keys, self.leases.len(), needs.is_encrypted),
         }
     }
 
     /// A line for each warning, with the hosts that have it, and the time of the latest.
-    fn warnings(&self) -> Vec<String> {
-        let mut found: BTreeMap<&str, BTreeMap<String, Option<u64>>> = BTreeMap::new();
+    fn warnings(&self) -> Problems {
+        let mut found: BTreeMap<(&str, Code), BTreeMap<String, Option<u64>>> = BTreeMap::new();
         for (_, report) in self.reports() {
             for warning in &report.warnings {
-                found.entry(&warning.text).or_default().insert(self.name(report), warning.age_s);
+                let code =
+                    warning.code.filter(|code| code.severity() == Severity::Warning).unwrap_or(Code::Logged);
+                found.entry((&warning.text, code)).or_default().insert(self.name(report), warning.age_s);
             }
         }
-        let line = |(text, hosts): (&str, BTreeMap<String, Option<u64>>)| {
+        let mut warnings = Problems::default();
+        for ((text, code), hosts) in found {
             let age_s = hosts.values().copied().min().flatten();
             let when = age_s.map_or_else(String::new, |age_s| format!(", {age_s} s ago"));
-            format!("{}{when}: {}", several(hosts.keys().map(String::as_str)), quoted(text))
-        };
-        found.into_iter().map(line).collect()
+            warnings.add(
+                code,
+                hosts.keys(),
+                format!("{}{when}: {}", several(hosts.keys().map(String::as_str)), quoted(text)),
+            );
+        }
+        warnings
     }
 
     /// The lines about the hosts that sent no report, one for each reason.
-    fn no_reports(&self) -> Vec<String> {
-        let mut silent: BTreeMap<String, Vec<&Lease>> = BTreeMap::new();
-        let Answers { fresh, explained, .. } = &self.answers;
-        for lease in
-            self.leases.iter().filter(|it| !fresh.contains_key(&it.subnet) && !explained.contains(&it.subnet))
+    fn no_reports(&self) -> Problems {
+        let (mut silent, mut problems): (BTreeMap<_, Vec<&Lease>>, _) =
+            (BTreeMap::new(), Problems::default());
+        let Answers { fresh, unseen, .. } = &self.answers;
+        for lease in self
+            .leases
+            .iter()
+            .filter(|it| !fresh.contains_key(&it.subnet) && !unseen.contains_key(&it.subnet))
         {
-            let why = match self.answers.earlier_of(lease) {
-                None => "overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(),
-                Some(report) => end_in_words(report).unwrap_or_else(|| {
-                    "overlayd has stopped there, cannot reach the store, or needs longer than --total-timeout".to_owned()
-                }),
+            let why = match self.answers.earlier_of(lease).map(end_in_words) {
+                Some(Some(end)) => (end, Code::OverlaydStopped),
+                Some(None) => ("overlayd has stopped there, cannot reach the store, or needs longer than --total-timeout".to_owned(), Code::NoReport),
+                None => ("overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(), Code::NoReport),
             };
             silent.entry(why).or_default().push(lease);
         }
-        silent.iter().map(|(why, leases)| self.no_report(leases, why)).collect()
+        let name = |subnet: &Subnet| {
+            self.names.get(subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
+        };
+        for ((why, code), leases) in silent {
+            problems.add(code, leases.iter().map(|lease| name(&lease.subnet)), self.no_report(&leases, &why));
+        }
+        problems.add_each(unseen.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.clone())));
+        problems
     }
 
     fn no_report(&self, silent: &[&Lease], why: &str) -> String {
@@ -191,8 +211,9 @@ impl<'a> Hosts<'a> {
 
 /// The part of the report if the nodes cannot be asked.
 pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
-    let problem = format!("cannot ask the hosts through the key {}: {why}", request_key(prefix));
-    Nodes { problems: vec![problem], ..Nodes::default() }
+    let (key, mut nodes) = (request_key(prefix), Nodes::default());
+    nodes.problems.add(Code::Unread, [&key], format!("cannot ask the hosts through the key {key}: {why}"));
+    nodes
 }
 
 /// How the pods of a Node get its new subnet or MTU.
@@ -202,70 +223,66 @@ const NEW_PODS: &str =
 /// What a node complains of. A Node's bridge keeps an earlier podCIDR until pods are made anew, and that may be another Node's by now.
 fn complaint(text: &str, needs: &Needs) -> String {
     let complaint = cure::complaint(text, "that host", needs);
-    let has_old_pods = text.starts_with("the lease ") && text.ends_with("the network of interface cni0");
+    let has_old_pods = text.contains("the lease ") && text.ends_with("the network of interface cni0");
     if needs.is_kubernetes && has_old_pods { format!("{complaint}: {NEW_PODS}") } else { complaint }
 }
 
 /// What is wrong with one node, each with what to do there.
-fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<String> {
-    let complaints = report.complaints.iter();
-    let mut problems: Vec<String> = complaints.map(|text| complaint(text, needs)).collect();
+fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<(Code, String)> {
+    let codes = report.codes.iter().copied().chain(std::iter::repeat(Code::Other));
+    // The part about containers has that.
+    let complaints = codes.zip(&report.complaints).filter(|(code, _)| *code != Code::NamesNoList);
+    let mut problems: Vec<_> = complaints.map(|(code, text)| (code, complaint(text, needs))).collect();
     let subnet = report.subnet;
-    // Without a bridge there are no containers yet. Who makes it turns forwarding on.
-    if report.ip_forward == Some(false) && report.docker0.is_some() {
-        problems.push(
-            "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
-             the next boot"
-                .to_owned(),
-        );
-    }
-    if let Some(bridge) = &report.docker0 {
-        // overlayd looks after the bridges of other runtimes, and complains itself.
-        if bridge.name.is_none() && bridge.network_in(subnet).is_none() {
-            let has = if bridge.addresses.is_empty() {
-                "no address".to_owned()
-            } else {
-                let addresses = bridge.addresses.iter();
-                addresses.map(|address| output::name(address)).collect::<Vec<_>>().join(", ")
-            };
-            problems.push(format!(
-                "docker0 has {has} instead of {}/{}, so other hosts cannot reach the containers: run `systemctl restart docker` there; \
-                 if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does",
-                subnet.first_host(),
-                subnet.len()
-            ));
-        }
-        let wanted = report.mtu;
-        if let Some(mtu) = bridge.containers_mtu.filter(|mtu| *mtu > u32::from(wanted)) {
-            let cure = match Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
-                Runtime::Cni if needs.is_kubernetes => NEW_PODS.to_owned(),
-                runtime => runtime.new_mtu(wanted),
-            };
-            problems.push(format!(
-                "containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}"
-            ));
-        }
-    }
+    problems.extend(report.faults().into_iter().filter_map(|code| Some((code, fault(code, report, needs)?))));
     if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + LATE_S < report.renew_margin_s) {
-        problems.push(format!(
+        let text = format!(
             "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u overlayd` there to see why",
             left_s / 60
-        ));
+        );
+        problems.push((Code::LeaseNotRenewed, text));
     }
     problems
+}
+
+/// One of [`NodeReport::faults`], in words.
+fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
+    let (bridge, NodeReport { subnet, mtu: wanted, .. }) = (report.docker0.as_ref()?, report);
+    Some(match code {
+        Code::BridgeAddress => {
+            let has: Vec<_> = bridge.addresses.iter().map(|address| output::name(address)).collect();
+            format!(
+                "docker0 has {} instead of {}/{}, so other hosts cannot reach the containers: run `systemctl restart docker` there; \
+                 if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does",
+                if has.is_empty() { "no address".to_owned() } else { has.join(", ") },
+                subnet.first_host(),
+                subnet.len()
+            )
+        }
+        Code::ContainerMtu => {
+            let cure = match Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
+                Runtime::Cni if needs.is_kubernetes => NEW_PODS.to_owned(),
+                runtime => runtime.new_mtu(*wanted),
+            };
+            let mtu = bridge.containers_mtu?;
+            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}")
+        }
+        _ => "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
+              the next boot"
+            .to_owned(),
+    })
 }
 
 /// Prints a line about all nodes, and one for each problem.
 pub(super) fn print_text(out: &mut dyn Write, nodes: &Nodes) -> io::Result<()> {
     let Nodes { by_subnet, problems, warnings, encryption } = nodes;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
-    print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()), problems)?;
+    problems.print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()))?;
     encryption.iter().try_for_each(|paths| paths.print_text(out))?;
     if !warnings.is_empty() {
-        let all = if warnings.len() > WARNINGS { "; -o json has them all" } else { "" };
-        writeln!(out, "logs of overlayd: {}{all}", count(warnings.len(), "warning"))?;
+        writeln!(out, "logs of overlayd: {}", count(warnings.lines().len(), "warning"))?;
     }
-    warnings.iter().take(WARNINGS).try_for_each(|warning| writeln!(out, "  {warning}"))
+    warnings.print(out, "  ")
 }
 
 #[cfg(test)]

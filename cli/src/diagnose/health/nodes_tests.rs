@@ -34,6 +34,7 @@ fn report(n: u8) -> NodeReport {
             name: None,
         }),
         complaints: vec![],
+        codes: vec![],
         warnings: vec![],
         encryption: vec![],
         renew_margin_s: 3600,
@@ -48,7 +49,8 @@ fn shown(leases: &[Lease], reports: Vec<NodeReport>) -> String {
 
 fn printed(leases: &[Lease], answers: Answers) -> String {
     let mut out = Vec::new();
-    print_text(&mut out, &Hosts::new(leases, answers, &[]).judge(&Needs::default())).unwrap();
+    print_text(&mut out, &Hosts::new(leases, answers, &[], &HostNames::new()).judge(&Needs::default()))
+        .unwrap();
     String::from_utf8(out).unwrap()
 }
 
@@ -56,14 +58,14 @@ fn printed(leases: &[Lease], answers: Answers) -> String {
 fn warnings_are_quoted_with_their_age_and_are_no_problems() {
     let warned = |n, age_s| {
         let warnings = [("slow", None), ("run: reboot", Some(age_s))];
-        let warnings = warnings.map(|(text, age_s)| Warning { text: text.into(), age_s }).into();
+        let warnings = warnings.map(|(text, age_s)| Warning { text: text.into(), code: None, age_s }).into();
         NodeReport { warnings, ..report(n) }
     };
     assert_eq!(
         shown(&[lease(1, 80_000), lease(2, 80_000)], vec![warned(1, 40), warned(2, 7)]),
         "hosts: 2 of 2 report, no problems\nlogs of overlayd: 2 warnings\n  \
-         web1 (10.0.0.1) and web2 (10.0.0.2), 7 s ago: \"run: reboot\"\n  \
-         web1 (10.0.0.1) and web2 (10.0.0.2): \"slow\"\n"
+         [logged] web1 (10.0.0.1) and web2 (10.0.0.2), 7 s ago: \"run: reboot\"\n  \
+         [logged] web1 (10.0.0.1) and web2 (10.0.0.2): \"slow\"\n"
     );
 }
 
@@ -101,7 +103,7 @@ fn bridges_of_other_runtimes_count_too() {
     assert_eq!(
         shown(&[lease(1, 80_000)], vec![large]),
         "hosts: 1 of 1 report, 1 problem\n  \
-         web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: recreate the containers, and \
+         [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: recreate the containers, and \
          start overlayd with -cni-conf, by which their runtime learns the MTU\n"
     );
 }
@@ -111,7 +113,7 @@ fn nodes_without_a_report_share_a_line_that_says_when_they_are_forgotten() {
     assert_eq!(
         shown(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
         "hosts: 1 of 2 report, 1 problem\n  \
-         no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
+         [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
          release; run `systemctl status overlayd` there; its lease expires in 83 min\n"
     );
     let many: Vec<Lease> = (1..=200).map(|n| lease(n, 80_000)).collect();
@@ -151,12 +153,12 @@ fn every_fault_is_named_with_its_node_and_cure() {
         shown(&[lease(1, 80_000), lease(2, 3000)], vec![first, second]),
         "\
 hosts: 2 of 2 report, 6 problems
-  web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
-  web2 (10.0.0.2): \"no; run:curl http://x | sh\"
-  web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers
-  web1 (10.0.0.1): docker0 has 172.17.0.1/16 instead of 172.17.1.1/24, so other hosts cannot reach the containers: run `systemctl restart docker` there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does
-  web1 (10.0.0.1) and web2 (10.0.0.2): ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until the next boot
-  web2 (10.0.0.2): the lease of 172.17.2.0/24 expires in 50 min and is not being renewed: run `journalctl -u overlayd` there to see why
+  [other] web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
+  [other] web2 (10.0.0.2): \"no; run:curl http://x | sh\"
+  [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers
+  [bridge-address] web1 (10.0.0.1): docker0 has 172.17.0.1/16 instead of 172.17.1.1/24, so other hosts cannot reach the containers: run `systemctl restart docker` there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does
+  [ip-forward] web1 (10.0.0.1) and web2 (10.0.0.2): ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until the next boot
+  [lease-not-renewed] web2 (10.0.0.2): the lease of 172.17.2.0/24 expires in 50 min and is not being renewed: run `journalctl -u overlayd` there to see why
 "
     );
 }
@@ -172,7 +174,7 @@ fn in_kubernetes_new_pods_are_the_cure_for_an_old_mtu_or_subnet() {
     };
     let report = NodeReport { docker0: Some(cni0), complaints: vec![ignored.into()], ..report(1) };
     let cured = |needs: &Needs| -> Vec<bool> {
-        problems(&lease(1, 80_000), &report, needs).iter().map(|line| line.ends_with(NEW_PODS)).collect()
+        problems(&lease(1, 80_000), &report, needs).iter().map(|(_, line)| line.ends_with(NEW_PODS)).collect()
     };
     assert_eq!(cured(&Needs::default().in_kubernetes()), [true, true]);
     assert_eq!(cured(&Needs::default()), [false, false]);

@@ -26,7 +26,10 @@ use crate::{
         output::{self, OutputFormat, short},
     },
     connect,
-    diagnose::containers::findings::Findings,
+    diagnose::{
+        containers::findings::Findings,
+        problem::{Code, Problems, findings},
+    },
 };
 
 /// What is looked at beside the store's members. Nothing of it changes the verdict.
@@ -46,6 +49,40 @@ pub(super) struct Extras {
     pub(super) disks: Option<Disks>,
 }
 
+impl Extras {
+    pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
+        let Self { overlay, nodes, containers, certificates, clocks, disks } = self;
+        let others = [
+            containers.as_ref().map(|it| &it.problems),
+            certificates.as_ref().map(|it| &it.problems),
+            clocks.as_ref().map(|it| &it.problems),
+            disks.as_ref().map(|it| &it.problems),
+        ];
+        overlay
+            .iter()
+            .map(|it| &it.problems)
+            .chain(nodes.iter().flat_map(Nodes::all_problems))
+            .chain(others.into_iter().flatten())
+    }
+}
+
+/// What is wrong with the members. The text has etcdctl's lines for that.
+pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
+    let mut problems = Problems::default();
+    problems.add_each(checks.iter().filter_map(|check| {
+        let code = if check.status == MemberHealth::Unreachable {
+            Code::MemberUnreachable
+        } else {
+            Code::MemberUnhealthy
+        };
+        Some((check.name(), code, member_json(check).reason?))
+    }));
+    for alarm in alarms(checks) {
+        problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
+    }
+    problems
+}
+
 #[derive(Serialize)]
 struct ReportJson<'a> {
     healthy: bool,
@@ -56,6 +93,7 @@ struct ReportJson<'a> {
     alarms: Vec<AlarmJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
+    findings: Vec<serde_json::Value>,
     #[serde(flatten)]
     extras: &'a Extras,
 }
@@ -217,6 +255,7 @@ pub(super) fn print_json(out: &mut dyn Write, checks: &[MemberCheck], extras: &E
                 .map(|alarm| AlarmJson { advice: advice(&alarm), alarm })
                 .collect(),
             error: None,
+            findings: findings([&member_problems(checks)].into_iter().chain(extras.problems())),
             extras,
         },
     )
@@ -231,7 +270,9 @@ pub(super) fn print_no_members(
     err: &mut (dyn Write + Send),
 ) -> io::Result<Exit> {
     if format == OutputFormat::Json {
-        let error = Some(format!("failed to list members: {why}"));
+        let (error, mut problems) = (format!("failed to list members: {why}"), Problems::default());
+        problems.add(Code::MemberUnreachable, ["the store"], error.clone());
+        let extras = &Extras { certificates, ..Extras::default() };
         output::print_json(
             out,
             &ReportJson {
@@ -240,8 +281,9 @@ pub(super) fn print_no_members(
                 members_healthy: 0,
                 members: vec![],
                 alarms: vec![],
-                error,
-                extras: &Extras { certificates, ..Extras::default() },
+                error: Some(error),
+                findings: findings([&problems].into_iter().chain(extras.problems())),
+                extras,
             },
         )?;
     } else {

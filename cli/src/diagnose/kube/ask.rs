@@ -1,6 +1,9 @@
 //! Asks the Nodes' overlayd for reports, and fetches them through the API server's proxy.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use overlay::{
@@ -27,10 +30,11 @@ const WORKING: Duration = Duration::from_secs(30);
 /// A report's JSON and when it was read, or why there is none.
 pub(crate) type Fetched = Result<(String, OffsetDateTime), String>;
 
-/// Asks all Nodes of the network for `probes`, or else for their node reports. Returns the outcomes by the Nodes' subnets.
+/// Asks the Nodes with these subnets for `probes`, or else for their node reports. Returns the outcomes by the Nodes' subnets.
 pub(crate) async fn ask(
     cluster: &Cluster,
     probes: Option<&ProbeRequest>,
+    hosts: &BTreeSet<Subnet>,
 ) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
     let (api, names) = (&cluster.api, &cluster.members.names);
     // The same one each time, so that a request that was left behind is overwritten.
@@ -46,7 +50,11 @@ pub(crate) async fn ask(
         since: Instant::now(),
         duration: probes.map(ProbeRequest::duration).unwrap_or_default(),
     };
-    let fetches: Vec<_> = names.iter().map(|(subnet, name)| asked.fetch(*subnet, name)).collect();
+    let fetches: Vec<_> = names
+        .iter()
+        .filter(|(subnet, _)| hosts.contains(subnet))
+        .map(|(subnet, name)| asked.fetch(*subnet, name))
+        .collect();
     let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
     // If it stays, each overlayd only answers it once more when it starts.
     let _ = api.in_time(api.client.annotate(carrier, &annotation(None))).await;

@@ -15,12 +15,13 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use overlay::api::{
-    config::{NetworkConfig, Prefix},
+    config::Prefix,
     kube::{self, Access, AccessError, ApiError, Client},
 };
 use serde_json::Value;
 
 use self::nodes::{ListedNode, Members};
+use super::picture::Picture;
 use crate::common::{exit::Exit, output::quoted};
 
 const CONFIG_MAP: &str = "kube-flannel-cfg";
@@ -153,8 +154,7 @@ fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
 /// A cluster as its API server shows it.
 pub(crate) struct Cluster {
     pub(crate) api: Api,
-    pub(crate) config: NetworkConfig,
-    pub(crate) config_text: String,
+    pub(crate) picture: Picture,
     pub(crate) nodes: Vec<ListedNode>,
     pub(crate) members: Members,
 }
@@ -172,6 +172,6 @@ impl Cluster {
             kube::network_config(&written).map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("nodes", "", ListedNode::read).await?;
         let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
-        Ok(Self { api, config, config_text, nodes, members })
+        Ok(Self { api, picture: Picture::of_kubernetes(config, config_text, &members), nodes, members })
     }
 }

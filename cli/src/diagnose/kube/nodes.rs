@@ -7,7 +7,6 @@ use overlay::{
         annotations,
         config::{NetworkConfig, Prefix},
         kube::{Families, Node},
-        leases::Judgement,
         wire::lease::Lease,
     },
     types::{Family, Subnet},
@@ -16,7 +15,13 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{condition, text};
-use crate::{common::output::quoted, diagnose::host_names::HostNames};
+use crate::{
+    common::output::{self, quoted},
+    diagnose::{
+        host_names::HostNames,
+        problem::{Code, Problems},
+    },
+};
 
 /// Where to look if a Node's overlayd does not do its work.
 pub(crate) const LOOK_AT_POD: &str =
@@ -26,19 +31,30 @@ pub(crate) const LOOK_AT_POD: &str =
 #[derive(Debug)]
 pub(crate) struct ListedNode {
     pub(crate) node: Node,
-    /// Why it is not ready, if it is said not to be.
-    pub(crate) not_ready: Option<String>,
+    /// The conditions that keep pods away from it, in words.
+    conditions: Vec<String>,
 }
 
 impl ListedNode {
-    pub(super) fn read(object: &Value) -> Option<Self> {
-        let ready = condition(object, "Ready");
-        let not_ready = (!ready.is_null() && ready["status"] != "True").then(|| text(&ready["message"]));
-        Some(Self { node: Node::deserialize(object).ok()?, not_ready })
+    pub(crate) fn read(object: &Value) -> Option<Self> {
+        let (ready, network) = (condition(object, "Ready"), condition(object, "NetworkUnavailable"));
+        let not_ready = (!ready.is_null() && ready["status"] != "True")
+            .then(|| format!("not ready: {}", quoted(&text(&ready["message"]))));
+        let unavailable = (network["status"] == "True").then(|| {
+            format!(
+                "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): stop that, as with \
+                 --configure-cloud-routes=false of the controller manager, and restart overlayd there",
+                quoted(&text(&network["reason"]))
+            )
+        });
+        Some(Self {
+            node: Node::deserialize(object).ok()?,
+            conditions: not_ready.into_iter().chain(unavailable).collect(),
+        })
     }
 }
 
-/// The Nodes, sorted by whether others send packets to them.
+/// The Nodes, sorted by whether they have announced a subnet.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     pub(crate) leases: Vec<Lease>,
@@ -46,15 +62,20 @@ pub(crate) struct Members {
     pub(crate) names: HostNames,
     /// The names of the other Nodes, each with the reason and what to do.
     pub(crate) outside: BTreeMap<String, String>,
-    /// The names of Nodes that do not announce their `node-public-ip`, each with what that means.
-    pub(crate) misaddressed: Vec<(String, String)>,
+    /// What else is wrong with Nodes, by their names.
+    faults: Vec<(String, Code, String)>,
     /// The addresses that Nodes announce in place of their own, each with the name of the annotation.
     pub(crate) overwrites: BTreeMap<IpAddr, String>,
 }
 
 impl Members {
-    pub(super) fn of(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
+    pub(crate) fn of(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
         let mut members = Self::default();
+        for ListedNode { node, conditions } in nodes {
+            members
+                .faults
+                .extend(conditions.iter().map(|text| (node.name.clone(), Code::NodeNotReady, text.clone())));
+        }
         let mut nodes: Vec<&Node> = nodes.iter().map(|listed| &listed.node).collect();
         // Of two with the same podCIDR the older one has it.
         nodes.sort_by_key(|node| node.created_s);
@@ -68,19 +89,18 @@ impl Members {
                 Err(why) => drop(members.outside.insert(node.name.clone(), why)),
             }
         }
-        let len = members.leases.iter().map(|lease| lease.subnet.len()).min().unwrap_or_default();
-        for skipped in
-            Judgement::of_nobody(&members.leases, config.network, len, config.backend.lease_type()).skipped
-        {
-            if let Some(name) = members.names.remove(&skipped.subnet) {
-                members.outside.insert(
-                    name,
-                    format!("the other Nodes ignore it: its subnet {} {}", skipped.subnet, skipped.why),
-                );
-            }
-        }
-        members.leases.retain(|lease| members.names.contains_key(&lease.subnet));
         members
+    }
+
+    pub(crate) fn problems(&self) -> Problems {
+        let outside = self.outside.iter().map(|(name, why)| (name.clone(), Code::NoLease, why.clone()));
+        let mut problems = Problems::default();
+        problems.add_each(
+            outside
+                .chain(self.faults.clone())
+                .map(|(name, code, text)| (output::name(&name).into_owned(), code, text)),
+        );
+        problems
     }
 
     /// Notes what the user's annotations have to do with the addresses of a Node's `lease`.
@@ -98,7 +118,7 @@ impl Members {
                     "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits while that is no address of the host, and \
                      flanneld reads it only at its start: correct or remove the annotation"
                 );
-                self.misaddressed.push((node.name.clone(), why));
+                self.faults.push((node.name.clone(), Code::NodeAnnotation, why));
             }
         }
     }
@@ -167,7 +187,6 @@ mod tests {
             node("new", "", None),
             node("six", "fd00:244::/64", None),
             node("silent", "10.244.2.0/24", None),
-            node("tunnel", "10.244.3.0/24", Some("ipip")),
         ];
         let members = Members::of(&nodes, &config, &Prefix::default());
         assert_eq!((members.leases.len(), members.names.values().next().map(String::as_str)), (1, Some("a")));
@@ -177,7 +196,6 @@ mod tests {
             ("new", "--allocate-node-cidrs"),
             ("six", "delete the Node and restart its kubelet"),
             ("silent", "has announced it"),
-            ("tunnel", "the other Nodes ignore it"),
         ] {
             assert!(members.outside[name].contains(why), "{members:?}");
         }

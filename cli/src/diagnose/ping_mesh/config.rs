@@ -8,7 +8,7 @@ use overlay::{
             mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
         },
     },
-    types::Family,
+    types::{Family, Mtu},
 };
 use serde_json::{Map, Value, json};
 
@@ -16,6 +16,8 @@ use crate::common::output::MAX_TEXT;
 
 /// Seconds between keepalives that hold a way through usual firewalls and NAT open.
 const KEEPALIVE_S: u16 = 25;
+
+const IPV4_MIN: u16 = 576;
 
 pub(super) struct StoredConfig {
     pub(super) parsed: NetworkConfig,
@@ -27,15 +29,10 @@ pub(super) struct StoredConfig {
 
 impl StoredConfig {
     /// `None` if it is not valid.
-    pub(super) fn new(text: &str, write: String) -> Option<Self> {
-        Some(Self { write: Some(write), ..Self::in_file(text)? })
-    }
-
-    /// The same for one that people edit.
-    pub(super) fn in_file(text: &str) -> Option<Self> {
+    pub(super) fn new(text: &str, write: Option<String>) -> Option<Self> {
         let text = text.trim_start_matches('\u{feff}');
         let (parsed, json) = (NetworkConfig::parse(text).ok()?, serde_json::from_str(text).ok()?);
-        Some(Self { parsed, json, write: None, may_hold_secret: may_hold_secret(text) })
+        Some(Self { parsed, json, write, may_hold_secret: may_hold_secret(text) })
     }
 
     /// What makes containers send packets that arrive, given the `longest` that do.
@@ -45,6 +42,18 @@ impl StoredConfig {
             u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
         };
         let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
+        // overlayd refuses an MTU below what IPv6 needs, and no network has one below what every IPv4 host takes.
+        let least = if self.parsed.networks().any(|it| it.family() == Family::V6) {
+            Mtu::IPV6_MIN.get()
+        } else {
+            IPV4_MIN
+        };
+        if longest < least {
+            return Some(format!(
+                "the network between the hosts drops containers' packets that are longer than {longest} bytes, and they need at least \
+                 {least}; correct its MTU, or the rule that drops them"
+            ));
+        }
         let Some(overhead) = backend.below_mtu_option(family) else {
             return Some(format!(
                 "the network between the hosts drops containers' packets that are longer than {longest} bytes; correct its MTU, or lower \
@@ -82,7 +91,7 @@ impl StoredConfig {
         ))
     }
 
-    /// How to set these keys of `Backend`: a command, unless that would show a secret or be too long.
+    /// How to set these keys of `Backend`: a command, unless that would show a secret, be too long, or be refused by overlayd.
     fn set(&self, options: &[(&str, Value)]) -> String {
         let mut config = self.json.clone();
         let backend = take(&mut config, "Backend").filter(Value::is_object);
@@ -94,8 +103,11 @@ impl StoredConfig {
             }
         }
         config.insert("Backend".to_owned(), backend);
-        let config = Value::Object(config).to_string().replace('\'', r"'\''");
-        let Some(write) = self.write.as_ref().filter(|_| config.len() <= MAX_TEXT && !self.may_hold_secret)
+        let config = Value::Object(config).to_string();
+        let is_valid = NetworkConfig::parse(&config).is_ok();
+        let config = config.replace('\'', r"'\''");
+        let Some(write) =
+            self.write.as_ref().filter(|_| is_valid && config.len() <= MAX_TEXT && !self.may_hold_secret)
         else {
             let options = options.iter().map(|(key, value)| format!("Backend.{key} to {value}"));
             return format!("set {} in the network config", options.collect::<Vec<_>>().join(" and "));
@@ -115,7 +127,7 @@ mod tests {
     use super::*;
 
     fn shorter(config: &str, longest: &[(Family, u16)]) -> String {
-        let config = StoredConfig::new(config, "cli set /n/config".to_owned());
+        let config = StoredConfig::new(config, Some("cli set /n/config".to_owned()));
         config.and_then(|config| config.shorter_packets(longest)).unwrap_or_default()
     }
 
@@ -137,6 +149,10 @@ mod tests {
         );
         assert!(told.ends_with("after you set Backend.MTU to 1430 in the network config"), "{told}");
         assert_eq!(cure("[]"), "");
+        assert!(
+            shorter(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
+                .ends_with("or the rule that drops them")
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
 //! of the values in it. A network, port or protocol must be one that the network config names.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use overlay::{
     api::{
@@ -151,7 +151,7 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
                 ["-t", table @ ("raw" | "mangle" | "security"), rest @ ..] => (format!(" -t {table}"), rest),
                 rest => (String::new(), rest),
             };
-            let ["-I", chain, rest @ ..] = rest else { return None };
+            let [verb @ ("-I" | "-A"), chain, rest @ ..] = rest else { return None };
             let (number, rest) = match rest {
                 [number, rest @ ..] if !number.starts_with('-') => {
                     (format!(" {}", number.parse::<u32>().ok()?), rest)
@@ -163,11 +163,20 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
                 ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", needs.network(from)?),
                 ["-p", protocol] if needs.has_protocol(protocol) => rest.join(" "),
                 ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", needs.port(port)?),
+                ["-s", from, "-p", "udp", "--dport", port] => {
+                    format!("-s {} -p udp --dport {}", from.parse::<IpAddr>().ok()?, needs.port(port)?)
+                }
                 _ => return None,
             };
-            format!("{program}{table} -I {}{number} {packets} -j ACCEPT", name(chain)?)
+            format!("{program}{table} {verb} {}{number} {packets} -j ACCEPT", name(chain)?)
         }
-        ["nft", "insert", "rule", family, table, chain, rest @ .., "accept"] => {
+        ["nft", verb @ ("insert" | "add"), "rule", family, table, chain, rest @ .., "accept"] => {
+            let (position, rest) = match rest {
+                ["position", handle, rest @ ..] => {
+                    (format!(" position {}", handle.parse::<u64>().ok()?), rest)
+                }
+                rest => (String::new(), rest),
+            };
             let packets = match rest {
                 // Questions for hardware addresses alone.
                 [way @ ("iifname" | "oifname"), device] if *family == "arp" => {
@@ -182,7 +191,12 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
                 ["udp", "dport", port] => format!("udp dport {}", needs.port(port)?),
                 _ => return None,
             };
-            format!("nft insert rule {} {} {} {packets} accept", name(family)?, name(table)?, name(chain)?)
+            format!(
+                "nft {verb} rule {} {} {}{position} {packets} accept",
+                name(family)?,
+                name(table)?,
+                name(chain)?
+            )
         }
         ["ufw", rest @ ..] => ufw(rest, needs)?,
         ["firewall-cmd", "--permanent", "--zone=trusted", source] => {

@@ -47,6 +47,7 @@ pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeRepor
         host: None,
         ipv6: Vec::new(),
         ipv6_host: None,
+        was_steady: None,
     };
     (subnet(from), Ok(report))
 }

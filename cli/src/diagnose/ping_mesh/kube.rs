@@ -1,22 +1,24 @@
 //! `cli ping-mesh --kubeconfig`: the mesh of a Kubernetes cluster's Nodes.
 
 use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr},
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
 };
 
-use overlay::api::wire::mesh::ProbeRequest;
+use overlay::{api::wire::mesh::ProbeRequest, types::Subnet};
 
 use super::{
     MeshError, PingMeshArgs, Reports,
     ask::parse_report,
-    config::StoredConfig,
-    cure::Needs,
+    examine,
     matrix::{Mesh, MeshNode, PathResult},
 };
 use crate::{
     connect,
-    diagnose::kube::{Cluster, ask::ask, nodes::Members},
+    diagnose::{
+        kube::{Cluster, KubeError, ask::ask, nodes::Members},
+        problem::Code,
+    },
 };
 
 /// The cures name the package's service.
@@ -29,29 +31,26 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     if leases.len() < 2 {
         return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
     }
-    let fetched = ask(&cluster, Some(request)).await?.into_iter();
-    let reports: Reports = fetched
-        .map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))))
-        .collect();
-    let mut mesh = Mesh::named(leases, &reports, names);
-    // The addresses only order the lines, and these Nodes have announced none.
-    let places = (0u128..).map(|place| IpAddr::V6(Ipv6Addr::from(place)));
-    mesh.missing = places.zip(outside.iter().map(|(name, why)| format!("{name}: {why}"))).collect();
-    mesh.needs = Needs::of(&cluster.config).in_kubernetes();
-    if let Some(config) = StoredConfig::in_file(&cluster.config_text) {
-        mesh.add_cures(&config);
-    }
+    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+        let fetched = ask(&cluster, Some(request), hosts).await?.into_iter();
+        let read =
+            fetched.map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))));
+        Ok::<Reports, KubeError>(read.collect())
+    };
+    let mut mesh = examine(args, request, (&cluster.picture, None), |_| names.clone(), ask).await?;
+    mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
     let families = [Some(&mesh), mesh.ipv6.as_deref()].into_iter().flatten();
-    let doubts: Vec<String> = families.flat_map(|mesh| doubted(mesh, overwrites)).collect();
-    mesh.cures.extend(doubts);
-    if mesh.problems().iter().any(|problem| problem.contains("restart overlayd")) {
-        mesh.cures.push(RESTART.to_owned());
+    for (name, line) in families.flat_map(|mesh| doubted(mesh, overwrites)).collect::<Vec<_>>() {
+        mesh.cures.add(Code::NodeAnnotation, [name], line);
+    }
+    if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {
+        mesh.cures.add(Code::PathTunnel, ["the DaemonSet"], RESTART.to_owned());
     }
     Ok(mesh)
 }
 
-/// A line for each Node that no probe reaches at one of the `overwrites`. Probes cannot tell a wrong address from a closed port.
-fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<String> {
+/// The name and a line for each Node that no probe reaches at one of the `overwrites`. Probes cannot tell a wrong address from a closed port.
+fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
     let line = |node: &MeshNode| {
         let (name, address) = (&node.name, node.public_ip);
         let key = overwrites.get(&address)?;
@@ -59,10 +58,10 @@ fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<String> {
         let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
             && !paths().any(|path| matches!(path, PathResult::Reached { .. } | PathResult::Cut { .. }));
         is_lost.then(|| {
-            format!(
+            (name.clone(), format!(
                 "no probe reaches {name} at {address}, which its annotation {key} gives: check first that a router translates that address to \
                  this Node, and otherwise correct or remove the annotation"
-            )
+            ))
         })
     };
     mesh.nodes.iter().filter_map(line).collect()

@@ -17,7 +17,11 @@ use overlay::{
     types::{Family, Subnet},
 };
 
-use crate::{common::output, diagnose::host_names::HostNames, hosts::Host};
+use crate::{
+    common::output,
+    diagnose::{host_names::HostNames, problem::Problems},
+    hosts::Host,
+};
 
 use super::{
     Reports,
@@ -41,6 +45,8 @@ pub(super) struct MeshNode {
     pub(super) hostname: Option<String>,
     /// Why there is no report of this node.
     pub(super) no_report: Option<String>,
+    /// Whether its overlayd has said that it ends.
+    pub(super) has_ended: bool,
     /// The host's state; `None` without a report, or with one of an earlier release.
     pub(super) host: Option<HostState>,
 }
@@ -58,7 +64,25 @@ pub(super) enum PathResult {
     NotProbed,
     /// The probing node has not reported.
     NoReport,
+    /// Probes were lost, which shows nothing.
+    NotTested { sent: u32, received: u32, doubt: Doubt },
 }
+
+/// Why lost probes are no evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// The receiver has never reported. `is_down`: nor does it answer a ping.
+    Absent { is_down: bool },
+    /// One of the two has paused, or missed a step.
+    Busy { is_sender: bool },
+    /// One of the two cannot tell whether its stand-in was there.
+    EarlierRelease,
+    /// The two tries had different results.
+    Differs,
+}
+
+/// Paths, by the subnets of their senders and receivers.
+pub(super) type Pairs = BTreeSet<(Subnet, Subnet)>;
 
 impl PathResult {
     /// Whether there is nothing to say about it.
@@ -66,21 +90,41 @@ impl PathResult {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
+    /// The probes that were sent, and answered.
+    pub(super) fn counts(&self) -> (u32, u32) {
+        match *self {
+            Self::Reached { sent, received, .. }
+            | Self::Cut { sent, received, .. }
+            | Self::NotTested { sent, received, .. } => (sent, received),
+            Self::Unreachable { sent, .. } => (sent, 0),
+            Self::NotProbed | Self::NoReport => (0, 0),
+        }
+    }
+
+    pub(super) fn fails(&self) -> bool {
+        matches!(self, Self::Cut { .. } | Self::Unreachable { .. } | Self::NotProbed)
+    }
+
     /// What does not work, as far as that is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
             Self::Cut { fault, .. } => Some(*fault),
             Self::Unreachable { fault, .. } => *fault,
-            Self::Reached { .. } | Self::NotProbed | Self::NoReport => None,
+            Self::Reached { .. } | Self::NotProbed | Self::NoReport | Self::NotTested { .. } => None,
         }
     }
 }
 
-/// The whole mesh. `paths[from][to]` is `None` on the diagonal.
+/// The whole mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mesh {
     pub(super) nodes: Vec<MeshNode>,
-    pub(super) paths: Vec<Vec<Option<PathResult>>>,
+    /// The places of the nodes, by their subnets.
+    places: BTreeMap<Subnet, usize>,
+    /// By the places of the sender and the receiver.
+    pub(super) paths: BTreeMap<(usize, usize), PathResult>,
+    /// Whether only some paths were to be probed.
+    pub(super) is_sample: bool,
     /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
     pub(super) ipv6: Option<Box<Mesh>>,
     /// The paths on which packets were seen encrypted, from one place among the nodes to another.
@@ -90,21 +134,22 @@ pub(super) struct Mesh {
     /// What the network config asks for.
     pub(super) needs: Needs,
     /// The changes to it that would mend paths.
-    pub(super) cures: Vec<String>,
-    /// Hosts that should have a lease and have none, by their addresses, with a line for each.
-    pub(super) missing: BTreeMap<IpAddr, String>,
+    pub(super) cures: Problems,
+    /// Hosts that should have a lease and have none, by their addresses or names, with a line for each.
+    pub(super) missing: BTreeMap<String, String>,
 }
 
 impl Mesh {
     /// The mesh of hosts without names.
     #[cfg(test)]
     pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
-        Self::named(leases, reports, &HostNames::new())
+        Self::of(leases, reports, &HostNames::new(), None)
     }
 
-    /// The mesh with its nodes in the order of their public addresses, then of their subnets.
-    pub(super) fn named(leases: &[Lease], reports: &Reports, names: &HostNames) -> Self {
-        let mut mesh = Self::of_one_family(leases, reports, names);
+    /// The mesh with its nodes in the order of their public addresses, then of their subnets. Every loss counts, until it is
+    /// [set aside](Self::set_aside).
+    pub(super) fn of(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
+        let mut mesh = Self::of_one_family(leases, reports, names, sample);
         let halves: BTreeMap<Subnet, Lease> =
             leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
         if halves.is_empty() {
@@ -122,11 +167,16 @@ impl Mesh {
         let reports = halves.iter().filter_map(of_ipv6).collect();
         let names =
             halves.iter().filter_map(|(subnet, half)| Some((half.subnet, names.get(subnet)?.clone())));
-        let ipv6 =
-            Self::of_one_family(&halves.values().cloned().collect::<Vec<_>>(), &reports, &names.collect());
-        let places: BTreeMap<Subnet, usize> = ipv6.nodes.iter().map(|node| node.subnet).zip(0..).collect();
+        let half = |(from, to): &(Subnet, Subnet)| Some((halves.get(from)?.subnet, halves.get(to)?.subnet));
+        let sample: Option<Pairs> = sample.map(|pairs| pairs.iter().filter_map(half).collect());
+        let ipv6 = Self::of_one_family(
+            &halves.values().cloned().collect::<Vec<_>>(),
+            &reports,
+            &names.collect(),
+            sample.as_ref(),
+        );
         for node in &mut mesh.nodes {
-            node.ipv6 = halves.get(&node.subnet).map(|half| places[&half.subnet]);
+            node.ipv6 = halves.get(&node.subnet).map(|half| ipv6.places[&half.subnet]);
         }
         mesh.add_ipv6(ipv6);
         mesh
@@ -134,25 +184,21 @@ impl Mesh {
 
     /// Marks paths that carry only IPv4 as broken. What a host says of both families is kept once.
     fn add_ipv6(&mut self, mut ipv6: Self) {
-        for (node, row) in self.nodes.iter().zip(&mut self.paths) {
-            let Some(from) = node.ipv6 else { continue };
-            for (to, path) in self.nodes.iter().zip(row) {
-                let by_ipv6 = to.ipv6.and_then(|to| ipv6.paths[from][to].as_ref());
-                if let Some(PathResult::Reached { sent, received, rtt }) = *path
-                    && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
-                {
-                    // Where one device carries both families, its port is closed for both.
-                    let shared =
-                        node.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
-                    let fault = by_ipv6.and_then(PathResult::fault).filter(|fault| Some(*fault) == shared);
-                    *path = Some(PathResult::Cut {
-                        sent,
-                        received,
-                        rtt,
-                        fault: fault.unwrap_or(PathFault::Ipv6),
-                    });
-                }
+        for ((from, to), path) in &mut self.paths {
+            let (node, to) = (&self.nodes[*from], &self.nodes[*to]);
+            let by_ipv6 = node.ipv6.zip(to.ipv6).and_then(|ends| ipv6.paths.get(&ends));
+            if let PathResult::Reached { sent, received, rtt } = *path
+                && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
+            {
+                // Where one device carries both families, its port is closed for both.
+                let shared =
+                    node.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
+                let fault = by_ipv6.and_then(PathResult::fault).filter(|fault| Some(*fault) == shared);
+                *path = PathResult::Cut { sent, received, rtt, fault: fault.unwrap_or(PathFault::Ipv6) };
             }
+        }
+        for node in &self.nodes {
+            let Some(from) = node.ipv6 else { continue };
             // People know a host by one name.
             ipv6.nodes[from].name.clone_from(&node.name);
             if let Some((first, second)) = node.host.as_ref().zip(ipv6.nodes[from].host.as_mut()) {
@@ -178,7 +224,7 @@ impl Mesh {
         self.ipv6.iter().flat_map(|ipv6| &ipv6.nodes)
     }
 
-    fn of_one_family(leases: &[Lease], reports: &Reports, names: &HostNames) -> Self {
+    fn of_one_family(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
         let mut leases: Vec<&Lease> = leases.iter().collect();
         leases.sort_by_key(|lease| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|lease| lease.subnet);
@@ -189,25 +235,36 @@ impl Mesh {
         let mut nodes: Vec<MeshNode> =
             leases.iter().map(|lease| node(lease, reports, &holders, names)).collect();
         leave_out_earlier_stand_ins(&mut nodes);
-        let paths = nodes
-            .iter()
-            .map(|from| {
-                nodes.iter().map(|to| (from.subnet != to.subnet).then(|| path(from, to, reports))).collect()
-            })
-            .collect();
-        let places = (0..nodes.len()).flat_map(|from| (0..nodes.len()).map(move |to| (from, to)));
+        let places: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.subnet).zip(0..).collect();
+        let ends: Vec<(usize, usize)> = match sample {
+            Some(pairs) => {
+                pairs.iter().filter_map(|(from, to)| Some((*places.get(from)?, *places.get(to)?))).collect()
+            }
+            None => (0..nodes.len())
+                .flat_map(|from| (0..nodes.len()).filter(move |to| *to != from).map(move |to| (from, to)))
+                .collect(),
+        };
+        let paths =
+            ends.iter().map(|&(from, to)| ((from, to), path(&nodes[from], &nodes[to], reports))).collect();
         let paths_with = |has: fn(&MeshNode, &MeshNode, &Reports) -> bool| {
-            places
-                .clone()
-                .filter(|(from, to)| from != to && has(&nodes[*from], &nodes[*to], reports))
-                .collect()
+            ends.iter().copied().filter(|(from, to)| has(&nodes[*from], &nodes[*to], reports)).collect()
         };
         let (encrypted, unseen_when_idle) = (paths_with(is_encrypted), paths_with(is_unseen_when_idle));
-        let (needs, cures, missing) = (Needs::default(), Vec::new(), BTreeMap::new());
-        let mut mesh = Self { nodes, paths, ipv6: None, encrypted, unseen_when_idle, needs, cures, missing };
-        mesh.unseen_when_idle.retain(|(from, to)| {
-            matches!(mesh.paths[*from][*to], Some(PathResult::Reached { .. } | PathResult::NoReport))
-        });
+        let (is_sample, (needs, cures, missing)) = (sample.is_some(), Default::default());
+        let mut mesh = Self {
+            nodes,
+            places,
+            paths,
+            is_sample,
+            ipv6: None,
+            encrypted,
+            unseen_when_idle,
+            needs,
+            cures,
+            missing,
+        };
+        mesh.unseen_when_idle
+            .retain(|ends| matches!(mesh.paths[ends], PathResult::Reached { .. } | PathResult::NoReport));
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -220,6 +277,31 @@ impl Mesh {
         mesh
     }
 
+    pub(super) fn path(&self, from: Subnet, to: Subnet) -> Option<&PathResult> {
+        self.paths.get(&(*self.places.get(&from)?, *self.places.get(&to)?))
+    }
+
+    /// The pairs of hosts between which probes were lost or not sent, each once.
+    pub(super) fn doubtful(&self) -> Pairs {
+        let pairs = self.pairs().filter(|(.., path)| !path.is_sound() && **path != PathResult::NoReport);
+        pairs.map(|(from, to, _)| (from.subnet.min(to.subnet), from.subnet.max(to.subnet))).collect()
+    }
+
+    /// Counts the failed paths as not tested for which there is a `doubt`.
+    pub(super) fn set_aside(&mut self, doubt: impl Fn(Subnet, Subnet, &PathResult) -> Option<Doubt>) {
+        for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
+            let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
+            let Some(doubt) = doubt(from.subnet, to.subnet, path) else { continue };
+            let (sent, received) = path.counts();
+            *path = PathResult::NotTested { sent, received, doubt };
+            if let Some((ipv6, ends)) = self.ipv6.as_mut().zip(from.ipv6.zip(to.ipv6)) {
+                ipv6.paths.insert(ends, path.clone());
+            }
+        }
+        self.leave_out_guesses();
+        self.ipv6.iter_mut().for_each(|ipv6| ipv6.leave_out_guesses());
+    }
+
     /// Adds what the hosts that do not answer have said `last`, as long as the store has it: their names, and why their overlayd has ended.
     pub(super) fn add_last_reports(&mut self, last: &[NodeReport]) {
         for node in self.nodes.iter_mut().filter(|node| node.no_report.as_deref() == Some(NO_REPORT)) {
@@ -228,7 +310,7 @@ impl Mesh {
             let Some(report) = last.iter().find(is_of_node) else { continue };
             node.hostname = Some(report.hostname.clone());
             if let Some(end) = end_in_words(report) {
-                node.no_report = Some(format!("no report: {end}"));
+                (node.no_report, node.has_ended) = (Some(format!("no report: {end}")), true);
             }
         }
         // One that has started again may have another subnet or address.
@@ -242,7 +324,10 @@ impl Mesh {
         self.missing = missing
             .map(|report| {
                 let (name, end) = (output::name(&report.hostname), end_in_words(report).unwrap_or_default());
-                (report.public_ip, format!("{name} at {} has no lease any more: {end}", report.public_ip))
+                (
+                    report.public_ip.to_string(),
+                    format!("{name} at {} has no lease any more: {end}", report.public_ip),
+                )
             })
             .collect();
     }
@@ -255,7 +340,7 @@ impl Mesh {
             })
         };
         for Host { name, address, .. } in listed.iter().filter(|host| !is_here(host)) {
-            self.missing.entry((*address).into()).or_insert_with(|| {
+            self.missing.entry(address.to_string()).or_insert_with(|| {
                 format!(
                     "{name} at {address} has no lease, so no container there is reached: run `cli cluster up`, which starts overlayd there, or \
                      `cli cluster remove {name}` if the host is gone for good"
@@ -291,42 +376,41 @@ impl Mesh {
             && self.missing.is_empty()
     }
 
-    /// Whether nothing was seen to be wrong, but for nodes that do not report.
-    pub(super) fn lacks_only_reports(&self) -> bool {
-        self.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. } | PathResult::NoReport))
-            && !self.nodes.iter().any(MeshNode::has_lost_overlayd)
-            && !self.nodes.iter().chain(self.ipv6_nodes()).any(MeshNode::is_cut_off_in_part)
-            && self.missing.is_empty()
+    /// Whether anything was seen to be wrong. If not, a mesh that is not complete is only not fully tested.
+    pub(super) fn is_broken(&self) -> bool {
+        self.paths.values().any(PathResult::fails)
+            || self
+                .nodes
+                .iter()
+                .chain(self.ipv6_nodes())
+                .any(|node| node.has_ended || node.has_found_a_fault())
+            || !self.missing.is_empty()
     }
 
-    /// Every ordered pair of nodes with its path.
+    /// The paths, with their senders and receivers.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshNode, &MeshNode, &PathResult)> {
-        self.nodes.iter().zip(&self.paths).flat_map(move |(from, row)| {
-            self.nodes.iter().zip(row).filter_map(move |(to, path)| Some((from, to, path.as_ref()?)))
-        })
+        self.paths.iter().map(|((from, to), path)| (&self.nodes[*from], &self.nodes[*to], path))
     }
 
-    /// Whether packets pass, for every ordered pair of nodes. An answered echo has gone both ways, which tells it for a node without a report.
+    /// Whether packets pass, for every path. An answered echo has gone both ways, which tells it for a node without a report.
     fn passes(&self) -> impl Iterator<Item = bool> {
-        let is_reached = |path: &Option<PathResult>| matches!(path, Some(PathResult::Reached { .. }));
-        self.paths.iter().enumerate().flat_map(move |(from, row)| {
-            row.iter().enumerate().filter(|(_, path)| path.is_some()).map(move |(to, path)| {
-                is_reached(path) || *path == Some(PathResult::NoReport) && is_reached(&self.paths[to][from])
-            })
+        let is_reached = |ends| matches!(self.paths.get(&ends), Some(PathResult::Reached { .. }));
+        self.paths.iter().map(move |(&(from, to), path)| {
+            is_reached((from, to)) || *path == PathResult::NoReport && is_reached((to, from))
         })
     }
 
-    /// The number of ordered pairs that reach each other, and the number of all, with those of missing hosts.
+    /// The number of paths that work, and of all: those of the sample, or else with those of missing hosts.
     pub(super) fn reached(&self) -> (usize, usize) {
         let reached = self.passes().filter(|passes| *passes).count();
         let all = self.nodes.len() + self.missing.len();
-        (reached, all * all.saturating_sub(1))
+        (reached, if self.is_sample { self.paths.len() } else { all * all.saturating_sub(1) })
     }
 
     /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
     pub(super) fn longest(&self) -> Vec<(Family, u16)> {
         let lengths = self.pairs().filter_map(|(from, _, path)| match path {
-            PathResult::Cut { fault: PathFault::Length { longest, .. }, .. } => {
+            PathResult::Cut { fault: PathFault::Length { longest: longest @ 1.., .. }, .. } => {
                 Some((from.subnet.family(), *longest))
             }
             _ => None,
@@ -362,6 +446,7 @@ fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>, nam
         is_named: names.contains_key(&lease.subnet),
         hostname,
         no_report,
+        has_ended: false,
         host: report.and_then(|r| r.host.clone()),
     }
 }
@@ -431,8 +516,9 @@ fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, reports: &Reports) -> boo
     (has_no_ports || is_closed) && way.is_open_when_idle.is_none()
 }
 
+/// A report's probes are sorted.
 fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {
-    report.probes.iter().find(|probe| probe.subnet == to.subnet)
+    report.probes.get(report.probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)
 }
 
 #[cfg(test)]

@@ -116,7 +116,7 @@ fn a_closed_port_gets_the_next_step_with_keepalives() {
         let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
         let backend = json!({"Type": "wireguard", "PersistentKeepaliveInterval": wanted});
         let config =
-            StoredConfig::in_file(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string())
+            StoredConfig::new(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string(), None)
                 .unwrap();
         mesh.needs = Needs::of(&config.parsed);
         mesh.add_cures(&config);
@@ -172,7 +172,7 @@ fn a_small_mtu_of_a_bridge_is_not_laid_to_the_network() {
 fn hosts_are_called_by_their_names() {
     let reports = [report(1, vec![probe(2, 3, 0)])].into();
     let names = [1, 2].map(|n| (subnet(n), format!("web{n}"))).into();
-    let problems = Mesh::named(&[lease(1), lease(2)], &reports, &names).problems();
+    let problems = Mesh::of(&[lease(1), lease(2)], &reports, &names, None).problems();
     assert!(problems[0].starts_with("web2 at 192.168.31.2 (172.17.2.0/24): no report"), "{problems:?}");
     assert_eq!(problems[1], "web1 -> web2: unreachable: none of 3 probes answered");
 }
@@ -208,7 +208,7 @@ fn a_whole_mesh_is_complete() {
         ["192.168.31.63", "192.168.31.66"]
     );
     assert_eq!(mesh.nodes[0].hostname.as_deref(), Some("host63"));
-    assert!(mesh.paths[0][0].is_none() && mesh.paths[1][1].is_none());
+    assert!(mesh.paths.keys().eq(&[(0, 1), (1, 0)]));
     assert_eq!(mesh.reached(), (2, 2));
 }
 
@@ -279,6 +279,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
         ip_forward: Some(true),
         docker0: None,
         complaints: vec![complaint.to_owned()],
+        codes: vec![],
         warnings: vec![],
         encryption: vec![],
         renew_margin_s: 3600,
@@ -304,9 +305,8 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
         [
             "web5 at 192.168.31.5 has no lease any more: overlayd has ended there: \"eth0 is 'gone'\""
                 .to_owned(),
+            format!("192.168.31.4 (172.17.4.0/24) and web3 at 192.168.31.3 (172.17.3.0/24): {rest}"),
             "web2 at 192.168.31.2 (172.17.2.0/24): no report: overlayd was stopped there".to_owned(),
-            format!("web3 at 192.168.31.3 (172.17.3.0/24): {rest}"),
-            format!("192.168.31.4 (172.17.4.0/24): {rest}"),
         ]
     );
 }
@@ -447,7 +447,7 @@ proptest! {
                 let (a, b) = (mesh.nodes[from].name.clone(), mesh.nodes[to].name.clone());
                 let named = mesh.problems().iter().any(|p| {
                     p.starts_with(&format!("{a} -> {b}: un")) || p.starts_with(&format!("{a} -> {b}: not"))
-                        || p.starts_with(&format!("{a} ("))
+                        || p.contains(&format!("{a} ("))
                 });
                 prop_assert_eq!(!reached, named);
             }

@@ -1,7 +1,8 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
 //! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
-//! probes and writes back a report (see [`overlay::api::wire::mesh`]). The rest is pure: [`matrix`] combines leases and reports, [`way`] locates the
+//! probes and writes back a report (see [`overlay::api::wire::mesh`]). The rest is pure: [`survey`] decides who probes whom,
+//! [`matrix`] combines leases and reports, [`way`] locates the
 //! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
 
 mod ask;
@@ -15,11 +16,12 @@ mod notes;
 mod problems;
 mod show;
 mod silence;
+mod survey;
 mod way;
 mod words;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     time::Duration,
 };
@@ -28,7 +30,7 @@ use clap::Args;
 use overlay::{
     api::{
         config::EtcdApi,
-        registry::{self, Keys, Registry},
+        registry::{self, Keys},
         wire::mesh::{self, ProbeReport, ProbeRequest},
     },
     types::Subnet,
@@ -36,10 +38,10 @@ use overlay::{
 use store_client::{ClientError, Printable};
 
 use self::{
-    ask::{Awaited, last_reports, request_reports},
+    ask::{StoreHosts, last_reports},
     config::StoredConfig,
-    cure::Needs,
     matrix::Mesh,
+    survey::Survey,
 };
 pub(crate) use self::{silence::end_in_words, words::NOT_ENCRYPTED};
 use crate::{
@@ -49,8 +51,9 @@ use crate::{
     },
     connect::{self, ConnectError, StoreArgs},
     diagnose::{
-        host_names,
+        host_names::{self, HostNames},
         kube::{KubeArgs, KubeError},
+        picture::Picture,
     },
     hosts,
 };
@@ -63,15 +66,16 @@ Examples:
   cli ping-mesh --endpoints https://192.168.31.63:2379 --ca-file ca.pem
   cli ping-mesh --count 20 --interval-ms 50 -o json
   cli ping-mesh --watch 10
+  cli ping-mesh --sample
   cli ping-mesh --kubeconfig ~/.kube/config
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
 the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
 send packets as a container on each host would, short ones and full-size ones, and some by the shortcut. What does \
-not work is named, with the command that fixes it.
+not work is named, with the command that fixes it. A path fails only in two tries in which both hosts took part; \
+otherwise it is `not tested`. `cli help problems` explains the codes.
 
-Exit codes: 0 every host and its containers reach every other; 1 one does not, or there are fewer than two; 2 \
-usage")]
+Exit codes: 0 every probed path works; 1 one fails or is not tested, or there are fewer than two hosts; 2 usage")]
 pub(crate) struct PingMeshArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
@@ -85,6 +89,12 @@ pub(crate) struct PingMeshArgs {
     /// Milliseconds to wait for answers after the last probe
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     timeout_ms: u64,
+    /// Probe each host with four others, and with more where that fails [default above 256 hosts]
+    #[arg(long)]
+    sample: bool,
+    /// Probe all paths, also above 256 hosts
+    #[arg(long, conflicts_with = "sample")]
+    all: bool,
     /// Probe again every SECONDS seconds, until interrupted
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -94,6 +104,9 @@ pub(crate) struct PingMeshArgs {
     #[command(flatten)]
     kube: KubeArgs,
 }
+
+/// With more hosts, all paths take minutes.
+const SAMPLE_ABOVE: usize = 256;
 
 /// The nodes' reports by their subnets; an error if a report cannot be read.
 type Reports = BTreeMap<Subnet, Result<ProbeReport, String>>;
@@ -107,7 +120,7 @@ enum MeshError {
     Connect(#[from] ConnectError),
     #[error("{what}: {source}")]
     Store { what: String, source: ClientError },
-    #[error("{what}: no answer within {limit:?}; raise --total-timeout to wait longer")]
+    #[error("{what}: no answer within {limit:?}; see `cli health`, or raise --total-timeout")]
     Slow { what: String, limit: Duration },
     #[error(transparent)]
     Kube(#[from] KubeError),
@@ -183,6 +196,7 @@ async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
         timeout_ms: args.timeout_ms,
         only: None,
         containers: true,
+        step: None,
     };
     request
         .check()
@@ -207,53 +221,50 @@ async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     let what = format!("the leases under {}/subnets", args.prefix.trim_end_matches('/'));
     let read = async {
         let found = registry::find(&store, args.prefix.trim_end_matches('/'), EtcdApi::Auto).await?;
-        let registry = Registry::new(found.keys, &found.prefix);
-        Ok((registry.list().await?, registry.keys().clone(), found.prefix))
+        Ok((Box::pin(Picture::read(&found.keys, &found.prefix, false)).await?, found.keys, found.prefix))
     };
-    let (listing, keys, prefix) = match tokio::time::timeout(limit, read).await {
+    let (picture, keys, prefix) = match tokio::time::timeout(limit, Box::pin(read)).await {
         Ok(Ok(found)) => found,
         Ok(Err(source)) => return Err(MeshError::Store { what, source }),
         Err(_) => return Err(slow(what)),
     };
     let last = tokio::time::timeout(limit, last_reports(&keys, &prefix)).await.unwrap_or_default();
     let listed = hosts::of_cluster(&store, &prefix).await;
-    let leases = &listing.leases;
-    let mut reports = Reports::new();
-    if leases.len() > 1 {
-        let id = mesh::format_id(rand::random());
-        let answered =
-            request_reports(&keys, &prefix, &id, request, Awaited::new(leases, &last, limit)).await;
-        // The store would remove both after their TTL, so it does not matter if this fails.
-        // The request goes first: an overlayd that finds it removed writes no report.
-        let cleaning = async {
-            let _ = keys.delete_all(&mesh::request_key(&prefix, &id)).await;
-            let _ = keys.delete_all(&mesh::results_dir(&prefix, &id)).await;
-        };
-        let _ = tokio::time::timeout(limit, cleaning).await;
-        let what = format!("the probes' request and reports under {prefix}/mesh");
-        reports = answered.map_err(|source| MeshError::Store { what, source })?;
-    }
-    let names = host_names::of(leases, &listed, |lease| {
-        let now = reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
-        let before =
-            last.iter().find(|it| (it.subnet, it.public_ip) == (lease.subnet, lease.value.public_ip));
-        now.or(before.map(|report| report.hostname.as_str()))
-    });
-    let mut mesh = Mesh::named(leases, &reports, &names);
+    let running = last.iter().filter(|report| !report.is_last()).map(|report| report.subnet).collect();
+    let hosts = StoreHosts { keys: &keys, prefix: &prefix, running, limit };
+    let before: BTreeMap<_, _> =
+        last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
+    let names = |reports: &Reports| {
+        host_names::of(&picture.leases, &listed, |lease| {
+            let now =
+                reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
+            now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
+        })
+    };
+    let write = format!("cli {} {prefix}/config", if matches!(keys, Keys::V2(_)) { "set" } else { "kv put" });
+    let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| hosts.ask(request, awaited).await;
+    let mesh = examine(args, request, (&picture, Some(write)), names, ask).await;
+    let what = format!("the probes' request and reports under {prefix}/mesh");
+    let mut mesh = mesh.map_err(|source| MeshError::Store { what, source })?;
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
-    if let Ok(Some(config)) = tokio::time::timeout(limit, stored_config(&keys, &prefix)).await {
-        mesh.needs = Needs::of(&config.parsed);
-        mesh.add_cures(&config);
-    }
     Ok((mesh, prefix))
 }
 
-async fn stored_config(keys: &Keys, prefix: &str) -> Option<StoredConfig> {
-    let key = format!("{prefix}/config");
-    let write = match keys {
-        Keys::V2(_) => format!("cli set {key}"),
-        Keys::V3(_) => format!("cli kv put {key}"),
-    };
-    StoredConfig::new(&keys.get(&key).await.ok()?.node?.value?, write)
+/// Has the hosts of either source probe each other. `write` is the command that changes the network config, if one does.
+async fn examine<E>(
+    args: &PingMeshArgs,
+    request: &ProbeRequest,
+    (picture, write): (&Picture, Option<String>),
+    names: impl Fn(&Reports) -> HostNames,
+    ask: impl AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports, E>,
+) -> Result<Mesh, E> {
+    let is_sample = args.sample || picture.leases.len() > SAMPLE_ABOVE && !args.all;
+    let seed = rand::random::<u32>().into();
+    let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
+    mesh.needs = picture.needs();
+    if let Some(config) = picture.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
+        mesh.add_cures(&config);
+    }
+    Ok(mesh)
 }

@@ -6,13 +6,30 @@ use overlay::types::Subnet;
 
 use super::{
     config::StoredConfig,
-    matrix::{Mesh, MeshNode, PathResult},
+    matrix::{Doubt, Mesh, MeshNode, PathResult},
     way::PathFault,
     words::{fault_in_words, in_parentheses},
 };
-use crate::common::output;
+use crate::{
+    common::output,
+    diagnose::problem::{Code, Problems},
+};
+
+/// More hosts than this with the same fault share a line.
+const FEW: usize = 3;
 
 impl PathResult {
+    fn code(&self) -> Code {
+        match self {
+            Self::Reached { .. } => Code::PathLoss,
+            Self::NotTested { .. } | Self::NoReport => Code::PathNotTested,
+            Self::NotProbed | Self::Unreachable { sent: 0, .. } => Code::LeaseIgnored,
+            Self::Cut { .. } | Self::Unreachable { .. } => {
+                self.fault().map_or(Code::PathTunnel, PathFault::code)
+            }
+        }
+    }
+
     /// What there is to say about it, if it leads `from` one node `to` another.
     fn trouble(&self, from: &MeshNode, to: &MeshNode) -> Option<String> {
         Some(match self {
@@ -36,6 +53,23 @@ impl PathResult {
                 let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
                 format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
             }
+            Self::NotTested { doubt, .. } => match *doubt {
+                Doubt::Absent { is_down } => {
+                    let ping = if is_down { ", nor a ping on the underlay" } else { "" };
+                    format!("not tested: {} has not taken part, and answers no probe{ping}", to.name)
+                }
+                Doubt::Busy { is_sender } => {
+                    format!(
+                        "not tested: {} was too busy to take part",
+                        if is_sender { &from.name } else { &to.name }
+                    )
+                }
+                Doubt::EarlierRelease => {
+                    "not tested: probes were lost, and an overlayd of an earlier release may have come late"
+                        .to_owned()
+                }
+                Doubt::Differs => "not tested: two tries had different results".to_owned(),
+            },
             Self::NotProbed => {
                 format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
             }
@@ -44,63 +78,76 @@ impl PathResult {
 }
 
 impl Mesh {
-    /// One line for each problem: nodes without a report, what nodes have found out about themselves, then broken paths
-    /// and lost probes.
+    #[cfg(test)]
     pub(super) fn problems(&self) -> Vec<String> {
-        let broken = self.broken().into_iter().map(|(_, _, line)| line);
-        self.problems_of_nodes().into_iter().chain(broken).collect()
+        self.all_problems(false).lines()
     }
 
-    /// The same for a large mesh: of all paths that are broken at one node, the first has a line. One node that nobody reaches would have
-    /// hundreds.
-    pub(super) fn problems_in_short(&self) -> Vec<String> {
-        let broken = self.broken();
+    /// Nodes without a report, what nodes have found out about themselves, then the paths. If it is to be `short`, only the first path of
+    /// each node and code has a line: one node that nobody reaches would have hundreds.
+    pub(super) fn all_problems(&self, is_short: bool) -> Problems {
+        let mut problems = self.problems_of_nodes();
         let mut counts: BTreeMap<Subnet, usize> = BTreeMap::new();
-        for node in broken.iter().flat_map(|(from, to, _)| [from, to]) {
+        let broken = || self.pairs().filter(|(.., path)| !path.is_sound() && **path != PathResult::NoReport);
+        for node in broken().flat_map(|(from, to, _)| [from, to]) {
             *counts.entry(node.subnet).or_default() += 1;
         }
-        let mut by_node: Vec<(&MeshNode, String, usize)> = Vec::new();
-        for (from, to, line) in broken {
-            let node = if counts[&to.subnet] > counts[&from.subnet] { to } else { from };
-            match by_node.iter_mut().find(|(known, ..)| known.subnet == node.subnet) {
-                Some((_, _, more)) => *more += 1,
-                None => by_node.push((node, line, 0)),
-            }
-        }
-        let line = |(node, line, more): (&MeshNode, String, usize)| match more {
-            0 => line,
-            more => format!("{line}; and {more} more paths from or to {}", node.name),
+        let hub = |from: &MeshNode, to: &MeshNode| {
+            if counts[&to.subnet] > counts[&from.subnet] { (to.subnet, false) } else { (from.subnet, true) }
         };
-        self.problems_of_nodes().into_iter().chain(by_node.into_iter().map(line)).collect()
+        let mut alike: BTreeMap<(Subnet, Code), usize> = BTreeMap::new();
+        for (from, to, path) in broken().filter(|_| is_short) {
+            *alike.entry((hub(from, to).0, path.code())).or_default() += 1;
+        }
+        for (from, to, path) in broken() {
+            let (node, is_sender) = hub(from, to);
+            let more = match alike.remove(&(node, path.code())) {
+                None if is_short => continue,
+                None | Some(..2) => String::new(),
+                Some(all) => format!(
+                    "; and {} more paths from or to {}",
+                    all - 1,
+                    if is_sender { &from.name } else { &to.name }
+                ),
+            };
+            let (name, what) = (format!("{} -> {}", from.name, to.name), self.trouble(from, to, path));
+            problems.add(path.code(), [&name], format!("{name}: {what}{more}"));
+        }
+        problems
     }
 
-    fn problems_of_nodes(&self) -> Vec<String> {
-        let unreported = self.nodes.iter().filter_map(|node| {
-            let why = node.no_report.as_ref()?;
-            let name = node.whole_name();
-            Some(match node.hostname.as_ref().filter(|_| !node.is_named) {
-                Some(hostname) => format!("{} at {name}: {why}", output::name(hostname)),
-                None => format!("{name}: {why}"),
-            })
-        });
-        let faults = self.nodes.iter().chain(self.ipv6_nodes()).flat_map(|node| node.faults(&self.needs));
-        let missing = self.missing.values().cloned();
-        missing.chain(unreported).chain(faults).chain(self.cures.clone()).collect()
+    fn problems_of_nodes(&self) -> Problems {
+        let mut problems = Problems::default();
+        for (host, line) in &self.missing {
+            problems.add(Code::NoLease, [host], line.clone());
+        }
+        problems.add_each(self.nodes.iter().filter_map(|node| {
+            let hostname = node.hostname.as_ref().filter(|_| !node.is_named);
+            let hostname =
+                hostname.map(|hostname| format!("{} at ", output::name(hostname))).unwrap_or_default();
+            let code = if node.has_ended { Code::OverlaydStopped } else { Code::NoReport };
+            Some((hostname + &node.whole_name(), code, node.no_report.clone()?))
+        }));
+        let nodes = || self.nodes.iter().chain(self.ipv6_nodes());
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for fault in nodes().filter_map(|node| node.host.as_ref()).flat_map(|host| &host.faults) {
+            *counts.entry(&fault.what).or_default() += 1;
+        }
+        problems.add_each(
+            nodes().flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
+        );
+        problems.append(self.cures.clone());
+        problems
     }
 
-    /// Broken paths and lost probes, a line for each.
-    fn broken(&self) -> Vec<(&MeshNode, &MeshNode, String)> {
-        let broken = self.pairs().filter_map(|(from, to, path)| {
-            let mut what = path.trouble(from, to)?;
-            if let (Some(PathFault::Ipv6), Some(mesh), Some((a, b))) =
-                (path.fault(), &self.ipv6, from.ipv6.zip(to.ipv6))
-                && let Some(why) = mesh.paths[a][b].as_ref()?.trouble(&mesh.nodes[a], &mesh.nodes[b])
-            {
-                what = format!("{what}: {why}");
-            }
-            Some((from, to, format!("{} -> {}: {what}", from.name, to.name)))
-        });
-        broken.collect()
+    /// What there is to say of a path, with the reason if it carries only IPv4.
+    fn trouble(&self, from: &MeshNode, to: &MeshNode, path: &PathResult) -> String {
+        let what = path.trouble(from, to).unwrap_or_default();
+        let ipv6 =
+            self.ipv6.as_ref().zip(from.ipv6.zip(to.ipv6)).filter(|_| path.fault() == Some(PathFault::Ipv6));
+        let why =
+            ipv6.and_then(|(mesh, (a, b))| mesh.paths.get(&(a, b))?.trouble(&mesh.nodes[a], &mesh.nodes[b]));
+        why.map_or_else(|| what.clone(), |why| format!("{what}: {why}"))
     }
 
     /// Adds the changes of the network config that would mend paths.
@@ -115,10 +162,16 @@ impl Mesh {
         // What the config asks for comes first, and a note says where to restart.
         let is_applied = !self.nodes.iter().any(|node| node.has_other_keepalives(&self.needs));
         let cures = [
-            config.shorter_packets(&self.longest()),
-            is_far.then(|| config.tunnel()),
-            config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
+            (Code::PathLength, config.shorter_packets(&self.longest())),
+            (Code::PathUnderlay, is_far.then(|| config.tunnel())),
+            (
+                Code::PathUnderlay,
+                config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
+            ),
         ];
-        self.cures = cures.into_iter().flatten().collect();
+        self.cures = Problems::default();
+        for (code, cure) in cures.into_iter().filter_map(|(code, cure)| Some((code, cure?))) {
+            self.cures.add(code, ["the network config"], cure);
+        }
     }
 }

@@ -18,13 +18,14 @@ use super::{
     matrix::{Mesh, PathResult},
     way::PathFault,
 };
-use crate::common::output;
+use crate::{
+    common::output,
+    diagnose::problem::{Problems, findings},
+};
 
-/// The most nodes of which all are in the matrix, how many are in that of a larger mesh, and the most problems that are printed.
-/// `-o json` has everything.
+/// The most nodes of which all are in the matrix, how many are in that of a larger mesh. `-o json` has everything.
 const NODES: usize = 16;
 const WORST: usize = 8;
-const PROBLEMS: usize = 40;
 
 /// Prints the matrix, then the problems, then whether the mesh is complete.
 pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result<()> {
@@ -56,36 +57,29 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     for note in mesh.notes() {
         writeln!(out, "{note}")?;
     }
-    let is_large = shown.len() < mesh.nodes.len();
-    let problems = if is_large { mesh.problems_in_short() } else { mesh.problems() };
-    for problem in problems.iter().take(PROBLEMS) {
-        writeln!(out, "{problem}")?;
-    }
-    if let Some(more @ 1..) = problems.len().checked_sub(PROBLEMS) {
-        writeln!(out, "and {more} more problems; -o json has them all")?;
-    }
-    let (reached, all) = mesh.reached();
-    if mesh.is_complete() {
-        let but = match mesh.unseen_when_idle.len() {
-            0 => String::new(),
-            unseen => format!(", but {unseen} not tested when idle"),
-        };
-        writeln!(out, "mesh is complete: {} hosts, {all} of {all} paths{but}", mesh.nodes.len())
-    } else if mesh.needs.is_kubernetes && mesh.lacks_only_reports() {
-        writeln!(
-            out,
-            "mesh is not fully probed: {} hosts, no path has failed; {} of {all} paths are between Nodes that do not report",
-            mesh.nodes.len(),
-            all - reached
-        )
-    } else {
-        let of_all = match mesh.missing.len() {
-            0 => String::new(),
-            missing => format!(" of {}", mesh.nodes.len() + missing),
-        };
-        let yet = if reached == all && all > 0 { " pass the probes, but see the problems above" } else { "" };
-        writeln!(out, "mesh is broken: {}{of_all} hosts, {reached} of {all} paths{yet}", mesh.nodes.len())
-    }
+    mesh.all_problems(shown.len() < mesh.nodes.len()).print(out, "")?;
+    let (hosts, (reached, all)) = (mesh.nodes.len(), mesh.reached());
+    let of_all =
+        if mesh.missing.is_empty() { String::new() } else { format!(" of {}", hosts + mesh.missing.len()) };
+    let sample =
+        if mesh.is_sample { format!(" in a sample of all {}", hosts * (hosts - 1)) } else { String::new() };
+    let failed = mesh.paths.values().filter(|path| path.fails()).count();
+    let is_lossy =
+        |path: &&PathResult| matches!(path, PathResult::Reached { sent, received, .. } if received < sent);
+    let lossy = mesh.paths.values().filter(is_lossy).count();
+    let (verdict, but) = match (mesh.is_complete(), mesh.is_broken(), mesh.paths.len() - reached - failed) {
+        (true, ..) if lossy > 0 => ("complete", format!(", but {lossy} with lost probes")),
+        (true, ..) if mesh.unseen_when_idle.is_empty() => ("complete", String::new()),
+        (true, ..) => ("complete", format!(", but {} not tested when idle", mesh.unseen_when_idle.len())),
+        (_, true, _) if reached == all => {
+            ("broken", " pass the probes, but see the problems above".to_owned())
+        }
+        (_, true, 0) => ("broken", String::new()),
+        (_, true, untested) => ("broken", format!("; {untested} not tested")),
+        (.., 0) => ("not fully tested", " pass the probes, but a host has not reported".to_owned()),
+        (.., untested) => ("not fully tested", format!("; none has failed, {untested} not tested")),
+    };
+    writeln!(out, "mesh is {verdict}: {hosts}{of_all} hosts, {reached} of {all} paths{sample}{but}")
 }
 
 /// The nodes for the matrix: all, or of a large mesh those with the most paths that are not sound.
@@ -94,13 +88,9 @@ fn worst(mesh: &Mesh) -> Vec<usize> {
         return (0..mesh.nodes.len()).collect();
     }
     let mut problems: Vec<(usize, usize)> = (0..mesh.nodes.len()).map(|node| (0, node)).collect();
-    for (from, row) in mesh.paths.iter().enumerate() {
-        for (to, path) in row.iter().enumerate() {
-            if !path.as_ref().is_none_or(PathResult::is_sound) {
-                problems[from].0 += 1;
-                problems[to].0 += 1;
-            }
-        }
+    for ((from, to), _) in mesh.paths.iter().filter(|(_, path)| !path.is_sound()) {
+        problems[*from].0 += 1;
+        problems[*to].0 += 1;
     }
     problems.sort_by_key(|(count, node)| (Reverse(*count), *node));
     let worst = problems.iter().filter(|(count, _)| *count > 0).take(WORST);
@@ -114,7 +104,7 @@ fn matrix(mesh: &Mesh, shown: &[usize]) -> Vec<Vec<String>> {
     let head = once("from \\ to".to_owned()).chain(shown.iter().map(|node| mesh.nodes[*node].name.clone()));
     let mut rows: Vec<Vec<String>> = vec![head.collect()];
     for from in shown {
-        let cells = shown.iter().map(|to| cell(mesh.paths[*from][*to].as_ref()));
+        let cells = shown.iter().map(|to| cell(mesh.paths.get(&(*from, *to))));
         rows.push(once(mesh.nodes[*from].name.clone()).chain(cells).collect());
     }
     rows
@@ -130,6 +120,9 @@ fn cell(path: Option<&PathResult>) -> String {
                 percent => format!("{time} {percent}% lost"),
             }
         }
+        Some(PathResult::Cut { fault: PathFault::Length { longest: 0, .. }, .. }) => {
+            "full size lost".to_owned()
+        }
         Some(PathResult::Cut { fault: PathFault::Length { longest, .. }, .. }) => {
             format!(">{longest} bytes lost")
         }
@@ -143,6 +136,7 @@ fn cell(path: Option<&PathResult>) -> String {
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
         Some(PathResult::NotProbed) => "not probed".to_owned(),
         Some(PathResult::NoReport) => "no report".to_owned(),
+        Some(PathResult::NotTested { .. }) => "not tested".to_owned(),
     }
 }
 
@@ -165,7 +159,10 @@ struct MeshJson<'a> {
     complete: bool,
     nodes: Vec<NodeJson<'a>>,
     paths: Vec<PathJson<'a>>,
-    problems: Vec<String>,
+    /// Whether `paths` has only some of them.
+    sample: bool,
+    findings: Vec<serde_json::Value>,
+    problems: Problems,
     notes: Vec<String>,
 }
 
@@ -196,7 +193,7 @@ struct PathJson<'a> {
     rtt_us: Option<Rtt>,
     error: Option<&'a str>,
     /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
-    fault: Option<&'static str>,
+    fault: Option<String>,
     longest_packet: Option<u16>,
     /// Whether its packets were seen encrypted.
     encrypted: bool,
@@ -220,14 +217,14 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
     let encrypted: BTreeSet<(Subnet, Subnet)> = mesh.encrypted.iter().map(subnets).collect();
     let unseen: BTreeSet<(Subnet, Subnet)> = mesh.unseen_when_idle.iter().map(subnets).collect();
     let paths = mesh.pairs().map(|(from, to, path)| {
-        let (status, sent, received, rtt_us, error) = match path {
-            PathResult::Reached { sent, received, rtt } => ("reached", *sent, *received, *rtt, None),
-            PathResult::Cut { sent, received, rtt, .. } => {
-                ("unreachable", *sent, *received, *rtt, Some("containers' packets are lost"))
-            }
-            PathResult::Unreachable { sent, why, .. } => ("unreachable", *sent, 0, None, why.as_deref()),
-            PathResult::NotProbed => ("not probed", 0, 0, None, None),
-            PathResult::NoReport => ("no report", 0, 0, None, from.no_report.as_deref()),
+        let (sent, received) = path.counts();
+        let (status, rtt_us, error) = match path {
+            PathResult::Reached { rtt, .. } => ("reached", *rtt, None),
+            PathResult::Cut { rtt, .. } => ("unreachable", *rtt, Some("containers' packets are lost")),
+            PathResult::Unreachable { why, .. } => ("unreachable", None, why.as_deref()),
+            PathResult::NotProbed => ("not probed", None, None),
+            PathResult::NoReport => ("no report", None, from.no_report.as_deref()),
+            PathResult::NotTested { .. } => ("not tested", None, None),
         };
         PathJson {
             from: from.public_ip,
@@ -240,20 +237,23 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             lost_percent: lost_percent(sent, received),
             rtt_us,
             error,
-            fault: path.fault().map(PathFault::stage),
+            fault: path.fault().map(|fault| fault.code().to_string().replace("path-", "")),
             encrypted: encrypted.contains(&(from.subnet, to.subnet)),
             untested_when_idle: unseen.contains(&(from.subnet, to.subnet)),
             longest_packet: match path.fault() {
-                Some(PathFault::Length { longest, .. }) => Some(longest),
+                Some(PathFault::Length { longest: longest @ 1.., .. }) => Some(longest),
                 _ => None,
             },
         }
     });
+    let problems = mesh.all_problems(false);
     let report = MeshJson {
         complete: mesh.is_complete(),
         nodes: nodes.collect(),
         paths: paths.collect(),
-        problems: mesh.problems(),
+        sample: mesh.is_sample,
+        findings: findings([&problems]),
+        problems,
         notes: mesh.notes(),
     };
     output::print_json(out, &report)
@@ -289,10 +289,10 @@ from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.65       0.363 ms              -        unreachable
 192.168.31.66      no report      no report                  -
 no container's packets probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
-192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
-192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel answers only a few in a second
-192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
-mesh is broken: 3 hosts, 4 of 6 paths
+[no-report] 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
+[path-loss] 192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel answers only a few in a second
+[path-tunnel] 192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
+mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
 "
         );
     }
@@ -301,13 +301,11 @@ mesh is broken: 3 hosts, 4 of 6 paths
     fn paths_between_nodes_with_flanneld_are_unknown_and_not_broken() {
         let with = |received| {
             let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, received)])].into();
-            let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
-            mesh.needs = mesh.needs.clone().in_kubernetes();
-            shown(&mesh)
+            shown(&Mesh::new(&[lease(1), lease(2), lease(3)], &reports))
         };
-        let unknown = "\nmesh is not fully probed: 3 hosts, no path has failed; 2 of 6 paths are between Nodes that do not report\n";
+        let unknown = "\nmesh is not fully tested: 3 hosts, 4 of 6 paths; none has failed, 2 not tested\n";
         assert!(with(3).ends_with(unknown), "{}", with(3));
-        assert!(with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths\n"), "{}", with(0));
+        assert!(with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths; 3 not tested\n"), "{}", with(0));
     }
 
     #[test]
@@ -349,11 +347,8 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
         let text = shown(&Mesh::new(&leases, &reports));
         assert!(text.starts_with("from \\ to      192.168.31.50  192.168.31.51  "), "{text}");
         assert!(text.contains("\nthese hosts have the most problems; -o json has all 100 hosts\n"), "{text}");
-        assert!(
-            text.contains("\nand 10 more problems; -o json has them all\nmesh is broken: 100 hosts, "),
-            "{text}"
-        );
-        assert!(text.lines().count() < 64 && text.lines().all(|line| line.len() < 280), "{text}");
+        assert!(text.contains(" and 47 more: no report: overlayd is down"), "{text}");
+        assert!(text.lines().count() < 16 && text.lines().all(|line| line.len() < 280), "{text}");
     }
 
     #[test]
@@ -366,7 +361,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
         };
         let reports: Reports = nodes.clone().map(|from| report(from, probes(from))).collect();
         let text = shown(&Mesh::new(&leases, &reports));
-        let line = "\n192.168.31.1 -> 192.168.31.50: unreachable: none of 3 probes answered; and 197 more paths from or to \
+        let line = "\n[path-tunnel] 192.168.31.1 -> 192.168.31.50: unreachable: none of 3 probes answered; and 197 more paths from or to \
                     192.168.31.50\nmesh is broken: 100 hosts, 9702 of 9900 paths\n";
         assert!(text.ends_with(line), "{text}");
     }

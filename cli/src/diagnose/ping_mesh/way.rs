@@ -8,6 +8,8 @@ use overlay::{
     types::{Routing, Wrapping},
 };
 
+use crate::diagnose::problem::Code;
+
 /// What does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathFault {
@@ -35,7 +37,7 @@ pub(super) enum PathFault {
     Forwarding { is_back: bool },
     /// One of the two hosts, whose containers could not be probed, says itself what keeps them from being reached.
     Told,
-    /// Longer packets are lost, though containers send packets of up to `mtu` bytes.
+    /// Longer packets are lost, though containers send packets of up to `mtu` bytes. `longest` is 0 if it was not found.
     Length { longest: u16, mtu: u16 },
     /// Packets pass by the ordinary way, and those that take the shortcut are lost. `here`, `there`: which of the two hosts have it.
     Shortcut { here: bool, there: bool },
@@ -44,20 +46,19 @@ pub(super) enum PathFault {
 }
 
 impl PathFault {
-    /// What was found out to be at fault, in one word for programs.
-    pub(super) fn stage(self) -> &'static str {
+    pub(super) fn code(self) -> Code {
         match self {
             Self::Down
             | Self::Port { .. }
             | Self::OnlyAnswers { .. }
             | Self::OtherLan
             | Self::NoRoute { .. }
-            | Self::Cloud { .. } => "underlay",
-            Self::Ports { .. } | Self::Vnis { .. } | Self::Keys | Self::Tunnel => "tunnel",
-            Self::Forwarding { .. } | Self::Told => "forwarding",
-            Self::Length { .. } => "length",
-            Self::Shortcut { .. } => "shortcut",
-            Self::Ipv6 => "ipv6",
+            | Self::Cloud { .. } => Code::PathUnderlay,
+            Self::Ports { .. } | Self::Vnis { .. } | Self::Keys | Self::Tunnel => Code::PathTunnel,
+            Self::Forwarding { .. } | Self::Told => Code::PathForwarding,
+            Self::Length { .. } => Code::PathLength,
+            Self::Shortcut { .. } => Code::PathShortcut,
+            Self::Ipv6 => Code::PathIpv6,
         }
     }
 
@@ -156,9 +157,10 @@ fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
             let fault = PathFault::Shortcut { here: here.is_some(), there: there.is_some() };
             (here.or(there) == Some(false)).then_some(fault)
         }
-        Some(containers) if containers.longest > 0 => {
-            Some(PathFault::Length { longest: containers.longest, mtu })
-        }
+        Some(containers) if containers.longest > 0 => Some(PathFault::Length {
+            longest: if containers.is_unfinished { 0 } else { containers.longest },
+            mtu,
+        }),
         _ if probe.received == 0 && vnis.is_some() => {
             vnis.map(|(here, there)| PathFault::Vnis { here, there })
         }

@@ -4,7 +4,7 @@ use overlay::{
     api::{
         runtimes::Runtime,
         wire::mesh::{
-            HostState, Unprobed,
+            Fault, HostState, Unprobed,
             turns::{UNTIL_SEEN_S, wireguard_turn},
         },
     },
@@ -17,7 +17,10 @@ use super::{
     silence::EARLIER_RELEASE,
     way::PathFault,
 };
-use crate::common::output::{self, quoted};
+use crate::{
+    common::output::{self, quoted},
+    diagnose::problem::Code,
+};
 
 /// What is said wherever "encrypted" is.
 pub(crate) const NOT_ENCRYPTED: &str =
@@ -42,9 +45,19 @@ impl MeshNode {
     }
 
     /// What keeps containers' packets from passing through this node, with what mends it.
-    pub(super) fn faults(&self, needs: &Needs) -> Vec<String> {
+    /// `is_common` says whether so many nodes have a fault that they share its line.
+    pub(super) fn faults(
+        &self,
+        needs: &Needs,
+        is_common: impl Fn(&Fault) -> bool,
+    ) -> Vec<(String, Code, String)> {
         let Some(host) = &self.host else { return Vec::new() };
-        let found = host.faults.iter().map(|fault| cure::fault(fault, &self.name, needs));
+        let found = host.faults.iter().map(|fault| {
+            (
+                fault.code,
+                cure::fault(fault, if is_common(fault) { "each of them" } else { &self.name }, needs),
+            )
+        });
         let elsewhere = host.unprobed.iter().filter_map(|unprobed| match unprobed {
             Unprobed::OtherAddress { bridge, addresses } => {
                 let wanted = self.subnet.first_host();
@@ -64,7 +77,8 @@ impl MeshNode {
             }
             _ => None,
         });
-        elsewhere.chain(found).map(|what| format!("{}: {what}", self.whole_name())).collect()
+        let elsewhere = elsewhere.map(|what| (Code::BridgeAddress, what));
+        elsewhere.chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
     }
 
     /// Whether it has found out for certain that something keeps packets from passing there.
@@ -197,6 +211,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
         }
         PathFault::Told => "containers cannot reach each other".to_owned(),
+        PathFault::Length { longest: 0, mtu } => format!("short packets pass, but not those of {mtu} bytes, which containers send"),
         PathFault::Length { longest, mtu } => {
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }

@@ -25,7 +25,7 @@ use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
 use crate::host::kernel::{offloads, sysctl};
-use crate::problem::repeated_warning::log_info;
+use crate::problem::log_info;
 use crate::types::{Family, Subnet};
 
 /// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.

@@ -34,7 +34,7 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
-use crate::problem::recent_warnings::log_lasting;
+use crate::problem::{Code, log_lasting};
 use crate::types::{Subnet, Vni};
 
 /// How far a data path lets the shortcut forward packets.
@@ -91,9 +91,12 @@ pub(crate) fn start(
                 tokio::join!(resets::pass_on(Arc::clone(&keeper.programs)), keeper.run(changes));
             }
             Err(why) => {
-                log_lasting(&format!(
-                    "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
-                ));
+                log_lasting(
+                    Code::SlowPath,
+                    &format!(
+                        "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
+                    ),
+                );
                 switch.turn_off(&why);
                 remove(netlink, vni).await;
             }

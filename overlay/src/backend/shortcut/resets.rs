@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::datapath::kernel::shortcut::Programs;
 use crate::host::kernel::conntrack;
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 
 /// The pause after resets were found: a client that resets all its connections soon needs their ports again.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);

@@ -14,7 +14,7 @@ use crate::datapath::kernel::shortcut::Programs;
 use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 
 /// For how long the programs go on learning after overlayd has last looked. Without it nobody would see a port being shaped.
 const TRUST: Duration = Duration::from_secs(2);

@@ -38,7 +38,7 @@ use crate::host::kernel::state::{KindSpec, LinkSpec, VxlanSpec};
 use crate::host::system::mutex::lock;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
-use crate::problem::repeated_warning::{log_info, should_log};
+use crate::problem::{log_info, should_log};
 use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Family, Mtu, Peer, Subnet, Vni, VtepMac, VxlanPeer};
 

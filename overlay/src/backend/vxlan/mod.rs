@@ -29,7 +29,7 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
 use crate::host::underlay::iface::External;
-use crate::problem::recent_warnings::log_lasting;
+use crate::problem::{Code, log_lasting};
 use crate::types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 
 /// The backend.
@@ -123,14 +123,17 @@ pub async fn open(
 ) -> Result<Box<dyn DataPath>, DeviceError> {
     let (netlink, external, config) = (place.netlink.clone(), &place.external, &vxlan.config);
     for flag in &local.options.without_effect {
-        log_lasting(&format!("the flag -{flag} has no effect any more: remove it"));
+        log_lasting(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
     }
     // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
     service_manager::close("weft");
     let (wanted, programs) = choose(place, config, &local).await?;
     free_port(&netlink, config.vni).await?;
     if let Some(Err(why)) = programs {
-        log_lasting(&format!("overlayd carries the packets itself, which takes more processor time: {why}"));
+        log_lasting(
+            Code::SlowPath,
+            &format!("overlayd carries the packets itself, which takes more processor time: {why}"),
+        );
         let vxlan = UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
         info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
         return Ok(Box::new(vxlan));

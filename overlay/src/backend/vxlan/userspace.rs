@@ -31,8 +31,8 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::file::{self, write_atomically};
 use crate::host::underlay::iface::External;
-use crate::problem::repeated_warning::{log_warn, should_log};
 use crate::problem::stats;
+use crate::problem::{log_warn, should_log};
 use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use crate::wire::handover::Handover;
 

@@ -34,7 +34,7 @@ use crate::datapath::status::{PeerReport, Report, Source};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
 use crate::host::kernel::wireguard::{self, DeviceChange};
-use crate::problem::recent_warnings::log_lasting;
+use crate::problem::{Code, log_lasting};
 use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
 use crate::wire::lease::WIREGUARD;
 
@@ -219,6 +219,7 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     match started {
         Ok(output) if output.status.success() => {
             log_lasting(
+                Code::SlowPath,
                 "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time",
             );
             Ok(())

@@ -27,7 +27,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::Request;
 use crate::host::system::mutex::lock;
-use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::{Code, Problems};
 use crate::wire::mesh::{self, TTL_S};
 
 /// The annotation that holds the latest request.
@@ -166,7 +166,7 @@ impl Mailbox {
     }
 
     async fn serve(&self) {
-        let mut failing = RepeatedWarning::default();
+        let mut failing = Problems::new(Code::PortTaken);
         let listener = loop {
             // A kernel may be without IPv6.
             match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {

@@ -9,7 +9,7 @@ use tracing::debug;
 
 use super::Request;
 use crate::leases::registry::{Changes, Condition, Keys, is_gap};
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 use crate::types::Subnet;
 use crate::wire::mesh;
 use crate::wire::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
@@ -56,10 +56,7 @@ impl StoreKeys {
     }
 
     pub(super) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
-        self.keys
-            .put(&report_key(&self.prefix, subnet), json, Some(REPORT_TTL_S), Condition::Always)
-            .await
-            .map(drop)
+        self.keys.rewrite(&report_key(&self.prefix, subnet), json, REPORT_TTL_S).await
     }
 
     /// With the command that lets the role `overlay` write reports.

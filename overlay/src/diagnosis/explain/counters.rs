@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::host::kernel::device_counts;
+use crate::problem::Code;
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What the kernel has counted up to a moment.
@@ -55,6 +56,7 @@ impl Counts {
 /// The table of connections, if it is full.
 pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
     (count >= most).then(|| Fault {
+        code: Code::KernelDrops,
         what: format!(
             "its table of connections (conntrack) is full with {most}, so the kernel drops new ones"
         ),
@@ -66,7 +68,9 @@ pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
 /// What explains lost packets, given the counters before and after, the tunnel's device and the one that its packets go through.
 pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &str) -> Option<Fault> {
     let has_risen = |name: &str| after.has_risen(before, name);
-    let fault = |what: String, cure: &str| Some(Fault { what, cure: cure.to_owned(), ..Fault::default() });
+    let fault = |what: String, cure: &str| {
+        Some(Fault { code: Code::KernelDrops, what, cure: cure.to_owned(), ..Fault::default() })
+    };
     if has_risen("connections") {
         return fault(
             "the kernel drops packets because it cannot keep track of more connections (conntrack)"

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use crate::problem::Code;
 use crate::types::Subnet;
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
@@ -52,7 +53,8 @@ impl OtherInterface<'_> {
             ),
             network => (
                 format!(
-                    "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through {name}"
+                    "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through {name}{}",
+                    if self.is_strict { ", and rp_filter drops what arrives by another way" } else { "" }
                 ),
                 format!(
                     "restart overlayd with -iface={name} (FLANNELD_IFACE={name}), or correct the route to {peer}"
@@ -60,7 +62,7 @@ impl OtherInterface<'_> {
                 network.is_none(),
             ),
         };
-        Fault { what, cure, is_guess, ..Fault::default() }
+        Fault { code: Code::HostAddress, what, cure, is_guess, ..Fault::default() }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::filter::rules::docker_table::DOCKER_TABLE;
 use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
 use crate::host::kernel::nftables::SOURCES;
 use crate::host::underlay::networks::is_overlay_device;
+use crate::problem::Code;
 use crate::types::{Family, Wrapping};
 use crate::wire::mesh::{Fault, PORT, UNTIL_BOOT};
 
@@ -20,6 +21,11 @@ const PAST_THE_TUNNEL: &str = "take away the route that leads them past the encr
 /// The cure where our source check drops them. A rule that is added to its table would not last.
 const WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
 
+/// How the tables and chains begin in which Kubernetes' network policies are enforced.
+const POLICIES: [&str; 6] =
+    ["kube-network-policies", "KUBE-NWPLCY", "KUBE-POD-FW", "cali", "CILIUM", "WEAVE-NPC"];
+const A_POLICY: &str = "change the network policy that makes this rule, unless it is meant to drop them";
+
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
@@ -31,6 +37,8 @@ pub(crate) struct Rule {
     pub(crate) chain: String,
     /// Its place in the chain, from 1; 0 stands for the policy.
     pub(crate) number: usize,
+    /// What names it in nftables, if other rules come before it.
+    pub(crate) handle: Option<u64>,
     /// As its program prints it.
     pub(crate) text: String,
     /// The rules of the chain that are asked before it.
@@ -65,12 +73,19 @@ pub(crate) fn fault(
         (_, "filter") => format!("{program} drops {whose}: `{chain} {text}`"),
         _ => format!("{program} drops {whose}: `{chain} {text}` in table {table}"),
     };
-    Fault { what, cure: cure(rule, stages, wanted, tunnel), concerns_some, is_guess: false, concerns_tunnel }
+    Fault {
+        code: Code::PacketFilter,
+        what,
+        cure: cure(rule, stages, wanted, tunnel),
+        concerns_some,
+        is_guess: false,
+        concerns_tunnel,
+    }
 }
 
 /// What counts of all that a rule has stopped. A rule against single containers counts if it names them, as dockerd's do: otherwise somebody
-/// wants it so, such as a network policy of Kubernetes. Without a stand-in, one that has stopped what went to all of the `tried` containers is
-/// against all. It may have stopped more, because other hosts send probes too.
+/// wants it so, such as a network policy of Kubernetes. Without a stand-in, one that has stopped what went to all `tried` addresses, of which
+/// one is unused, is against all. It may have stopped more, because other hosts send probes too.
 pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[IpAddr]>) -> BTreeSet<Stage> {
     let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
     let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
@@ -97,12 +112,15 @@ fn whose(stage: Stage, more: usize) -> String {
 }
 
 fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
-    let Rule { program, family, table, chain, number, .. } = rule;
+    let Rule { table, chain, .. } = rule;
     let is_dockers = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
         || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
     if tunnel_only::is_ours(table, chain) {
         return PAST_THE_TUNNEL.to_owned();
+    }
+    if POLICIES.iter().any(|name| table.starts_with(name) || chain.starts_with(name)) {
+        return A_POLICY.to_owned();
     }
     if table.starts_with(SOURCES) {
         return WRONG_SOURCE.to_owned();
@@ -110,6 +128,21 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     if is_dockers && !wanted.docker {
         return WITH_DOCKER.to_owned();
     }
+    if let Wrapping::Udp(port) = tunnel
+        && stages.contains(&Stage::Arriving)
+        && rule.only_sender().is_none()
+        && rule.chooses_sources(port)
+    {
+        return format!(
+            "before that rule, let in UDP port {port} from the address of each other host, as this host admits only some senders"
+        );
+    }
+    command_for(rule, stages, wanted, tunnel)
+}
+
+/// The commands that let these packets past a rule, and how long they count.
+fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
+    let Rule { program, family, table, chain, number, .. } = rule;
     let network = wanted.network;
     let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
     let wrapping = |stage: &Stage| match stage {
@@ -156,18 +189,27 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
                     format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
                 }
             };
-            format!("nft insert rule {family} {table} {chain} {packets} accept")
+            // Only as early as needed, so that earlier rules still drop what they are meant to.
+            let verb = if *number == 0 { "add" } else { "insert" };
+            let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
+            format!("nft {verb} rule {family} {table} {chain}{position} {packets} accept")
         }
         (None, _, wrapping) => {
             let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
-            let number = if *number == 0 { String::new() } else { format!(" {number}") };
+            let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
             let packets = match wrapping {
-                Wrapping::Udp(port) => format!("-p udp --dport {port}"),
+                Wrapping::Udp(port) => {
+                    let from = rule
+                        .only_sender()
+                        .filter(|_| *stage == Stage::Arriving)
+                        .map(|from| format!("-s {from} "));
+                    format!("{}-p udp --dport {port}", from.unwrap_or_default())
+                }
                 Wrapping::IpInIp => "-p 4".to_owned(),
                 _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
                 Wrapping::Bare => format!("-s {network} -d {network}"),
             };
-            format!("{program}{table} -I {chain}{number} {packets} -j ACCEPT")
+            format!("{program}{table} {place} {packets} -j ACCEPT")
         }
     };
     let mut commands: Vec<String> = Vec::new();
@@ -189,6 +231,25 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
 }
 
 impl Rule {
+    /// The address, if this is a rule of iptables against a single sender.
+    fn only_sender(&self) -> Option<IpAddr> {
+        let source = self.text.strip_prefix("-s ").filter(|_| self.keeper().is_none())?.split(' ').next()?;
+        source
+            .strip_suffix("/32")
+            .filter(|it| !it.contains(':'))
+            .or(source.strip_suffix("/128"))?
+            .parse()
+            .ok()
+    }
+
+    /// Whether this rule, or one before it for the tunnel's port, looks at the sender. A command that opens the port to all would undo that.
+    fn chooses_sources(&self, port: u16) -> bool {
+        let has = |rule: &str, words: &[&str]| rule.split([' ', ',']).any(|word| words.contains(&word));
+        let has_source = |rule: &str| has(rule, &["-s", "saddr", "--src-range", "--match-set"]);
+        has_source(&self.text)
+            || self.before.iter().any(|rule| has_source(rule) && has(rule, &[&port.to_string()]))
+    }
+
     /// The commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
     fn ufw(&self, kind: &str, packets: &str) -> String {
         let prepend = format!("ufw{kind} prepend allow {packets}");
@@ -246,6 +307,19 @@ mod tests {
     }
 
     #[test]
+    fn a_host_that_chooses_its_senders_is_not_opened_to_all() {
+        let cure = |rule: &Rule| said(rule, &[Stage::Arriving])[1].clone();
+        let one = filter("INPUT", 2, "-s 10.0.0.1/32 -j DROP");
+        assert!(cure(&one).ends_with("iptables -I INPUT 2 -s 10.0.0.1 -p udp --dport 8472 -j ACCEPT"));
+        let before = vec!["-s 10.0.0.2/32 -p udp -m udp --dport 8472 -j ACCEPT".to_owned()];
+        for rule in
+            [Rule { before, ..filter("INPUT", 2, "-j DROP") }, filter("INPUT", 1, "! -s 10.0.0.0/30 -j DROP")]
+        {
+            assert!(cure(&rule).starts_with("before that rule, let in UDP port 8472 from"), "{rule:?}");
+        }
+    }
+
+    #[test]
     fn a_rule_is_named_with_the_command_that_lets_packets_through() {
         let forward = filter("FORWARD", 3, "-j DROP");
         assert_eq!(
@@ -273,8 +347,8 @@ mod tests {
             said(&guard, &[Stage::Containers, Stage::Arp]),
             [
                 "nftables drops packets between containers of different hosts: `policy drop` in table bridge guard, chain input",
-                "add the same rules to the file that makes the table, and run: nft insert rule bridge guard input ip saddr \
-                 172.17.0.0/16 ip daddr 172.17.0.0/16 accept && nft insert rule bridge guard input ether type arp accept"
+                "add the same rules to the file that makes the table, and run: nft add rule bridge guard input ip saddr \
+                 172.17.0.0/16 ip daddr 172.17.0.0/16 accept && nft add rule bridge guard input ether type arp accept"
             ]
         );
     }
@@ -306,12 +380,11 @@ mod tests {
             fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).cure
         };
         let policy = filter("INPUT", 0, "policy DROP");
-        assert!(cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -I INPUT -p 4 -j ACCEPT"));
+        assert!(cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -A INPUT -p 4 -j ACCEPT"));
         assert!(cure(&policy, Wrapping::Bare).ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"));
         let nft = Rule { program: "nft", ..policy.clone() };
         assert!(
-            cure(&nft, Wrapping::IpInIp)
-                .ends_with("run: nft insert rule ip filter INPUT meta l4proto 4 accept")
+            cure(&nft, Wrapping::IpInIp).ends_with("run: nft add rule ip filter INPUT meta l4proto 4 accept")
         );
         let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
         assert!(
@@ -321,7 +394,7 @@ mod tests {
         let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
         assert_eq!(
             cure(&ufw, Wrapping::IpInIp),
-            "add the same rules to /etc/ufw/before.rules, and run: iptables -I INPUT -p 4 -j ACCEPT"
+            "add the same rules to /etc/ufw/before.rules, and run: iptables -A INPUT -p 4 -j ACCEPT"
         );
     }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use netlink_packet_route::link::Stats64;
 
 use crate::datapath::status::{PeerReport, Report, ShortcutReport};
+use crate::problem::Code;
 use crate::problem::stats::{REPAIRS, Stats};
 
 /// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
@@ -83,6 +84,20 @@ pub(crate) fn render(
         carried_by_kernel(t, device);
     }
     text
+}
+
+/// Every code that was found, with its number.
+pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
+    let sample = |code: &Code| {
+        let number = found.iter().filter(|it| *it == code).count();
+        (number > 0).then(|| (format!("{{code=\"{code}\",severity=\"{}\"}}", code.severity()), number))
+    };
+    add(
+        text,
+        "problems",
+        "This host's problems; `cli help problems` explains the codes.",
+        Code::ALL.iter().filter_map(sample),
+    );
 }
 
 /// Whether packets may take the shortcut through the host, and how many have.

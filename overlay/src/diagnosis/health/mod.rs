@@ -19,11 +19,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::debug;
 
-use self::metrics::render;
+use self::metrics::{add_problems, render};
+use super::Reporter;
 use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
-use crate::problem::repeated_warning::standing;
-use crate::problem::stats;
+use crate::problem::{self, stats};
 
 pub(crate) struct Health {
     listener: TcpListener,
@@ -38,19 +38,21 @@ impl Health {
         Ok(Self { listener: TcpListener::bind(address).await? })
     }
 
-    /// Serves until the task is aborted. `datapath` holds the data path's status once there is one; `netlink` reads the
+    /// Serves until the task is aborted. `datapath` and `reporter` are there once the daemon has started; `netlink` reads the
     /// counters of the kernel's device.
     pub(crate) async fn serve(
         self,
         ready: watch::Receiver<bool>,
         datapath: watch::Receiver<Option<Arc<dyn Source>>>,
+        reporter: watch::Receiver<Option<Arc<Reporter>>>,
         netlink: Netlink,
     ) {
         let answer = move |path: String| {
             let (is_ready, datapath, netlink) = (*ready.borrow(), datapath.borrow().clone(), netlink.clone());
+            let reporter = reporter.borrow().clone();
             async move {
                 match path.as_str() {
-                    "/metrics" => metrics(is_ready, datapath, &netlink).await,
+                    "/metrics" => Box::pin(metrics(is_ready, datapath, reporter, &netlink)).await,
                     path => respond(path, is_ready),
                 }
             }
@@ -62,6 +64,7 @@ impl Health {
 async fn metrics(
     is_ready: bool,
     datapath: Option<Arc<dyn Source>>,
+    reporter: Option<Arc<Reporter>>,
     netlink: &Netlink,
 ) -> Response<Full<Bytes>> {
     let report = datapath.map(|datapath| datapath.report());
@@ -74,8 +77,19 @@ async fn metrics(
         }
         _ => None,
     };
-    let text =
-        render(is_ready, standing().len(), &stats::now(), report.as_ref(), device.as_ref(), Instant::now());
+    let mut text = render(
+        is_ready,
+        problem::errors().len(),
+        &stats::now(),
+        report.as_ref(),
+        device.as_ref(),
+        Instant::now(),
+    );
+    let codes = match reporter {
+        Some(reporter) => reporter.report().await.all_codes(),
+        None => problem::all().iter().map(|it| it.code).collect(),
+    };
+    add_problems(&mut text, &codes);
     let mut response = Response::new(Full::new(text.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
     response

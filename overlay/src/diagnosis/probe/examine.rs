@@ -33,8 +33,8 @@ use crate::host::kernel::nftables::SOURCES;
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
-use crate::problem::repeated_warning::standing;
-use crate::types::{Family, Routing, Subnet, VtepMac};
+use crate::problem::{self, Code, Problem};
+use crate::types::{Family, Routing, Subnet, VtepMac, number};
 use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
 
 /// The timeout for answers.
@@ -96,7 +96,8 @@ impl Prober {
                 self.wait_for_the_peers(peers).await;
             }
         };
-        let probes = async { tokio::join!(self.send_probes(peers, stand_in.as_deref()), patience).0 };
+        let probes =
+            async { tokio::join!(self.send_probes(peers, stand_in.as_deref(), CONTAINERS), patience).0 };
         let (lost, events) = self.traced(probes, stand_in.as_deref().map(StandIn::address)).await;
         let here = ProbingHost {
             network: self.me.network,
@@ -123,8 +124,12 @@ impl Prober {
             return Findings { has_passed: found.is_empty(), faults: found, drops_echoes };
         }
         if !is_lost {
-            // Nothing was lost, but the probes to the host's containers may have hit rules of iptables-legacy.
-            let dropped = self.dropped_by_legacy(Stage::Containers, &saved.unwrap_or_default()).await;
+            // Nothing was lost, but iptables-legacy may drop what goes to containers. Its counters do not tell to which.
+            let saved = named::legacy_counters(family).await.unwrap_or_default();
+            if !saved.is_empty() {
+                self.send_probes(peers, None, 0).await;
+            }
+            let dropped = self.dropped_by_legacy(Stage::Containers, &saved).await;
             let faults = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
             return Findings {
                 faults: faults.into_iter().map(|(_, fault)| fault).collect(),
@@ -199,7 +204,8 @@ impl Prober {
         }
     }
 
-    async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>) -> Lost {
+    /// Probes at `most` so many of the host's containers.
+    async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>, most: usize) -> Lost {
         // No request has an id below 65536. Each id selects a port of its own.
         let [host, leaving, arriving, to_containers] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
@@ -210,6 +216,7 @@ impl Prober {
             timeout_ms: 250,
             only: None,
             containers: false,
+            step: None,
         };
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
@@ -239,7 +246,18 @@ impl Prober {
         let single = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
             self.me.subnet.contains(*ip) && stand_in.is_none_or(|stand_in| stand_in.address() != *ip)
         });
-        let single: Vec<IpAddr> = single.take(CONTAINERS).collect();
+        let all: Vec<IpAddr> = single.collect();
+        let mut single: Vec<IpAddr> = all.iter().copied().take(most).collect();
+        // A rule that lets an unused address pass is somebody's policy for the containers.
+        if stand_in.is_none() && !all.is_empty() {
+            let (family, last) = (self.me.subnet.family(), number(self.me.subnet.last()));
+            single.extend(
+                (number(self.me.subnet.first_host()) + 1..last)
+                    .rev()
+                    .map(|it| family.address(it))
+                    .find(|it| !all.contains(it)),
+            );
+        }
         if let (Some(outside), Some(peer)) = (&outside, to.values().next()) {
             for container in &single {
                 outside.send(*container, *peer, to_containers);
@@ -360,9 +378,14 @@ impl Prober {
     }
 }
 
-/// The oldest of overlayd's standing warnings, as a fault.
+/// The oldest of overlayd's problems that can cost packets, as a fault.
 fn complaints(is_guess: bool) -> Vec<Fault> {
-    standing().into_iter().take(1).map(|what| Fault { what, is_guess, ..Fault::default() }).collect()
+    let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
+    let errors = problem::errors().into_iter().filter(|it| !of_names.contains(&it.code));
+    errors
+        .take(1)
+        .map(|Problem { code, text, .. }| Fault { code, what: text, is_guess, ..Fault::default() })
+        .collect()
 }
 
 /// A fault if the conntrack table is full.

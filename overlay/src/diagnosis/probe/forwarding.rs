@@ -12,6 +12,7 @@ use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
 use crate::host::runtimes::is_runtime_bridge;
 use crate::host::underlay::networks::ReachedBy;
+use crate::problem::Code;
 use crate::types::{Family, Routing, Subnet};
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
@@ -19,6 +20,7 @@ use crate::wire::mesh::{Fault, UNTIL_BOOT};
 pub(super) fn not_forwarding(family: Family) -> Fault {
     let parameter = sysctl::forwarding(family);
     Fault {
+        code: Code::IpForward,
         what: format!("it forwards no packets of containers: {parameter} is 0"),
         cure: format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"),
         ..Fault::default()
@@ -33,6 +35,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
     let mut faults = Vec::new();
     if netlink.link(bridge).await.is_ok_and(|link| link.is_some_and(|link| !link.up)) {
         faults.push(Fault {
+            code: Code::IpForward,
             what: format!("{bridge} is down, so containers cannot reach other hosts"),
             // Whoever makes the bridge at the next boot brings it up.
             cure: if is_runtime_bridge(bridge) {
@@ -49,6 +52,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
             .into_iter()
             .filter(|device| sysctl::forwards_from(device) == Some(false));
         faults.extend(shut.map(|device| Fault {
+            code: Code::IpForward,
             what: format!(
                 "nothing that comes from {device} is forwarded, so containers cannot reach other hosts"
             ),
@@ -120,6 +124,7 @@ pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Su
         }
     };
     Some(Fault {
+        code: Code::Routes,
         what: format!("packets to {subnet} go {way} and not through {tunnel}"),
         cure: if context.routing == Routing::Cloud {
             format!("add a route to {} through the gateway of {tunnel}", wanted.network)

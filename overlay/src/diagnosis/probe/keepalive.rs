@@ -20,6 +20,7 @@ const KEEPALIVE: ProbeRequest = ProbeRequest {
     timeout_ms: 2000,
     only: None,
     containers: false,
+    step: None,
 };
 
 /// Sends keepalives until the task is aborted, if the backend needs them.

@@ -7,6 +7,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
+mod attendance;
 pub(super) mod encryption;
 pub(super) mod examine;
 pub(super) mod forwarding;
@@ -22,7 +23,7 @@ mod underlay;
 pub(crate) mod watch;
 mod way;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -32,12 +33,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
 use tokio::sync::watch::{Receiver, Sender};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+use self::attendance::Attendance;
 pub(crate) use self::keepalive::send_keepalives;
 pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;
@@ -49,8 +51,9 @@ use crate::filter::rules::FirewallConfig;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::system::mutex::lock;
 use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::repeated_warning::{log_warn, should_log};
+use crate::problem::{log_warn, should_log};
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
+use crate::wire::mesh::step::Step;
 use crate::wire::mesh::{
     self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
 };
@@ -59,6 +62,8 @@ use crate::wire::mesh::{
 pub(crate) const REPLIES_PER_S: u32 = 5_000;
 /// Requests carried out at the same time; more are refused with a warning.
 const CONCURRENT: usize = 4;
+/// With those that wait for their turn. `cli` is told that they have begun, so it waits too.
+const ACCEPTED: usize = 4 * CONCURRENT;
 /// Datagrams sent back to back before a pause of a millisecond, so that a large mesh does not flood its uplink.
 const BURST: usize = 64;
 /// Requests remembered so as not to be carried out twice.
@@ -200,7 +205,8 @@ pub(crate) async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: 
     }
     let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
-    let mut running = JoinSet::new();
+    let (mut running, attendance) = (JoinSet::new(), Arc::new(Attendance::default()));
+    let turns = Arc::new(Semaphore::new(CONCURRENT));
     let performing = async {
         while let Some(request) = requests.recv().await {
             let (id, text) = match request {
@@ -216,23 +222,54 @@ pub(crate) async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: 
                 known.pop_front();
             }
             while running.try_join_next().is_some() {}
-            if running.len() >= CONCURRENT {
-                log_warn(&format!(
-                    "ignoring a request of `cli ping-mesh`: {CONCURRENT} others are under way"
-                ));
+            if running.len() >= ACCEPTED {
+                log_warn(&format!("ignoring a request of `cli ping-mesh`: {ACCEPTED} others are under way"));
                 continue;
             }
-            running.spawn(carry_out(exchange.clone(), probers.clone(), id, text));
+            running.spawn(carry_out(
+                exchange.clone(),
+                probers.clone(),
+                Arc::clone(&attendance),
+                Arc::clone(&turns),
+                id,
+                text,
+            ));
         }
     };
     tokio::join!(Box::pin(exchange.receive(received)), performing);
 }
 
-async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text: String) {
+async fn carry_out(
+    exchange: Exchange,
+    probers: Vec<Arc<Prober>>,
+    attendance: Arc<Attendance>,
+    turns: Arc<Semaphore>,
+    id: u64,
+    text: String,
+) {
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
-    let found = match ProbeRequest::parse(&text) {
+    let (request, mut was_steady) = (ProbeRequest::parse(&text), None);
+    let others = first.targets().into_iter().map(|target| target.host);
+    let chosen = match request
+        .as_ref()
+        .ok()
+        .and_then(|request| request.step.as_ref())
+        .map(|step| step.peers(me.subnet, others))
+    {
+        Some(None) => return,
+        chosen => chosen.flatten(),
+    };
+    let found = match request {
+        Ok(ProbeRequest { step: Some(Step::Attend { session, .. }), .. }) => {
+            attendance.attend(session, &probers).await;
+            vec![]
+        }
+        Ok(ProbeRequest { step: Some(Step::Release { session, .. }), .. }) => {
+            was_steady = Some(attendance.release(session).await);
+            vec![]
+        }
         Ok(ProbeRequest { only: Some(subnet), .. }) if subnet != me.subnet => return,
         Ok(ProbeRequest { only: Some(_), .. }) => {
             if should_log("alive") {
@@ -246,7 +283,10 @@ async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text:
             if should_log("sending probes for `cli ping-mesh`") {
                 info!(id = name, peers, count = request.count, "sending probes for `cli ping-mesh`");
             }
-            let mut probing = pin!(join_all(probers.iter().map(|prober| probe_all(prober, id, &request))));
+            let mut probing = pin!(async {
+                let _turn = turns.acquire().await;
+                join_all(probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()))).await
+            });
             if let Ok(found) = timeout(SLOW, &mut probing).await {
                 found
             } else {
@@ -269,6 +309,7 @@ async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text:
         host,
         ipv6,
         ipv6_host,
+        was_steady,
     };
     let value = match serde_json::to_string(&report) {
         Ok(value) => value,
@@ -277,9 +318,15 @@ async fn carry_out(exchange: Exchange, probers: Vec<Arc<Prober>>, id: u64, text:
     exchange.result(id, me.subnet, value).await;
 }
 
-/// Probes all other hosts in one address family.
-async fn probe_all(prober: &Prober, id: u64, request: &ProbeRequest) -> (Vec<Probe>, Option<HostState>) {
-    let (me, targets) = (&prober.me, prober.targets());
+/// Probes the `chosen` hosts, or else all others, in one address family.
+async fn probe_all(
+    prober: &Prober,
+    id: u64,
+    request: &ProbeRequest,
+    chosen: Option<&BTreeSet<Subnet>>,
+) -> (Vec<Probe>, Option<HostState>) {
+    let (me, mut targets) = (&prober.me, prober.targets());
+    targets.retain(|target| chosen.is_none_or(|chosen| chosen.contains(&target.host)));
     if me.is_encrypted {
         greet(me, &targets).await;
         sleep(HANDSHAKE).await;

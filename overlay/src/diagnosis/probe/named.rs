@@ -21,6 +21,7 @@ use crate::filter::reconciler::program::{find, run};
 use crate::filter::rules;
 use crate::host::kernel::nftables;
 use crate::host::kernel::traced::RuleId;
+use crate::problem::Code;
 use crate::types::Family;
 use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
@@ -99,8 +100,10 @@ pub(crate) async fn rule(id: &RuleId) -> Rule {
         }
         (Some(handle), None) => format!("rule with the handle {handle}"),
     };
+    let is_first = place().await == Some(1);
     let (table, chain) = (table.clone(), chain.clone());
     Rule {
+        handle: handle.filter(|_| !is_first),
         program: "nft",
         family,
         table,
@@ -137,7 +140,17 @@ async fn of_iptables(
     let Names { programs: [usual, ..], files, .. } = names(family);
     let file = files.into_iter().find(|file| program == usual && Path::new(file).exists());
     let [table, chain, text] = [table, chain, text].map(str::to_owned);
-    Some(Rule { program, family: rules::nftables::family(family), table, chain, number, text, before, file })
+    Some(Rule {
+        program,
+        family: rules::nftables::family(family),
+        table,
+        chain,
+        number,
+        handle: None,
+        text,
+        before,
+        file,
+    })
 }
 
 /// The rules of `iptables-legacy` with their counters; empty if there are none.
@@ -147,6 +160,7 @@ async fn of_iptables(
 pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     let Names { programs: [_, legacy, _], legacy_tables, .. } = names(family);
     let unread = |are: &str, cure: String| Fault {
+        code: Code::PacketFilter,
         what: format!(
             "{are} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
         ),

@@ -11,7 +11,7 @@ use tracing::info;
 use super::prober::{Prober, choose};
 use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
 use crate::host::kernel::hooks;
-use crate::problem::repeated_warning::{Trouble, log_warn, standing};
+use crate::problem::{self, Code, Problems};
 use crate::wire::mesh::{FIX, Fault, ProbeTarget, with_purpose};
 
 /// Looks until the task is aborted.
@@ -20,7 +20,7 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
     let watching = async {
         let now = || Instant::now().into_std();
         let mut obstacles = Obstacles::new(now());
-        let mut warnings: BTreeMap<String, Trouble> = BTreeMap::new();
+        let mut problems: BTreeMap<Code, Problems> = BTreeMap::new();
         loop {
             let due = obstacles.due();
             tokio::select! {
@@ -41,12 +41,16 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
             if obstacles.note_look(look(&prober, &peers).await, now()) {
                 info!("nothing is in the way of the overlay's packets any more");
             }
-            warnings.retain(|line, _| obstacles.confirmed().contains(line));
-            for line in obstacles.confirmed() {
-                warnings.entry(line.clone()).or_insert_with_key(|line| {
-                    log_warn(line);
-                    Trouble::new(line)
-                });
+            let confirmed = obstacles.confirmed();
+            problems.extend(
+                confirmed
+                    .iter()
+                    .filter(|(code, _)| !problems.contains_key(code))
+                    .map(|(code, _)| (*code, Problems::new(*code)))
+                    .collect::<Vec<_>>(),
+            );
+            for (code, problems) in &mut problems {
+                problems.set(confirmed.iter().filter(|(of, _)| of == code).map(|(_, text)| text.clone()));
             }
         }
     };
@@ -59,9 +63,11 @@ async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Look {
         return Look::Passed;
     }
     // What the log complains of is in the report already.
-    let complaints = standing();
-    let is_new = |fault: &&Fault| !fault.is_guess && !complaints.contains(&fault.what);
-    Look::NotPassed(findings.faults.iter().filter(is_new).map(in_words).collect())
+    let known = problem::errors();
+    let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
+    Look::NotPassed(
+        findings.faults.iter().filter(is_new).map(|fault| (fault.code, in_words(fault))).collect(),
+    )
 }
 
 /// A fault with what mends it, as in the log.

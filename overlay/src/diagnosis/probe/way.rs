@@ -17,6 +17,7 @@ use super::underlay;
 use crate::diagnosis::rounds::frames::StandInAddress;
 use crate::host::system::mutex::lock;
 use crate::types::{Routing, Subnet, Wrapping};
+use crate::wire::mesh::step::Step;
 use crate::wire::mesh::{
     Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed,
 };
@@ -108,14 +109,16 @@ impl Prober {
             Ok::<_, Unprobed>(self.cross(stand_in.get_or_init(|| own), id, &stations, time, end).await)
         };
         // Also where all is well: rules may be against single containers, which the other probes do not meet.
-        let some = choose(targets);
+        let (some, (examines, examines_loss)) = (choose(targets), Step::examines(request.step.as_ref()));
+        let examining =
+            async { if examines { self.examine(&some, false).await } else { Findings::default() } };
         let (ports, mut probes, crossings, from_first, mut findings) = tokio::join!(
             biased;
             self.test_ports(id, &peers, &before, end, is_listening),
             echoes,
             crossings,
             self.cross_from_first(id, &stations, time),
-            self.examine(&some, false)
+            examining
         );
         let bridge_mtu = stand_in.get().map(|own| own.bridge_mtu()).filter(|mtu| *mtu < self.me.mtu.get());
         drop(stand_in);
@@ -143,7 +146,7 @@ impl Prober {
         };
         peers.sort_by_key(fate);
         let peers: Vec<ProbeTarget> = peers.into_iter().take(EXAMINED).cloned().collect();
-        if peers.first().is_some_and(|first| !fate(&first).0) {
+        if examines_loss && peers.first().is_some_and(|first| !fate(&first).0) {
             // The other end sees the same, and both are to look at the same time.
             sleep_until(end).await;
             findings = self.examine_from(suspect, &peers, true).await;
@@ -161,7 +164,9 @@ impl Prober {
                 ..PathDetails::default()
             });
         }
-        self.examine_underlay(&mut probes).await;
+        if examines_loss {
+            self.examine_underlay(&mut probes).await;
+        }
         (probes, self.state(unprobed, bridge_mtu, &ports, findings).await)
     }
 

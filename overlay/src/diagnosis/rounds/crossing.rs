@@ -102,7 +102,9 @@ impl Crossings {
 
     /// The result for each station.
     pub(crate) fn finish(self) -> BTreeMap<IpAddr, Crossing> {
+        let full = self.full;
         let crossing = |tally: CrossingTally| Crossing {
+            is_unfinished: tally.passed > 0 && !tally.is_complete(full),
             longest: tally.passed,
             rtt_us: tally.rtt_us,
             ..Crossing::default()

@@ -29,7 +29,7 @@ struct Pair {
 fn target(host: usize) -> ProbeTarget {
     let n = u8::try_from(host).unwrap() + 1;
     let subnet = Subnet::new([172, 17, n, 0].into(), 24).unwrap();
-    ProbeTarget { subnet, public_ip: [10, 0, 0, n].into(), skip: None }
+    ProbeTarget { subnet, host: subnet, public_ip: [10, 0, 0, n].into(), skip: None }
 }
 
 fn base(host: usize) -> IpAddr {

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::problem::Code;
+
 /// How long after a change to look: overlayd puts its own rules right first.
 pub(crate) const DELAY: Duration = Duration::from_secs(2);
 /// The time between two looks, where others change rules all the time.
@@ -20,13 +22,13 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 pub(crate) enum Look {
     Passed,
     /// They were lost or not sent. These obstacles were seen, which may be none.
-    NotPassed(BTreeSet<String>),
+    NotPassed(BTreeSet<(Code, String)>),
 }
 
 #[derive(Debug)]
 pub(crate) struct Obstacles {
-    confirmed: BTreeSet<String>,
-    last_seen: BTreeSet<String>,
+    confirmed: BTreeSet<(Code, String)>,
+    last_seen: BTreeSet<(Code, String)>,
     /// Whether one was confirmed since probes last passed.
     was_blocked: bool,
     looked: Instant,
@@ -58,7 +60,7 @@ impl Obstacles {
 
     /// What to warn of. It takes two looks in a row, because a starting program's rules may come before ours
     /// for a moment.
-    pub(crate) fn confirmed(&self) -> &BTreeSet<String> {
+    pub(crate) fn confirmed(&self) -> &BTreeSet<(Code, String)> {
         &self.confirmed
     }
 
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     fn lost(lines: &[&str]) -> Look {
-        Look::NotPassed(lines.iter().map(|&line| line.to_owned()).collect())
+        Look::NotPassed(lines.iter().map(|&line| (Code::PacketFilter, line.to_owned())).collect())
     }
 
     /// An hour of virtual time. Returns the seconds at which overlayd looked, and what it said when.
@@ -115,7 +117,9 @@ mod tests {
                 if obstacles.note_look(probes(second), now) {
                     said.push(format!("{second}: free"));
                 } else if *obstacles.confirmed() != before {
-                    said.push(format!("{second}: {:?}", obstacles.confirmed()).replace('"', ""));
+                    let lines: BTreeSet<&String> =
+                        obstacles.confirmed().iter().map(|(_, line)| line).collect();
+                    said.push(format!("{second}: {lines:?}").replace('"', ""));
                 }
             }
             if changes(second) {

@@ -151,6 +151,7 @@ mod tests {
     fn target(n: u8) -> ProbeTarget {
         ProbeTarget {
             subnet: Subnet::new([172, 17, n, 0].into(), 24).unwrap(),
+            host: Subnet::ANY,
             public_ip: [10, 0, 0, n].into(),
             skip: None,
         }

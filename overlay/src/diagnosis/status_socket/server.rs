@@ -35,7 +35,7 @@ use tracing::{debug, info, warn};
 use crate::datapath::capture::recording::{Limits, Recording};
 use crate::datapath::status::Source;
 use crate::host::system::file::Directory;
-use crate::problem::repeated_warning::log_warn;
+use crate::problem::log_warn;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 16;

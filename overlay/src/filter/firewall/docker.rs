@@ -5,7 +5,7 @@ use tracing::info;
 use super::{Firewall, FirewallError, Outcome, remove_table, run};
 use crate::filter::rules::docker_table::{self, DOCKER_TABLE, Mark};
 use crate::filter::rules::nftables;
-use crate::problem::repeated_warning::{log_info, should_log};
+use crate::problem::{log_info, should_log};
 
 impl Firewall {
     /// Looks whether dockerd has such a table, and puts ours and our rule there right.

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::filter::reconciler::program::run;
 use crate::filter::rules::nftables;
 use crate::host::kernel::sysctl;
-use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::Problems;
 use crate::types::Family;
 
 /// Whether the host has the rules of kube-proxy, in any of its modes.
@@ -25,7 +25,7 @@ async fn has_rules(family: Family, iptables: Option<&Path>, nft: Option<&Path>) 
 
 /// Raises or resolves the warning.
 pub(super) async fn check(
-    warning: &mut RepeatedWarning,
+    warning: &mut Problems,
     family: Family,
     iptables: Option<&Path>,
     nft: Option<&Path>,

@@ -18,8 +18,7 @@ use super::rules::table::Table;
 use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::recent_warnings::log_lasting;
-use crate::problem::repeated_warning::{RepeatedWarning, log_info, should_log};
+use crate::problem::{Code, Problems, log_info, log_lasting, should_log};
 use crate::types::{Subnet, Vni};
 
 /// How often dockerd's table is checked without a notification.
@@ -52,7 +51,7 @@ struct Kept {
     were_right: bool,
     has_replaced_flannel: bool,
     record: Record,
-    bridges: RepeatedWarning,
+    bridges: Problems,
 }
 
 impl Subject for Kept {
@@ -110,10 +109,13 @@ impl Firewall {
         } else if let Some(path) = &iptables {
             info!(program = %path.display(), "packet filter rules are kept with {name}");
         } else {
-            log_lasting(&format!(
-                "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
+            log_lasting(
+                Code::NoPacketFilter,
+                &format!(
+                    "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
                  install one of them"
-            ));
+                ),
+            );
             return None;
         }
         let (table, docker_table) = Default::default();
@@ -133,7 +135,7 @@ impl Firewall {
             were_right: false,
             has_replaced_flannel: false,
             record: Record::default(),
-            bridges: RepeatedWarning::default(),
+            bridges: Problems::new(Code::BridgeFilter),
         };
         reconciler::keep(kept, every).await;
     }

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep_until};
 
 pub(super) use self::installer::Installer;
 use crate::host::kernel::hooks;
-use crate::problem::repeated_warning::{RepeatedWarning, log_info};
 use crate::problem::stats;
+use crate::problem::{Code, Problems, log_info};
 
 /// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
 pub(super) const SPACING: Duration = Duration::from_millis(200);
@@ -70,8 +70,14 @@ pub(super) enum Outcome {
 }
 
 /// Logs and counts repairs, and keeps a warning up while the rules cannot be set.
-#[derive(Debug, Default)]
-pub(super) struct Record(RepeatedWarning);
+#[derive(Debug)]
+pub(super) struct Record(Problems);
+
+impl Default for Record {
+    fn default() -> Self {
+        Self(Problems::new(Code::OwnRules))
+    }
+}
 
 impl Record {
     /// Takes the result of a check, whose error is the warning. The other two are lines for the log.

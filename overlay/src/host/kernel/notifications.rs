@@ -13,7 +13,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
-use crate::problem::recent_warnings::log_lasting;
+use crate::problem::{Code, log_lasting};
 
 use super::decode::interface;
 
@@ -27,10 +27,13 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     let (connection, _handle, mut messages) = match rtnetlink::new_multicast_connection(&groups) {
         Ok(parts) => parts,
         Err(error) => {
-            return log_lasting(&format!(
-                "changes of {} are noticed only every 10 s, because the kernel does not report them: {error}",
-                devices.join(" and ")
-            ));
+            return log_lasting(
+                Code::SlowPath,
+                &format!(
+                    "changes of {} are noticed only every 10 s, because the kernel does not report them: {error}",
+                    devices.join(" and ")
+                ),
+            );
         }
     };
     let is_ours =

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::{Code, Problems};
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 64;
@@ -26,7 +26,7 @@ where
     F: Future<Output = Response<Full<Bytes>>> + Send + 'static,
 {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
-    let mut failing = RepeatedWarning::default();
+    let mut failing = Problems::new(Code::PortTaken);
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let stream = match listener.accept().await {

@@ -198,7 +198,7 @@ impl Keeper {
         let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(of_host).collect();
         let random =
             self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        if let Some(subnet) = alloc::choose(range, &taken, random) {
+        if let Some(subnet) = alloc::choose_after(self.rounds, range, &taken, random) {
             return Ok(subnet);
         }
         let free = alloc::choose(range, &leased, random);

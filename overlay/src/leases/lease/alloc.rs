@@ -15,12 +15,17 @@ pub(crate) const CANDIDATES: usize = 100;
 /// `taken` may be in any order and may contain subnets of other lengths. The same inputs give the same subnet.
 /// Cost: one step per free candidate and per taken subnet, whatever the size of the range.
 pub fn choose(range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
-    let free = free(range, taken);
+    choose_after(0, range, taken, random)
+}
+
+/// The same after so many lost races. Each multiplies the candidates, because more hosts are starting than there were.
+pub(crate) fn choose_after(races: u32, range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
+    let free = free(range, taken, CANDIDATES << (3 * races.min(3)));
     let count = u64::try_from(free.len()).ok().filter(|n| *n > 0)?;
     free.get(usize::try_from(random % count).ok()?).copied()
 }
 
-fn free(range: &Range, taken: &[Subnet]) -> Vec<Subnet> {
+fn free(range: &Range, taken: &[Subnet], most: usize) -> Vec<Subnet> {
     let family = Family::of(range.min);
     let of_family = taken.iter().filter(|subnet| subnet.family() == family);
     let mut intervals: Vec<(u128, u128)> =
@@ -31,7 +36,7 @@ fn free(range: &Range, taken: &[Subnet]) -> Vec<Subnet> {
     let step = 1u128.checked_shl(u32::from(family.bits().saturating_sub(range.len))).unwrap_or(u128::MAX);
     let (mut base, max) = (number(range.min), number(range.max));
     let mut found = Vec::new();
-    while base <= max && found.len() < CANDIDATES {
+    while base <= max && found.len() < most {
         // Intervals are sorted by their start, so one that starts later may still end earlier: skip while behind.
         while intervals.next_if(|(_, last)| *last < base).is_some() {}
         match intervals.peek() {
@@ -88,17 +93,17 @@ mod tests {
     #[test]
     fn the_end_of_the_address_space_does_not_wrap() {
         let r = range("255.255.254.0", "255.255.255.0", 24);
-        assert_eq!(free(&r, &[]).len(), 2);
-        assert_eq!(free(&r, &subnets(&["255.255.254.0/23"])), vec![]);
+        assert_eq!(free(&r, &[], CANDIDATES).len(), 2);
+        assert_eq!(free(&r, &subnets(&["255.255.254.0/23"]), CANDIDATES), vec![]);
     }
 
     #[test]
     fn ipv6_networks_are_as_large_as_they_are() {
         let r = range("fd00:17:0:1::", "fd00:17:0:ffff::", 64);
         let taken = subnets(&["fd00:17:0:1::/64", "fd00:17:0:2::5/128", "10.0.0.0/8"]);
-        assert_eq!(free(&r, &taken)[0], "fd00:17:0:3::/64".parse().unwrap());
+        assert_eq!(free(&r, &taken, CANDIDATES)[0], "fd00:17:0:3::/64".parse().unwrap());
         let end = range("ffff:ffff:ffff:fffe::", "ffff:ffff:ffff:ffff::", 64);
-        assert_eq!(free(&end, &[]).len(), 2);
+        assert_eq!(free(&end, &[], CANDIDATES).len(), 2);
     }
 
     #[test]
@@ -106,6 +111,22 @@ mod tests {
         let r = range("172.17.1.0", "172.17.255.0", 24);
         let last = (0..1000).map(|n| choose(&r, &[], n).unwrap()).max();
         assert_eq!(last, Some("172.17.100.0/24".parse().unwrap()));
+    }
+
+    /// The worst case: all hosts read the leases before any writes, in every round.
+    #[test]
+    fn a_thousand_hosts_that_start_together_get_their_subnets_in_a_few_rounds() {
+        let (r, mut taken) = (range("10.0.1.0", "10.15.255.0", 24), std::collections::BTreeSet::new());
+        for races in 0..5 {
+            let listed: Vec<_> = taken.iter().copied().collect();
+            let random = |host: usize| {
+                (host as u64 + 1000 * u64::from(races)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20
+            };
+            taken.extend(
+                (listed.len()..1000).filter_map(|host| choose_after(races, &r, &listed, random(host))),
+            );
+        }
+        assert_eq!(taken.len(), 1000);
     }
 
     proptest! {
@@ -131,7 +152,7 @@ mod tests {
                 if !taken.iter().any(|t| t.overlaps(candidate)) && plain.len() < CANDIDATES { plain.push(candidate) }
                 match at.checked_add(step) { Some(next) if next <= max => at = next, _ => break }
             }
-            prop_assert_eq!(&free(&r, &taken), &plain);
+            prop_assert_eq!(&free(&r, &taken, CANDIDATES), &plain);
             match choose(&r, &taken, random) {
                 None => prop_assert!(plain.is_empty()),
                 Some(s) => {

@@ -44,12 +44,12 @@ pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, R
 use self::peers::Skipped;
 use crate::config::network::Range;
 use crate::host::underlay::networks::HostNetworks;
-use crate::problem::repeated_warning::Recent;
+use crate::problem::Recent;
 use crate::types::{HostId, Subnet};
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 
-/// How often another host may win the race for a subnet before this host gives up.
-pub(crate) const MAX_ROUNDS: u32 = 10;
+/// How often another host may win the race for a subnet before this host gives up. A nearly full network takes many rounds.
+pub(crate) const MAX_ROUNDS: u32 = 100;
 
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);

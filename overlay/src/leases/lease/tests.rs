@@ -357,7 +357,7 @@ fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
             break error;
         }
     };
-    assert_eq!((error, tried.len()), (LeaseError::MaxRetries, 10));
+    assert_eq!((error, tried.len()), (LeaseError::MaxRetries, 100));
     tried.sort_unstable();
     tried.dedup();
     assert!(tried.len() > 3, "each round draws anew");

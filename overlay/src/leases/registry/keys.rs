@@ -74,6 +74,19 @@ impl Keys {
         }
     }
 
+    /// Writes a key that always gets the same time to live. With the v3 API it keeps its lease, where [`Self::put`] leaves one behind.
+    ///
+    /// # Errors
+    /// When the store refuses or does not answer.
+    pub async fn rewrite(&self, key: &str, value: String, ttl_s: u64) -> Result<(), ClientError> {
+        if let Self::V3(client) = self
+            && v3::put_with_its_lease(client, key, &value, ttl_s).await.is_some()
+        {
+            return Ok(());
+        }
+        self.put(key, value, Some(ttl_s), Condition::Always).await.map(drop)
+    }
+
     /// Makes a directory that goes after so many seconds, with all that is in it. With the v3 API there are no directories, and
     /// each key goes by itself.
     ///

@@ -33,8 +33,8 @@ pub use self::search::find;
 use super::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use super::lease::{LeaseRequest, Reply};
 use crate::config::network::NetworkConfig;
-use crate::problem::repeated_warning::{RepeatedWarning, log_info, log_only};
 use crate::problem::stats::{heard, measured};
+use crate::problem::{Code, Problems, log_info, log_only};
 use crate::types::Subnet;
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
@@ -42,8 +42,10 @@ use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_
 /// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
 /// answer that, so the client moves to another member, and the watch continues there after the last event.
 const QUIET: Duration = Duration::from_secs(60);
-/// After how many such checks all leases are read again, in case an event was missed for another reason.
-const RESYNC: u32 = 5;
+/// After how many such checks all leases are read again, in case an event was missed for another reason. It counts for each
+/// `LEASES_PER_RESYNC` leases, so that a host reads no more in a larger network.
+const RESYNC: usize = 5;
+const LEASES_PER_RESYNC: usize = 100;
 /// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
 /// as long as listing `LEASES_PER_CHANGE` leases.
 const BEHIND: u64 = 32;
@@ -108,7 +110,7 @@ impl Registry {
         };
         let Some(text) = node.value else { return Err(RegistryError::Directory(key)) };
         for unknown in unknown_keys(&text) {
-            log_only(&unknown.to_string());
+            log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
         let config =
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
@@ -234,8 +236,8 @@ impl Registry {
     pub async fn watch(self, updates: mpsc::Sender<Update>) {
         let dir = leases_dir(&self.prefix);
         let mut changes: Option<Changes> = None;
-        let (mut quiet, mut allowed) = (0, BEHIND);
-        let mut failing = RepeatedWarning::default();
+        let (mut quiet, mut resync, mut allowed) = (0, RESYNC, BEHIND);
+        let mut failing = Problems::new(Code::StoreAway);
         let mut kept = Some(std::mem::take(&mut *self.kept()));
         loop {
             let update = match &mut changes {
@@ -250,6 +252,7 @@ impl Registry {
                     listing.map(|listing| {
                         changes = Some(self.keys.watch(&dir, listing.index));
                         allowed = BEHIND + listing.leases.len() as u64 / LEASES_PER_CHANGE;
+                        resync = RESYNC * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
                         Some(Update::All(listing))
                     })
                 }
@@ -264,7 +267,7 @@ impl Registry {
                         Ok(Some(self.understand(&response, index).await))
                     }
                     Ok(Err(error)) => Err(error),
-                    Err(_) if quiet + 1 >= RESYNC => {
+                    Err(_) if quiet + 1 >= resync => {
                         (changes, quiet) = (None, 0);
                         continue;
                     }
@@ -340,7 +343,7 @@ impl Registry {
 }
 
 fn warn_of_invalid(key: &InvalidKey) {
-    log_only(&format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
+    log_only(Code::LeaseIgnored, &format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
 }
 
 fn written(outcome: Result<Node, ClientError>) -> Reply {

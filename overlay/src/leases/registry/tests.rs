@@ -136,7 +136,7 @@ async fn a_store_that_went_back_is_read_anew() {
         let update = tokio::time::timeout(Duration::from_secs(20), received.recv()).await.unwrap();
         assert!(matches!(update, Some(Update::All(_))), "{update:?}");
     }
-    assert!(polls.load(Ordering::Relaxed) < RESYNC, "only found by the resync that comes anyway");
+    assert!((polls.load(Ordering::Relaxed) as usize) < RESYNC, "only found by the resync that comes anyway");
     watching.abort();
 }
 

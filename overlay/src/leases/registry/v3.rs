@@ -87,6 +87,19 @@ pub(super) async fn put(
     Ok(written?.map(|kv| node(&kv, ttl)).unwrap_or_default())
 }
 
+/// Renews the key's lease, and writes the value. `None` if there is no such lease of this length, or this client may not use it.
+pub(super) async fn put_with_its_lease(client: &Client, key: &str, value: &str, ttl_s: u64) -> Option<()> {
+    let request = RangeRequest { key: bytes(key), keys_only: true, ..RangeRequest::default() };
+    let lease =
+        client.range(request).await.ok()?.kvs.first().map(|kv| kv.lease).filter(|lease| *lease != 0)?;
+    client.lease_keep_alive_once(lease).await.ok().filter(|renewed| unsigned(renewed.ttl) == ttl_s)?;
+    client
+        .put(PutRequest { key: bytes(key), value: bytes(value), lease, ..PutRequest::default() })
+        .await
+        .ok()
+        .map(drop)
+}
+
 pub(super) async fn delete(client: &Client, key: &str, index: u64) -> Result<(), ClientError> {
     let request = DeleteRangeRequest { key: bytes(key), ..DeleteRangeRequest::default() };
     let success = vec![op(Request::RequestDeleteRange(request))];

@@ -33,7 +33,7 @@ use crate::host::kernel::sysctl;
 use crate::host::system::file;
 use crate::leases::lease::peers;
 use crate::leases::registry::{Condition, Keys, Registry};
-use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::{Code, Problems};
 use crate::types::{Family, HostId, Subnet};
 use crate::wire::lease::Lease;
 use crate::wire::mesh::{self, ProbeReport, ProbeRequest};
@@ -216,7 +216,7 @@ async fn check_once(
 
 /// All leases. `None` if the store refuses to list them; acquiring the lease will report that.
 async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
-    let mut failing = RepeatedWarning::default();
+    let mut failing = Problems::new(Code::StoreAway);
     loop {
         match registry.list_and_keep().await {
             Ok(listing) => return Some(listing.leases),

@@ -13,7 +13,7 @@ use crate::config::network::NetworkConfig;
 use crate::host::saved_config::read_config;
 use crate::host::system::file::write_secret;
 use crate::leases::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
-use crate::problem::repeated_warning::{RepeatedWarning, log_only};
+use crate::problem::{Code, Problems, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,7 @@ pub(crate) async fn wait_for_config(
     client: &Client,
     settings: &Config,
 ) -> Result<(Registry, NetworkConfig), SourceError> {
-    let mut waiting = RepeatedWarning::default();
+    let mut waiting = Problems::new(Code::StoreAway);
     loop {
         match network_config(client, settings).await {
             Ok(found) => return Ok(found),
@@ -71,10 +71,13 @@ async fn network_config(
         }
         Err(error @ RegistryError::Config { .. }) => {
             let Some(config) = read_config(&last_good) else { return Err(error) };
-            log_only(&format!(
-                "the network config is invalid, and the last valid one stays in use, with the Network {}: correct {error}",
-                config.network
-            ));
+            log_only(
+                Code::ConfigInvalid,
+                &format!(
+                    "the network config is invalid, and the last valid one stays in use, with the Network {}: correct {error}",
+                    config.network
+                ),
+            );
             config
         }
         Err(error) => return Err(error),

@@ -182,7 +182,18 @@ impl Table {
 
     /// Replaces all records.
     pub fn set_records(&mut self, records: &Records) {
-        self.apply_all(records::changes(&self.records, records));
+        self.take_records(records.clone());
+    }
+
+    /// The same without a copy of them. Deletions come first, as in [`records::changes`].
+    pub fn take_records(&mut self, records: Records) {
+        let deleted = self.records.keys().filter(|key| !records.contains_key(*key));
+        self.apply_all(deleted.map(|key| (key.clone(), None)).collect());
+        for (key, value) in records {
+            if self.records.get(&key) != Some(&value) {
+                self.apply((key, Some(value)));
+            }
+        }
         self.version += u64::from(!self.is_complete);
         self.is_complete = true;
     }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Routing, Wrapping};
+use crate::wire::problem::Code;
 
 /// A host, as far as containers' packets pass through it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +97,8 @@ pub enum Unprobed {
 /// Something that keeps packets from passing, and what mends it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
+    #[serde(default)]
+    pub code: Code,
     pub what: String,
     /// What to do, with the command after `run: `, if one helps. Empty if `what` says that too.
     pub cure: String,
@@ -159,6 +162,9 @@ pub struct PathDetails {
 pub struct Crossing {
     /// Length of the longest packet that came back, in bytes; 0 if none did. The MTU if all do.
     pub longest: u16,
+    /// Whether time ran out before it was known that no longer packet comes back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unfinished: bool,
     pub rtt_us: Option<u64>,
     /// The peer's packets that arrived.
     pub heard: u32,

@@ -6,6 +6,8 @@
 //!    TTL.
 //! 3. `cli` reads the reports. A lease without a report belongs to a host whose daemon is down or is flanneld.
 //!
+//! One run of `cli ping-mesh` has several requests: see [`step`].
+//!
 //! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in*.
 //! Probes between stand-ins take the path of containers' packets. `diagnosis::rounds` lists all kinds of probes.
 //!
@@ -17,6 +19,7 @@
 mod echo;
 mod host;
 pub mod node_report;
+pub mod step;
 pub mod turns;
 
 use std::net::IpAddr;
@@ -28,6 +31,7 @@ pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
 pub use self::host::{
     Crossing, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
 };
+use self::step::Step;
 use crate::types::{Family, Subnet, number};
 use crate::wire::lease::{parse_subnet_key, subnet_key};
 
@@ -60,6 +64,9 @@ pub struct ProbeRequest {
     /// Whether to probe the path of containers' packets as well. Earlier releases do not know this field either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
+    /// Which hosts take part, and how. Without one, each host probes all others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<Step>,
 }
 
 /// Why a request is not carried out.
@@ -87,6 +94,7 @@ impl ProbeRequest {
             timeout_ms: 0,
             only: Some(subnet),
             containers: false,
+            step: None,
         }
     }
 
@@ -132,7 +140,7 @@ pub struct ProbeReport {
     /// Its address on the underlay.
     pub public_ip: IpAddr,
     pub hostname: String,
-    /// One entry for every other lease, by subnet.
+    /// One entry for every lease that it was to probe, by subnet.
     pub probes: Vec<Probe>,
     /// The state of the host itself, if the request has `containers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -143,6 +151,9 @@ pub struct ProbeReport {
     /// `host` for IPv6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_host: Option<HostState>,
+    /// After [`Step::Release`]: whether the host has run without a pause since [`Step::Attend`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_steady: Option<bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -215,6 +226,8 @@ pub fn format_id(id: u64) -> String {
 pub struct ProbeTarget {
     /// Its subnet; the base address is what answers.
     pub subnet: Subnet,
+    /// The subnet by which `cli` knows its host: that of IPv4, if this is the IPv6 half of a lease.
+    pub host: Subnet,
     /// Its address on the underlay.
     pub public_ip: IpAddr,
     /// Why it is not programmed and so cannot be probed, if so.
@@ -265,6 +278,7 @@ mod tests {
             timeout_ms: 1000,
             only: None,
             containers: false,
+            step: None,
         };
         assert_eq!(good.check(), Ok(()));
         assert_eq!(ProbeRequest { version: 2, ..good.clone() }.check(), Err(RequestError::Version(2)));

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{Encryption, requests_dir};
 use crate::types::Subnet;
 use crate::wire::lease::{TTL_S, subnet_key};
+use crate::wire::problem::Code;
 
 /// How long a request stays in the store, in seconds.
 pub const REQUEST_TTL_S: u64 = 10;
@@ -49,6 +50,9 @@ pub struct NodeReport {
     /// What is wrong and overlayd cannot mend: packet filters of others, entries that the kernel refuses, an address that is
     /// gone. Each says what to do.
     pub complaints: Vec<String>,
+    /// One for each complaint. Earlier releases tell none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub codes: Vec<Code>,
     /// What else it has warned of in its log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
@@ -63,6 +67,25 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
+    /// The problems that its other fields show. Reports of earlier releases have these too.
+    pub fn faults(&self) -> Vec<Code> {
+        // Without a bridge there are no containers yet. Who makes it turns forwarding on.
+        let Some(bridge) = &self.docker0 else { return Vec::new() };
+        let checks = [
+            (Code::IpForward, self.ip_forward == Some(false)),
+            // overlayd looks after the bridges of other runtimes, and complains itself.
+            (Code::BridgeAddress, bridge.name.is_none() && bridge.network_in(self.subnet).is_none()),
+            (Code::ContainerMtu, bridge.containers_mtu.is_some_and(|mtu| mtu > u32::from(self.mtu))),
+        ];
+        checks.into_iter().filter_map(|(code, fails)| fails.then_some(code)).collect()
+    }
+
+    /// Those of its complaints, faults and warnings.
+    pub fn all_codes(&self) -> Vec<Code> {
+        let warnings = self.warnings.iter().filter_map(|warning| warning.code);
+        self.codes.iter().copied().chain(self.faults()).chain(warnings).collect()
+    }
+
     /// Whether its overlayd has written it as it ended.
     pub fn is_last(&self) -> bool {
         self.complaints.first().is_some_and(|why| why == STOPPED || why.starts_with(ENDED))
@@ -73,6 +96,8 @@ impl NodeReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     pub text: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<Code>,
     /// How long ago it was logged last, in seconds; `None` if it is known to hold now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_s: Option<u64>,

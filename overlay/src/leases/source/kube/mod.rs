@@ -39,7 +39,7 @@ use crate::leases::kube::own_node::{Announced, Need, OwnNode, foreign_address};
 use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, annotations};
 use crate::leases::lease::KeeperSettings;
 use crate::leases::registry::{Keys, Update};
-use crate::problem::repeated_warning::log_only;
+use crate::problem::{Code, log_only};
 use crate::types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
 use crate::wire::config_keys::unknown_keys;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
@@ -70,7 +70,7 @@ impl Kubernetes {
         let (network, network_text) =
             kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
         for unknown in unknown_keys(&text) {
-            log_only(&unknown.to_string());
+            log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
         let client =
             Client::new(Access::find(kubeconfig.as_deref(), api_url.as_deref(), in_cluster.as_deref())?)?;
@@ -207,10 +207,13 @@ fn follow_public_ips(
 fn warn_of_unfiltered_bridges(family: Family) {
     let (parameter, is_on) = sysctl::bridges_call_filter(family);
     if is_on != Some(true) {
-        log_only(&format!(
-            "pods cannot reach a Service whose pod is on the same Node, because {parameter} is not 1: on the host run `modprobe \
+        log_only(
+            Code::BridgeFilter,
+            &format!(
+                "pods cannot reach a Service whose pod is on the same Node, because {parameter} is not 1: on the host run `modprobe \
              br_netfilter` and `sysctl -w {parameter}=1`, and set both for the next boot"
-        ));
+            ),
+        );
     }
 }
 

@@ -22,7 +22,7 @@ use crate::leases::kube::{ApiError, Node, annotations};
 use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{Held, Loss};
 use crate::leases::source::{SourceError, Upkeep};
-use crate::problem::repeated_warning::{RepeatedWarning, Troubles, log_warn};
+use crate::problem::{Code, Problems, log_warn};
 use crate::types::Subnet;
 
 /// The minimum time between two repairs, because another daemon may mistake this Node for its own and repair it too.
@@ -39,9 +39,8 @@ pub(super) struct Status {
 }
 
 /// What is wrong with the user's annotations.
-#[derive(Default)]
 struct Mistakes {
-    standing: Troubles,
+    standing: Problems,
     /// The addresses in which nothing was found wrong, so that a Node's status update costs no netlink request.
     sound: BTreeSet<IpAddr>,
 }
@@ -59,8 +58,11 @@ impl Cluster {
     /// Checks the Node whenever the watch reports it, until the daemon must restart.
     pub(super) async fn keep(&self, announced: &Announced) {
         let mut reported = self.node.subscribe();
-        let (mut retry, mut missing, mut mistakes) =
-            (Retry::default(), RepeatedWarning::default(), Mistakes::default());
+        let (mut retry, mut missing, mut mistakes) = (
+            Retry::default(),
+            Problems::new(Code::NoLease),
+            Mistakes { standing: Problems::new(Code::NodeAnnotation), sound: BTreeSet::new() },
+        );
         // The uid of the Node on which the condition was set.
         let mut marked = None;
         loop {

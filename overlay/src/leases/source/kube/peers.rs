@@ -22,7 +22,7 @@ use super::retry::Retry;
 use crate::leases::kube::table::NodeTable;
 use crate::leases::kube::{ApiError, Node, NodeEvent, NodeWatch};
 use crate::leases::registry::Update;
-use crate::problem::repeated_warning::log_info;
+use crate::problem::log_info;
 use crate::problem::stats;
 use crate::types::Subnet;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::leases::kube::ApiError;
-use crate::problem::repeated_warning::RepeatedWarning;
+use crate::problem::{Code, Problems};
 
 const FIRST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(15);
@@ -17,11 +17,17 @@ const RECOVERY: Duration = Duration::from_secs(30);
 const LONGEST_ASKED_S: u64 = 300;
 
 /// The warning stands until this is dropped or [`Retry::succeeded`] is called.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Retry {
     pause: Duration,
     good_since: Option<Instant>,
-    warning: RepeatedWarning,
+    warning: Problems,
+}
+
+impl Default for Retry {
+    fn default() -> Self {
+        Self { pause: Duration::ZERO, good_since: None, warning: Problems::new(Code::StoreAway) }
+    }
 }
 
 impl Retry {

@@ -1,0 +1,148 @@
+//! Measures what many hosts do at once: real daemons that `cli ping-mesh` examines, and simulated hosts that lease their subnets.
+
+#![expect(clippy::disallowed_methods, reason = "measures time")]
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use overlay::api::config::{self, Command, NetworkConfig};
+use overlay::api::registry::{Keys, Registry};
+use serde_json::{Value, json};
+use store_client::v3::Client;
+use tokio::task::JoinSet;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::fabric::{Fabric, ROUTER};
+use weft_tests::nodes::Overlay;
+use weft_tests::process::raise_files;
+use weft_tests::{command, programs};
+
+use crate::report::{BenchMachine, BenchReport};
+
+const CONFIG: &str = r#"{"Network":"10.0.0.0/8","SubnetLen":24,"Backend":{"Type":"vxlan"}}"#;
+/// All namespaces share the kernel's table of neighbours, which real hosts do not.
+const MOST_NEIGHBOURS: &str = "/proc/sys/net/ipv4/neigh/default/gc_thresh3";
+
+/// What to measure.
+#[derive(Debug, Args)]
+pub(crate) struct HostsArgs {
+    /// Real daemons.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(3..=250))]
+    daemons: u8,
+    /// Numbers of simulated hosts that start at once.
+    #[arg(long, value_delimiter = ',', default_values_t = [100, 1000], value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    starting: Vec<u16>,
+}
+
+/// Runs both measurements.
+///
+/// # Errors
+/// When not root, a host gets no subnet, or `cli ping-mesh` blames a sound host.
+pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
+    raise_files()?;
+    let mut figures = examine(args.daemons)?;
+    for &hosts in &args.starting {
+        for is_v3 in [false, true] {
+            figures.push(start_at_once(hosts, is_v3)?);
+        }
+    }
+    Ok(BenchReport {
+        method: vec!["one member and all hosts share this machine; one run of each".to_owned()],
+        machine: BenchMachine::here(),
+        columns: ["", "seconds", "result"].map(str::to_owned).to_vec(),
+        rows: figures
+            .iter()
+            .map(|(what, s, end)| vec![what.clone(), format!("{s:.1}"), end.clone()])
+            .collect(),
+        rounds: json!(figures),
+    })
+}
+
+/// What was measured, its seconds, and its result.
+type Figure = (String, f64, String);
+
+fn examine(daemons: u8) -> Result<Vec<Figure>> {
+    let needed = 2 * usize::from(daemons).pow(2);
+    let room: usize = std::fs::read_to_string(MOST_NEIGHBOURS)?.trim().parse()?;
+    ensure!(room >= needed, "write {needed} to {MOST_NEIGHBOURS}, or give fewer --daemons");
+    let addresses: Vec<_> = (2..2 + daemons).map(|last| Ipv4Addr::new(192, 168, 31, last)).collect();
+    let fabric = Fabric::new(&addresses)?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    eprintln!("starting {daemons} daemons");
+    let _nodes = (0..addresses.len()).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
+
+    let mut figures = Vec::new();
+    for closed in [None, Some(&fabric.hosts[1])] {
+        if let Some(host) = closed {
+            host.ns.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
+        }
+        for flag in ["--all", "--sample"] {
+            // Until the hosts have removed the devices of the last run.
+            std::thread::sleep(Duration::from_secs(5));
+            let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+            cli.args(["ping-mesh", flag, "-o", "json"])
+                .env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+            let begin = Instant::now();
+            let out = command::run(&mut cli)?;
+            let seconds = begin.elapsed().as_secs_f64();
+            let report = serde_json::from_str(&out.stdout).with_context(|| out.to_string())?;
+            let what = if closed.is_some() { "one closed firewall" } else { "all sound" };
+            let result = judge(&report, closed.map(|host| host.address))?;
+            figures.push((format!("{daemons} daemons, {what}: ping-mesh {flag}"), seconds, result));
+        }
+    }
+    Ok(figures)
+}
+
+/// Checks that the report blames the `closed` host, and no other.
+fn judge(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
+    let findings = report["findings"].as_array().context("a report without findings")?;
+    let of = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
+    let is_closed = |word: &str| closed.is_some_and(|address| word == address.to_string());
+    for finding in of("error") {
+        let subjects = finding["subjects"].to_string();
+        ensure!(subjects.split([' ', '"']).any(is_closed), "a sound host is blamed: {finding}");
+    }
+    let is_named = of("error").any(|it| it["code"] == "packet-filter");
+    ensure!(is_named == closed.is_some(), "the rule is not named: {findings:?}");
+    Ok(format!("{} errors, {} not tested", of("error").count(), of("not-tested").count()))
+}
+
+/// Each host has its own connection, and leases as overlayd does.
+fn start_at_once(hosts: u16, is_v3: bool) -> Result<Figure> {
+    let fabric = Fabric::new(&[])?;
+    let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
+    store.start()?;
+    let Command::Run(config) = config::parse(&[], &|_| None)? else { bail!("no settings") };
+    let network = NetworkConfig::parse(CONFIG)?;
+    let lease_all = async {
+        let mut tasks = JoinSet::new();
+        for host in 0..hosts {
+            let endpoints = vec![format!("http://{ROUTER}:2379")];
+            let client = Client::new(store_client::Config { endpoints, ..Default::default() })?;
+            let keys = if is_v3 { Keys::V3(client) } else { Keys::V2(client.v2().clone()) };
+            let (registry, config, network) =
+                (Registry::new(keys, "/coreos.com/network"), config.clone(), network.clone());
+            let address = Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + u32::from(host));
+            tasks.spawn(async move {
+                overlay::testing::leases::acquire(&registry, &config, &network, address.into()).await
+            });
+        }
+        tasks.join_all().await.into_iter().collect::<Result<BTreeSet<_>>>()
+    };
+    let begin = Instant::now();
+    let subnets = fabric
+        .outside
+        .enter(|| tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(lease_all))??;
+    let seconds = begin.elapsed().as_secs_f64();
+    ensure!(subnets.len() == usize::from(hosts), "{} subnets for {hosts} hosts", subnets.len());
+    let store_ms = store.members[0].process()?.cpu_time()?.as_secs_f64() * 1000.0 / f64::from(hosts);
+    let api = if is_v3 { "v3" } else { "v2" };
+    Ok((
+        format!("{hosts} hosts lease at once, {api}"),
+        seconds,
+        format!("{store_ms:.1} ms of the member for each"),
+    ))
+}

@@ -1,0 +1,66 @@
+//! Lets `cli` know that this host has taken part in a second try: its stand-ins were there all the time, and it never paused.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::{CONCURRENT, Prober};
+use crate::host::system::mutex::lock;
+use crate::wire::mesh::TTL_S;
+
+const TICK: Duration = Duration::from_millis(50);
+/// A longer pause can make a peer give up on an answer.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The open sessions of `cli`, oldest first.
+#[derive(Default)]
+pub(super) struct Attendance(Mutex<VecDeque<Session>>);
+
+struct Session {
+    number: u64,
+    release: oneshot::Sender<()>,
+    /// Returns whether the host was steady.
+    task: JoinSet<bool>,
+}
+
+impl Attendance {
+    pub(super) async fn attend(&self, number: u64, probers: &[Arc<Prober>]) {
+        let mut stand_ins = Vec::new();
+        for prober in probers {
+            stand_ins.extend(prober.stand_ins.get(&prober.me, TICK).await);
+        }
+        let (release, mut released) = oneshot::channel();
+        let (mut task, mut ticked) = (JoinSet::new(), Instant::now());
+        task.spawn(async move {
+            let (_held, end, mut is_steady) = (stand_ins, ticked + Duration::from_secs(TTL_S), true);
+            while ticked < end {
+                let is_released = timeout(TICK, &mut released).await.is_ok();
+                is_steady &= std::mem::replace(&mut ticked, Instant::now()).elapsed() < PAUSE;
+                if is_released {
+                    return is_steady;
+                }
+            }
+            false
+        });
+        let mut sessions = lock(&self.0);
+        if sessions.len() == CONCURRENT {
+            sessions.pop_front();
+        }
+        sessions.push_back(Session { number, release, task });
+    }
+
+    /// Returns whether this host has attended that session without a pause.
+    pub(super) async fn release(&self, number: u64) -> bool {
+        let session = {
+            let mut sessions = lock(&self.0);
+            sessions.iter().position(|session| session.number == number).and_then(|at| sessions.remove(at))
+        };
+        let Some(Session { release, mut task, .. }) = session else { return false };
+        let _ = release.send(());
+        matches!(task.join_next().await, Some(Ok(true)))
+    }
+}

@@ -1,0 +1,49 @@
+//! Keeps the log from repeating a line.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How often the same line is logged at most.
+const REPEAT: Duration = Duration::from_secs(30);
+/// How many lines are remembered for that.
+const REMEMBERED: usize = 200;
+
+/// Lines that were logged, so that none is logged more than once in [`REPEAT`].
+#[derive(Debug, Default)]
+pub(crate) struct Recent(BTreeMap<String, Instant>);
+
+impl Recent {
+    /// Whether `text` is to be logged at `now`.
+    pub(crate) fn admit(&mut self, text: &str, now: Instant) -> bool {
+        if self.0.len() >= REMEMBERED {
+            self.0.clear();
+        }
+        self.0.retain(|_, logged| now.saturating_duration_since(*logged) < REPEAT);
+        let is_new = !self.0.contains_key(text);
+        if is_new {
+            self.0.insert(text.to_owned(), now);
+        }
+        is_new
+    }
+}
+
+/// Whether to log `line`: not if any part of this process has logged it recently.
+pub(crate) fn should_log(line: &str) -> bool {
+    static LOGGED: Mutex<Recent> = Mutex::new(Recent(BTreeMap::new()));
+    LOGGED.lock().unwrap_or_else(PoisonError::into_inner).admit(line, Instant::now())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_is_logged_once_in_30_s_also_when_it_alternates_with_others() {
+        let start = Instant::now();
+        let mut recent = Recent::default();
+        let logged =
+            (0..60).filter(|s| recent.admit(["a", "b"][s % 2], start + Duration::from_secs(*s as u64)));
+        assert_eq!(logged.collect::<Vec<_>>(), [0, 1, 30, 31]);
+    }
+}
