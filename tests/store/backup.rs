@@ -485,3 +485,39 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
     ensure!(there.contains("already exists"), "{there}");
     Ok(())
 }
+
+#[test]
+#[ignore = "needs etcdctl: tests/run"]
+fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("saved.db").display().to_string();
+    let mut old = Cluster::on_loopback(Server::Weft, 1)?;
+    old.start()?;
+    fill_v3(&old.members[0])?;
+    etcdctl(Some(&old.members[0]), &["snapshot", "save", &file])?;
+    let saved = v3(&old.members[0])?;
+    for size in [1, 3] {
+        let mut new = Cluster::on_loopback(Server::Weft, size)?;
+        for member in &new.members {
+            // One member is restored without its name and URL, as Kubernetes' manual does it.
+            let mut flags = identity(member)?;
+            flags.retain(|flag| size > 1 || flag.starts_with("--data-dir="));
+            let words = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
+            etcdctl(None, &words.collect::<Vec<_>>())?;
+        }
+        // As after a crash in the middle.
+        if let Some(last) = new.members.get(2) {
+            std::fs::rename(last.data_dir.join("member"), last.data_dir.join("member.etcd-restoring"))?;
+        }
+        new.start()?;
+        for member in &new.members {
+            ensure!(v3(member)? == saved && member.data_dir.join("member.etcd/snap/db").exists());
+        }
+        etcdctl(Some(&new.members[0]), &["put", "later", "kept"])?;
+        new.members[0].kill9()?;
+        new.members[0].start()?;
+        new.wait_healthy()?;
+        ensure!(etcdctl(Some(&new.members[0]), &["get", "later"])? == "later\nkept\n");
+    }
+    Ok(())
+}

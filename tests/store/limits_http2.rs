@@ -56,7 +56,7 @@ fn settings(frame: &Http2Frame) -> Result<Vec<(u16, u32)>> {
 }
 
 #[test]
-fn streams_windows_and_resets_are_few() -> Result<()> {
+fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()> {
     let (mut cluster, endpoint) = single(None)?;
     let mut client = H2::open(endpoint.address, USUAL)?;
     let said = settings(&client.wait(LIMIT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
@@ -72,8 +72,9 @@ fn streams_windows_and_resets_are_few() -> Result<()> {
 
     let mut client = H2::open(endpoint.address, USUAL)?;
     client.open_and_reset("/v2/keys/a?wait=true", 200)?;
-    let end = client.wait(LIMIT, |frame| frame.kind == h2::GOAWAY)?;
-    ensure!(end.code()? == h2::ENHANCE_YOUR_CALM, "{end:?}");
+    let later = client.get("/version")?;
+    let answer = client.wait(LIMIT, |frame| frame.kind == h2::GOAWAY || frame.stream == later)?;
+    ensure!(answer.kind == h2::HEADERS, "{answer:?}");
     wait_watchers(&endpoint, 0)?;
     ensure!(cluster.members[0].process()?.is_running()?);
     Ok(())

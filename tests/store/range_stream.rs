@@ -43,6 +43,12 @@ fn list() -> RangeRequest {
     RangeRequest { key: "k/".into(), range_end: "k0".into(), ..RangeRequest::default() }
 }
 
+/// As gRPC sends it.
+fn framed_list() -> Result<Vec<u8>> {
+    let request = list().encode_to_vec();
+    Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
+}
+
 async fn open(client: &Client, request: RangeRequest) -> Result<Streaming<RangeStreamResponse>, Status> {
     Ok(KvClient::new(client.channel()).range_stream(request).await?.into_inner())
 }
@@ -135,8 +141,7 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     run(fill(&client, MANY_KEYS))?;
     let member = &mut cluster.members[0];
     let before_kib = member.process()?.resident_kib()?;
-    let request = list().encode_to_vec();
-    let request = [&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat();
+    let request = framed_list()?;
     let mut connection = H2::open(member.endpoint().address, 1)?;
     for _ in 0..4 {
         let stream = connection.call("/etcdserverpb.KV/RangeStream", &request)?;
@@ -147,4 +152,21 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     ensure!(grown_kib < list_kib / 2, "four streams of {list_kib} KiB each take {grown_kib} KiB");
     connection.until_closed(PATIENCE)?;
     Ok(())
+}
+
+#[test]
+fn a_large_list_that_nobody_reads_keeps_no_other_waiting() -> Result<()> {
+    let (cluster, client) = lone_member()?;
+    run(async {
+        // More than the memory for all answers but one.
+        let revision = fill(&client, 500).await?;
+        let mut stalled = H2::open(cluster.members[0].endpoint().address, 65_535)?;
+        let stream = stalled.call("/etcdserverpb.KV/Range", &framed_list()?)?;
+        stalled.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+        let whole = client.range(list()).await?;
+        ensure!(whole.header.is_some_and(|header| header.revision == revision && header.member_id != 0));
+        ensure!((whole.count, whole.kvs.len(), whole.more) == (500, 500, false));
+        ensure!(whole == merge(open(&client, list()).await?).await?);
+        Ok(())
+    })
 }

@@ -408,6 +408,27 @@ fn certificates_with_host_names_are_accepted() -> Result<()> {
     Ok(())
 }
 
+/// As behind a NAT: a member dials from another address than its certificate has.
+#[test]
+#[ignore = "needs openssl: tests/run"]
+fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (good, other) = (dir.path().join("good"), dir.path().join("other"));
+    make_ca(&good)?;
+    make_server(&good, &good, GOOD_SANS, BOTH_USAGES, false)?;
+    make_server(&other, &good, "IP:10.9.9.9", BOTH_USAGES, false)?;
+    let fabric = Fabric::tutorial()?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, &good)?;
+    for member in &mut cluster.members {
+        member.push_flag(&format!("--peer-client-cert-file={}", other.join("server.pem").display()));
+        member.push_flag(&format!("--peer-client-key-file={}", other.join("server-key.pem").display()));
+        member.push_flag("--peer-skip-client-san-verification");
+    }
+    cluster.start()?;
+    cluster.members[2].endpoint().set("/x", "1")?;
+    cluster.members[0].process()?.wait_for_log("can act as any member", PATIENCE).map(drop)
+}
+
 /// As in etcd: only `--peer-client-cert-auth` asks for a certificate that is good for clients too.
 #[test]
 #[ignore = "needs openssl: tests/run"]

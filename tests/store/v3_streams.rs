@@ -131,3 +131,28 @@ fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> 
         Ok(())
     })
 }
+
+/// etcd's check of linearizability compares them, and a watch from the next revision must miss nothing.
+#[test]
+fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.start()?;
+    let client = client(&cluster)?;
+    run(async {
+        let mut leases = LeaseClient::new(client.channel());
+        let put = |key: &'static str, lease| {
+            client.put(PutRequest { key: key.into(), lease, ..PutRequest::default() })
+        };
+        for _ in 0..20 {
+            let id = leases.lease_grant(LeaseGrantRequest { ttl: TTL_S, id: 0 }).await?.into_inner().id;
+            let before = put("held", id).await?.header.context("a header")?.revision;
+            let others = futures_util::future::try_join_all((0..5).map(|_| put("other", 0)));
+            let (revoked, others) = tokio::join!(leases.lease_revoke(LeaseRevokeRequest { id }), others);
+            let headers = others?.into_iter().map(|put| put.header).chain([revoked?.into_inner().header]);
+            let mut revisions: Vec<i64> = headers.flatten().map(|header| header.revision).collect();
+            revisions.sort_unstable();
+            ensure!(revisions.iter().copied().eq(before + 1..=before + 6), "{revisions:?} after {before}");
+        }
+        Ok(())
+    })
+}

@@ -1,7 +1,7 @@
 //! `--config-file`: etcd's settings in YAML. Its keys are the flags, and those of certificates are in two groups.
 //!
-//! As in etcd, all other flags and the environment are ignored then. But if an ignored flag decides membership or access, and the file
-//! lacks that setting, the start fails: otherwise the member would start a new cluster, or accept every client.
+//! As in etcd, all other flags and the environment are ignored then. But the start fails if the member would then found a second
+//! cluster, or let in clients that an ignored flag keeps out.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,12 +34,14 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
     let bytes = fs::read(path).map_err(|error| wrong(&error))?;
     let content = text::decode(&bytes).map_err(|_| wrong(&text::NOT_UTF8))?;
     let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| wrong(&why))?;
-    if let Some(name) = table::lost_decision(&outside, &parse(&args, &BTreeMap::new())?) {
+    let read = Config::read(&args, &BTreeMap::new());
+    let is_new = !matches!(&read, Ok(Invocation::Run(config)) if config.data_dir.join("member").exists());
+    if let Some(name) = table::lost_decision(&outside, &parse(&args, &BTreeMap::new())?, is_new) {
         return Err(wrong(&format_args!(
             "--{name} is set by a flag or variable, but only this file counts: set it in the file, or remove it"
         )));
     }
-    Ok(match Config::read(&args, &BTreeMap::new())? {
+    Ok(match read? {
         Invocation::Run(mut config) => {
             config.notes.extend(
                 unknown.iter().map(|name| {
@@ -309,9 +311,19 @@ discovery-config:
             ("ETCD_INITIAL_CLUSTER_TOKEN", "other"),
             ("ETCD_INITIAL_CLUSTER_STATE", "new"),
             ("ETCD_NAME", "a"),
+            ("ETCD_TLS_MIN_VERSION", "TLS1.3"),
+            ("ETCD_ENABLE_V2", "false"),
+            ("ETCD_DISCOVERY_FALLBACK", "exit"),
         ] {
             with(name, value).unwrap();
         }
+        // A member that has run knows its cluster.
+        let data = tempfile::tempdir().unwrap();
+        fs::write(file.path(), format!("data-dir: {}", data.path().display())).unwrap();
+        assert!(with("ETCD_INITIAL_CLUSTER_STATE", "existing").is_err());
+        fs::create_dir(data.path().join("member")).unwrap();
+        with("ETCD_INITIAL_CLUSTER_STATE", "existing").unwrap();
+        with("ETCD_INITIAL_CLUSTER", "a=http://a:1").unwrap();
     }
 
     #[test]

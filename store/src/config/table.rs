@@ -128,7 +128,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
 
     ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Only("false", "name the CA of --discovery-endpoints in --discovery-cacert"), "Must be false."),
     ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has keys of its own"), "Not supported."),
-    ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Only("false", "members' certificates must name their hosts: 'cli pki init' makes such"), "Must be false."),
+    ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Full, "Take any certificate of the peers' CA from a member that connects, whichever host it names."),
     ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), ""),
     ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait for any time"), ""),
     ("enable-pprof", Kind::Bool, "false", NoEffect("there is no Go profiler in it; use perf"), ""),
@@ -215,29 +215,21 @@ const DURATIONS: [&str; 6] = [
 /// Flags whose value may be a password.
 const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
 
-/// How the names of the flags begin that decide who is a member, or that restrict access.
-const DECISIVE: [&str; 20] = [
-    "auth-token",
+/// How the names of the flags begin without which the store lets in more clients or members.
+const GUARDING: [&str; 8] = [
     "ca-file",
-    "cipher-suites",
     "client-cert-allowed-",
     "client-cert-auth",
     "client-crl-file",
-    "discovery",
-    "enable-grpc-gateway",
-    "enable-v2",
-    "force-new-cluster",
-    "initial-cluster",
-    "max-learners",
     "peer-ca-file",
     "peer-cert-allowed-",
     "peer-client-cert-auth",
     "peer-crl-file",
-    "tls-max-version",
-    "tls-min-version",
-    "trusted-ca-file",
-    "v2-deprecation",
 ];
+/// The flags that say who the other members are.
+const CLUSTER_SOURCES: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "initial-cluster"];
+/// The flags that keep a new member from founding a cluster.
+const NOT_FOUNDING: [&str; 2] = ["initial-cluster-state", "proxy"];
 
 fn settled(name: &str) -> &str {
     name.strip_prefix(NEW).unwrap_or(name)
@@ -263,15 +255,20 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
     words.map(hide).collect()
 }
 
-/// The first flag that decides membership or access, and that `wanted` changes while `used` leaves it at its default.
-pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed) -> Option<&'static str> {
-    let is_decisive =
-        |name: &str| name == "proxy" || DECISIVE.iter().any(|start| settled(name).starts_with(start));
-    let is_lost = |&&(name, _, default, ..): &&FlagRow| {
-        let is_changed = |parsed: &Parsed| parsed.value(name).is_some_and(|value| !same(value, default));
-        is_decisive(name) && is_changed(wanted) && !is_changed(used)
+/// The first flag that `wanted` changes and `used` lacks, if the store is open without it, or a member that `is_new` founds a cluster.
+pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed, is_new: bool) -> Option<&'static str> {
+    let changed = |parsed: &Parsed| -> Vec<&'static str> {
+        let is_changed =
+            |&&(name, _, default, ..): &&FlagRow| parsed.value(name).is_some_and(|it| !same(it, default));
+        FLAGS.iter().filter(is_changed).map(|(name, ..)| *name).collect()
     };
-    FLAGS.iter().find(is_lost).map(|(name, ..)| *name)
+    let used = changed(used);
+    let has_source = used.iter().any(|name| CLUSTER_SOURCES.contains(name));
+    let is_needed = |name: &&str| {
+        GUARDING.iter().any(|start| name.starts_with(start))
+            || is_new && (NOT_FOUNDING.contains(name) || CLUSTER_SOURCES.contains(name) && !has_source)
+    };
+    changed(wanted).into_iter().filter(|name| !used.contains(name)).find(is_needed)
 }
 
 /// The environment, with the variables of [`SETTLED`] under the names that the table has. If both are set, the newer name counts.

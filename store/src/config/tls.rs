@@ -27,6 +27,8 @@ pub struct Tls {
     pub hosts: Vec<String>,
     /// Common names of which the other side's certificates must have one, if it matters.
     pub names: Vec<String>,
+    /// Whether the certificate of a member that connects need not name its host.
+    pub takes_any_host: bool,
     /// Names of cipher suites of TLS 1.2 that may be used; any if there are none.
     pub suites: Vec<String>,
     /// Whether TLS 1.2 and 1.3 are ruled out.
@@ -77,7 +79,8 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
             "--peer-cert-allowed-cn needs --peer-trusted-ca-file to verify certificates against".to_owned(),
         ));
     }
-    let peers = Tls { as_client, names, ..peers };
+    let takes_any_host = parsed.bool("experimental-peer-skip-client-san-verification");
+    let peers = Tls { as_client, names, takes_any_host, ..peers };
     let (suites, without) = (suites(parsed)?, versions(parsed)?);
     if without.1 && !suites.is_empty() && !suites.iter().any(|suite| SUITES.contains(&suite.as_str())) {
         return Err(value(
@@ -236,7 +239,10 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
         "--trusted-ca-file does not restrict clients without --client-cert-auth: they need no certificate"
             .to_owned()
     });
-    plain.into_iter().chain(unverified).chain(without_auth).map(Note::Warn).collect()
+    let any_host = peer_tls.takes_any_host.then(|| {
+        "--peer-skip-client-san-verification: whoever has a certificate of the peers' CA can act as any member".to_owned()
+    });
+    plain.into_iter().chain(any_host).chain(unverified).chain(without_auth).map(Note::Warn).collect()
 }
 
 /// Members always verify each other under TLS, and only against a CA that was named.

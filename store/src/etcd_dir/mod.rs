@@ -137,6 +137,34 @@ fn database(member: &Path) -> Option<PathBuf> {
     Some(member.join("snap/db")).filter(|path| path.exists())
 }
 
+/// A member as `etcdutl snapshot restore` has been told of it.
+#[derive(Debug, serde::Deserialize)]
+pub struct RestoredMember {
+    pub id: u64,
+    #[serde(default)]
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+}
+
+/// The members of the new cluster, if `etcdutl snapshot restore` has made this directory and no etcd has run on it. Then the log only adds
+/// them, and a snapshot covers it. A leader would have added an entry of its own.
+pub fn restored_members(dir: &Path) -> Option<Vec<RestoredMember>> {
+    let member = member_dir(dir);
+    let [file] = <[PathBuf; 1]>::try_from(files(&member.join("wal"), "wal").ok()?).ok()?;
+    let (mut log, (_, applied)) = (WalContent::default(), snapshot(&member.join("snap")).ok()?);
+    log.read(&fs::read(file).ok()?, true).ok()?;
+    if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {
+        return None;
+    }
+    let added = |entry: &WalEntry| {
+        let change =
+            members::ConfChange::decode(&*entry.data).ok().filter(|it| entry.kind == 1 && it.kind == 0)?;
+        serde_json::from_slice(&change.member).ok()
+    };
+    log.entries.iter().map(added).collect()
+}
+
 /// Reads a data directory, or its `member` directory, without changing it.
 ///
 /// All entries of the log are applied, so that no write which etcd has acknowledged is missing.

@@ -1,16 +1,17 @@
-//! A range in chunks, for `RangeStream`.
+//! A range in chunks, for `RangeStream` and for the large answers of `Range`.
 //!
 //! Between two chunks only a [`RangeCursor`] is kept: no records, and no view of the archive. So a slow reader does not hold back
-//! a compaction, and its next chunk is refused if a compaction has passed its revision. Each chunk is read in the two steps of
+//! a compaction, and fails if a compaction has passed its revision. Each chunk is read in the two steps of
 //! [`super::read`]. Merged, the chunks equal the answer of [`Keyspace::range`] at the moment the cursor was opened.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use etcd_proto::mvccpb::KeyValue;
 
 use super::index::KeyRange;
-use super::read::{LoadCost, SelectedRecord};
+use super::read::{LoadCost, SelectedRecord, listed_bytes, needs_all};
 use super::records::{Archive, ArchiveError};
 use super::{Keyspace, V3Refusal};
 
@@ -36,6 +37,18 @@ pub struct RangeCursor {
     left: usize,
     /// What the last chunk says about the whole range.
     summary: Summary,
+    /// Its reader knows how many bytes must come. So it reads on after a compaction, and notices if that has removed a key.
+    is_measured: bool,
+}
+
+/// A range whose answer is too large to be held at once.
+#[derive(Debug)]
+pub struct MeasuredRange {
+    /// The answer without its keys.
+    pub head: RangeResponse,
+    /// Bytes that the keys add to its encoding. The chunks have fewer only if a compaction has removed some of them.
+    pub bytes: usize,
+    pub cursor: RangeCursor,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -46,11 +59,17 @@ struct Summary {
     more: bool,
 }
 
+impl Summary {
+    fn answer(self, kvs: Vec<KeyValue>) -> RangeResponse {
+        let header = Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() });
+        RangeResponse { header, kvs, more: self.more, count: i64::try_from(self.count).unwrap_or(i64::MAX) }
+    }
+}
+
 /// The records from which the next chunk is made.
 #[derive(Debug)]
 pub struct ChunkSelection {
     cursor: RangeCursor,
-    most_bytes: usize,
     rows: Vec<SelectedRecord>,
     archive: Option<Arc<dyn Archive>>,
 }
@@ -72,7 +91,33 @@ impl Keyspace {
             at,
             left,
             summary: Summary { revision: self.revision, count, more },
+            is_measured: false,
         })
+    }
+
+    /// Begins to read a range if its keys and values have more than `least` bytes, and can be sent in the order of the index.
+    ///
+    /// # Errors
+    /// [`V3Refusal`]: a revision that cannot be read.
+    pub fn open_if_large(
+        &self,
+        request: &RangeRequest,
+        least: usize,
+    ) -> Result<Option<MeasuredRange>, V3Refusal> {
+        if request.range_end.is_empty() || request.keys_only || request.count_only || needs_all(request) {
+            return Ok(None);
+        }
+        let at = self.readable(request.revision)?;
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let keys = self.index.range(KeyRange::new(&request.key, &request.range_end));
+        let sized = keys.filter_map(|(key, history)| Some((key, history.sized_at(at)?.1))).take(limit);
+        let (last, bytes) =
+            sized.fold((None, 0), |(_, sum), (key, bytes)| (Some(key), sum + listed_bytes(bytes)));
+        let Some(last) = last.filter(|_| bytes > least) else { return Ok(None) };
+        // No later key may take the place of one that a compaction removes.
+        let range_end = [&last[..], &[0]].concat().into();
+        let cursor = RangeCursor { range_end, is_measured: true, ..self.open_range(request)? };
+        Ok(Some(MeasuredRange { head: cursor.summary.answer(Vec::new()), bytes, cursor }))
     }
 
     /// Finds the records of the next chunk.
@@ -80,11 +125,10 @@ impl Keyspace {
     /// # Errors
     /// [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
-        let at = self.readable(cursor.at)?;
-        let keys = self.index.range(KeyRange::new(&cursor.key, &cursor.range_end));
+        let at = if cursor.is_measured { cursor.at } else { self.readable(cursor.at)? };
+        let keys = KeyRange::new(&cursor.key, &cursor.range_end);
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for found in keys.filter_map(|(_, history)| history.at(at)).take(cursor.left.min(size.keys)) {
-            let row = self.select_record(found);
+        for row in self.select_records(keys, at, cursor.keys_only).take(cursor.left.min(size.keys)) {
             bytes += row.work().bytes;
             rows.push(row);
             if bytes >= size.bytes {
@@ -92,42 +136,30 @@ impl Keyspace {
             }
         }
         let archive = self.archive_for(&rows);
-        Ok(ChunkSelection { cursor, most_bytes: size.bytes, rows, archive })
+        Ok(ChunkSelection { cursor, rows, archive })
     }
 }
 
 impl ChunkSelection {
-    /// An upper bound for the cost of loading it.
+    /// The cost of loading it.
     pub fn work(&self) -> LoadCost {
         self.rows.iter().map(SelectedRecord::work).sum()
     }
 
-    /// Reads records until the chunk is full: the size of an archived one is not known before. Also returns the rest of the range,
-    /// or `None` with the last chunk, which alone has the header, `more` and `count`.
+    /// Reads the records. Also returns the rest of the range, or `None` with the last chunk, which alone has the header, `more` and
+    /// `count`.
     ///
     /// # Errors
     /// [`ArchiveError`].
     pub fn load(&self) -> Result<(RangeResponse, Option<RangeCursor>), ArchiveError> {
-        let (cursor, mut kvs, mut bytes) = (&self.cursor, Vec::new(), 0);
-        for row in &self.rows {
-            let mut kv = row.load(self.archive.as_deref())?;
-            // A value that is not sent counts too: it may share its buffer with the key.
-            bytes += kv.key.len() + kv.value.len();
-            if cursor.keys_only {
-                kv.value.clear();
-            }
-            kvs.push(kv);
-            if bytes >= self.most_bytes {
-                break;
-            }
-        }
+        let cursor = &self.cursor;
+        let kvs = self.rows.iter().map(|row| row.load(self.archive.as_deref(), cursor.keys_only));
+        let kvs = kvs.collect::<Result<Vec<_>, _>>()?;
         let left = cursor.left - kvs.len();
         if let Some(last) = kvs.last().filter(|_| left > 0) {
             let rest = RangeCursor { key: [&last.key[..], &[0]].concat().into(), left, ..cursor.clone() };
             return Ok((RangeResponse { kvs, ..RangeResponse::default() }, Some(rest)));
         }
-        let Summary { revision, count, more } = cursor.summary;
-        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        Ok((RangeResponse { header, kvs, more, count: i64::try_from(count).unwrap_or(i64::MAX) }, None))
+        Ok((cursor.summary.answer(kvs), None))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use prost::Message as _;
 use smallvec::SmallVec;
 
 use super::KeyBytes;
@@ -18,7 +19,8 @@ struct KeyVersion {
     sub: u32,
     /// The hash of the record.
     hash: u64,
-    is_delete: bool,
+    /// Bytes of its encoded key and value, so that an answer's size is known before it is read. 0 for a delete.
+    bytes: u32,
 }
 
 const _: () = assert!(size_of::<KeyVersion>() == 24);
@@ -26,6 +28,10 @@ const _: () = assert!(size_of::<KeyVersion>() == 24);
 impl KeyVersion {
     fn at(self) -> Revision {
         Revision { main: self.main, sub: self.sub }
+    }
+
+    fn is_delete(self) -> bool {
+        self.bytes == 0
     }
 }
 
@@ -52,21 +58,27 @@ pub struct KeyHistory {
 impl KeyHistory {
     /// The last put, unless the key was deleted after it.
     pub(super) fn latest(&self) -> Option<Latest> {
-        let KeyVersion { main, sub, hash, is_delete } = *self.versions.last()?;
-        let at = Revision { main, sub };
+        let last = *self.versions.last()?;
+        let (at, hash) = (last.at(), last.hash);
         let latest = Latest { at, hash, created: self.created, version: self.puts, lease: self.lease };
-        (!is_delete).then_some(latest)
+        (!last.is_delete()).then_some(latest)
     }
 
     /// The put that can be read at `revision`.
     pub(super) fn at(&self, revision: i64) -> Option<Revision> {
+        self.sized_at(revision).map(|(at, _)| at)
+    }
+
+    /// The same with its encoded length.
+    pub(super) fn sized_at(&self, revision: i64) -> Option<(Revision, usize)> {
         let version = self.versions.iter().rev().find(|version| version.main <= revision)?;
-        (!version.is_delete).then_some(version.at())
+        (!version.is_delete()).then_some((version.at(), version.bytes as usize))
     }
 
     fn push(&mut self, at: Revision, record: &KeyRecord) {
-        let version =
-            KeyVersion { main: at.main, sub: at.sub, hash: hash(record), is_delete: record.is_delete };
+        let bytes = u32::try_from(record.kv.encoded_len().max(1)).unwrap_or(u32::MAX);
+        let bytes = if record.is_delete { 0 } else { bytes };
+        let version = KeyVersion { main: at.main, sub: at.sub, hash: hash(record), bytes };
         // In order, unless the records of a snapshot come in another.
         let place = self.versions.partition_point(|before| before.at() < at);
         if self.versions.len() == self.versions.capacity() {
@@ -86,7 +98,7 @@ impl KeyHistory {
         let before = self.versions.partition_point(|version| version.main < compacted);
         let is_covered = self.versions.get(before).is_some_and(|next| next.main == compacted);
         let last = before.checked_sub(1).map(|last| self.versions[last]);
-        before - usize::from(!is_covered && last.is_some_and(|last| !last.is_delete))
+        before - usize::from(!is_covered && last.is_some_and(|last| !last.is_delete()))
     }
 
     /// Removes what cannot be read after a compaction at `compacted`.
@@ -269,7 +281,7 @@ impl KeyIndex {
         let mut sum = 0u64;
         for history in self.keys.values() {
             let passed = history.versions.partition_point(|version| version.main <= compacted);
-            let kept = passed.checked_sub(1).map(|at| history.versions[at]).filter(|kept| !kept.is_delete);
+            let kept = passed.checked_sub(1).map(|at| history.versions[at]).filter(|kept| !kept.is_delete());
             let later = history.versions[passed..].iter().take_while(|version| version.main <= until);
             for version in kept.iter().chain(later) {
                 sum = sum.wrapping_add(version.hash);

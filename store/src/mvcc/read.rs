@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
@@ -14,11 +15,15 @@ use etcd_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use etcd_proto::mvccpb::KeyValue;
+use prost::Message as _;
 
-use super::index::KeyRange;
+use super::index::{KeyRange, Latest};
 use super::records::{Archive, ArchiveError, KeyRecord, Revision};
 use super::write::branch;
 use super::{Keyspace, V3Refusal};
+
+/// The most that the revisions, the version and the lease of a key take when they are encoded.
+const NUMBERS_BYTES: usize = 48;
 
 /// The records that a range request has found.
 #[derive(Debug)]
@@ -50,7 +55,7 @@ enum OpSelection {
 /// The cost of loading a selection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoadCost {
-    /// About how many bytes the answer has, without those that are on disk.
+    /// About how many bytes the answer has.
     pub bytes: usize,
     /// Records that have to be read from disk.
     pub reads: usize,
@@ -68,29 +73,50 @@ impl std::iter::Sum for LoadCost {
 #[derive(Debug)]
 pub(super) enum SelectedRecord {
     Loaded(Arc<KeyRecord>),
-    Archived(Revision),
+    /// With about how many bytes it has in the answer.
+    Archived(Revision, usize),
 }
 
 impl SelectedRecord {
     pub(super) fn work(&self) -> LoadCost {
         match self {
             SelectedRecord::Loaded(record) => {
-                LoadCost { bytes: record.kv.key.len() + record.kv.value.len(), reads: 0 }
+                LoadCost { bytes: listed_bytes(record.kv.encoded_len()), reads: 0 }
             }
-            SelectedRecord::Archived(_) => LoadCost { bytes: 0, reads: 1 },
+            SelectedRecord::Archived(_, bytes) => LoadCost { bytes: listed_bytes(*bytes), reads: 1 },
         }
     }
 
-    pub(super) fn load(&self, archive: Option<&dyn Archive>) -> Result<KeyValue, ArchiveError> {
-        match self {
-            SelectedRecord::Loaded(record) => Ok(record.kv.clone()),
-            SelectedRecord::Archived(at) => {
+    /// `is_bare` leaves out the value.
+    pub(super) fn load(
+        &self,
+        archive: Option<&dyn Archive>,
+        is_bare: bool,
+    ) -> Result<KeyValue, ArchiveError> {
+        let kv = match self {
+            SelectedRecord::Loaded(record) => record.kv.clone(),
+            SelectedRecord::Archived(at, _) => {
                 let read = archive.map(|archive| archive.get(*at)).transpose()?.flatten();
                 let missing = || ArchiveError(format!("the record of revision {} is missing", at.main));
-                Ok(read.ok_or_else(missing)?.kv)
+                read.ok_or_else(missing)?.kv
             }
+        };
+        if is_bare && !kv.value.is_empty() {
+            // The key shares its buffer with the value.
+            return Ok(KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv });
         }
+        Ok(kv)
     }
+}
+
+/// Bytes that a key and value of this encoded length take in a list: a tag and the length come before them.
+pub(super) fn listed_bytes(encoded: usize) -> usize {
+    1 + prost::length_delimiter_len(encoded) + encoded
+}
+
+/// Whether a request needs no values.
+fn is_bare(request: &RangeRequest) -> bool {
+    request.keys_only && request.sort_target() != SortTarget::Value
 }
 
 impl Keyspace {
@@ -110,20 +136,40 @@ impl Keyspace {
             _ => usize::MAX,
         };
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let found = self.index.range(keys).filter_map(|(_, history)| history.at(at)).take(most);
-        let rows: Vec<SelectedRecord> = found.map(|at| self.select_record(at)).collect();
+        let rows: Vec<SelectedRecord> = self.select_records(keys, at, is_bare(request)).take(most).collect();
         let count = if rows.len() < most { rows.len() } else { self.index.count(keys, at) };
         let archive = self.archive_for(&rows);
         Ok(Selection { revision: self.revision, count, rows, archive })
     }
 
-    pub(super) fn select_record(&self, at: Revision) -> SelectedRecord {
-        self.records.in_memory(at).map_or(SelectedRecord::Archived(at), SelectedRecord::Loaded)
+    /// The records of these keys at revision `at`. `is_bare` asks for no values, and the index has all else of a key as it is now.
+    pub(super) fn select_records(
+        &self,
+        keys: KeyRange<'_>,
+        at: i64,
+        is_bare: bool,
+    ) -> impl Iterator<Item = SelectedRecord> {
+        self.index.range(keys).filter_map(move |(key, history)| {
+            let (found, bytes) = history.sized_at(at)?;
+            if !is_bare {
+                let record = self.records.in_memory(found);
+                return Some(record.map_or(SelectedRecord::Archived(found, bytes), SelectedRecord::Loaded));
+            }
+            let Some(Latest { created, version, lease, .. }) = history.latest().filter(|it| it.at == found)
+            else {
+                let archived = SelectedRecord::Archived(found, key.len() + NUMBERS_BYTES);
+                return Some(self.records.in_memory(found).map_or(archived, SelectedRecord::Loaded));
+            };
+            let (key, value) = (Bytes::copy_from_slice(key), Bytes::new());
+            let kv =
+                KeyValue { key, create_revision: created, mod_revision: found.main, version, value, lease };
+            Some(SelectedRecord::Loaded(Arc::new(KeyRecord { kv, is_delete: false })))
+        })
     }
 
     /// A view of the archive, if one of these records is there.
     pub(super) fn archive_for(&self, rows: &[SelectedRecord]) -> Option<Arc<dyn Archive>> {
-        let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(_)));
+        let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(..)));
         is_archived.then(|| self.records.view()).flatten()
     }
 
@@ -214,7 +260,7 @@ impl Selection {
         let (revision, count) = (*revision, *count);
         let mut kvs = Vec::with_capacity(rows.len());
         for row in rows {
-            kvs.push(row.load(archive.as_deref())?);
+            kvs.push(row.load(archive.as_deref(), is_bare(request))?);
         }
         let within = |number: i64, least: i64, most: i64| {
             (least == 0 || number >= least) && (most == 0 || number <= most)
@@ -238,7 +284,7 @@ impl Selection {
 }
 
 /// Whether the limit can only be applied when all records are known.
-fn needs_all(request: &RangeRequest) -> bool {
+pub(super) fn needs_all(request: &RangeRequest) -> bool {
     let is_filtered = [
         request.min_mod_revision,
         request.max_mod_revision,

@@ -121,12 +121,14 @@ pub enum V3Answer {
     DeleteRange(DeleteRangeResponse),
     /// To [`V3Op::Txn`].
     Txn(TxnResponse),
-    /// To [`V3Op::GrantLease`]: the time to live in seconds.
-    Granted(i64),
-    /// To [`V3Op::RenewLease`]: the same, 0 if there is no such lease.
+    /// To [`V3Op::GrantLease`], with the keyspace's revision at that moment.
+    Granted { ttl_s: i64, revision: i64 },
+    /// To [`V3Op::RenewLease`]: the time to live in seconds, 0 if there is no such lease.
     Renewed(i64),
-    /// To [`V3Op::RevokeLease`].
-    Revoked,
+    /// To [`V3Op::RevokeLease`]: the keyspace's revision after it, which has deleted the lease's keys if it had any.
+    Revoked(i64),
+    /// To [`V3Op::Compact`]: the keyspace's revision at that moment.
+    Compacted(i64),
     /// To [`V3Op::EndLeases`]: how many.
     Expired(u64),
     /// To every other operation.

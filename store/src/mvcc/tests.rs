@@ -10,11 +10,13 @@ use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnio
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
 use etcd_proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    TxnRequest,
 };
 use proptest::prelude::*;
+use prost::Message as _;
 
-use super::chunks::ChunkSize;
+use super::chunks::{ChunkSize, MeasuredRange};
 use super::records::{Archive, KeyRecord};
 use super::request::{GrantLease, V3Op};
 use super::stored::{Restoring, StoredLeases};
@@ -188,7 +190,10 @@ fn a_lease_takes_its_keys_with_it_in_one_revision() {
     let timed = |now_ns, op| V3Request::own(now_ns, op);
     let second = 1_000_000_000;
     let grant = V3Op::GrantLease(GrantLease { id: 7, ttl_s: 10 });
-    assert_eq!(keyspace.apply(timed(second, grant.clone())).unwrap().result, Ok(V3Answer::Granted(10)));
+    assert_eq!(
+        keyspace.apply(timed(second, grant.clone())).unwrap().result,
+        Ok(V3Answer::Granted { ttl_s: 10, revision: 1 })
+    );
     assert_eq!(apply(&mut keyspace, grant).result, Err(V3Refusal::LeaseExists));
     for key in ["a", "b", "c"] {
         apply(&mut keyspace, V3Op::Put(PutRequest { lease: 7, ..put(key, "1") }));
@@ -469,5 +474,44 @@ proptest! {
         };
         last.kvs = kvs;
         prop_assert_eq!(last, whole);
+
+        // Its size is known before. After a compaction it is the same list or a shorter one, never another.
+        let request = RangeRequest { keys_only: false, revision: 0, ..request };
+        let whole = keyspace.range(&request).unwrap();
+        if let Some(MeasuredRange { head, bytes: expected, cursor }) = keyspace.open_if_large(&request, 0).unwrap() {
+            prop_assert_eq!(head.encoded_len() + expected, whole.encoded_len());
+            meanwhile.for_each(|step| write(&mut keyspace, step));
+            let revision = keyspace.revision();
+            apply(&mut keyspace, V3Op::Compact(CompactionRequest { revision, physical: false }));
+            while keyspace.prune(usize::MAX).is_some() {}
+            let (mut rest, mut kvs) = (Some(cursor), Vec::new());
+            while let Some(cursor) = rest {
+                let chunk;
+                (chunk, rest) = keyspace.select_chunk(cursor, ChunkSize { keys, bytes }).unwrap().load().unwrap();
+                kvs.extend(chunk.kvs);
+            }
+            prop_assert!(kvs.iter().all(|kv| whole.kvs.contains(kv)));
+            let is_unchanged = revision == head.header.unwrap().revision;
+            let merged = RangeResponse { kvs, ..head };
+            prop_assert!(!is_unchanged || merged == whole);
+        }
+    }
+}
+
+#[test]
+fn a_list_of_keys_alone_reads_and_keeps_no_values() {
+    let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
+    keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
+    for _ in 0..2 {
+        apply(&mut keyspace, V3Op::Put(put("a", &"v".repeat(10_000))));
+    }
+    shelf.write(&mut keyspace);
+    assert!(keyspace.select(&range("a", "b", 0)).unwrap().work().bytes > 10_000);
+    for (revision, reads) in [(3, 0), (2, 1)] {
+        let request = RangeRequest { keys_only: true, ..range("a", "b", revision) };
+        let work = keyspace.select(&request).unwrap().work();
+        assert!(work.reads == reads && work.bytes < 100, "{work:?}");
+        let whole = keyspace.range(&range("a", "b", revision)).unwrap().kvs.remove(0);
+        assert_eq!(keyspace.range(&request).unwrap().kvs, [KeyValue { value: Bytes::new(), ..whole }]);
     }
 }

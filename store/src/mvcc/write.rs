@@ -52,17 +52,18 @@ impl Keyspace {
                 Ok(V3Answer::Txn(response))
             }
             V3Op::Compact(compact) => {
-                self.compact(compact.revision).map(|()| V3Answer::Done).map_err(V3Error::from)
+                self.compact(compact.revision)?;
+                Ok(V3Answer::Compacted(self.revision))
             }
             V3Op::GrantLease(grant) => {
                 self.leases.grant(grant.id, grant.ttl_s, now_ns)?;
-                Ok(V3Answer::Granted(grant.ttl_s))
+                Ok(V3Answer::Granted { ttl_s: grant.ttl_s, revision: self.revision })
             }
             V3Op::RenewLease(id) => Ok(V3Answer::Renewed(self.leases.renew(id, now_ns).unwrap_or(0))),
             V3Op::RevokeLease(id) => {
                 self.leases.get(id).ok_or(V3Refusal::LeaseNotFound)?;
                 self.end_lease(id, changes)?;
-                Ok(V3Answer::Revoked)
+                Ok(V3Answer::Revoked(self.revision))
             }
             V3Op::EndLeases(most) => {
                 let mut ended = 0;

@@ -41,7 +41,9 @@ pub(super) const INLINE_GET_BYTES: usize = 64 << 10;
 pub(super) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];
 /// The size of the pieces in which a large response is sent.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
-/// One chunk of `RangeStream`. It is small compared to the memory limit of one address, so that a client can read many lists at once.
+/// A larger list is read and sent in chunks.
+pub(super) const WHOLE_LIST_BYTES: usize = 512 << 10;
+/// One chunk of a list. It is small compared to the memory limit of one address, so that a client can read many lists at once.
 /// It has few keys, because writes wait while they are selected.
 pub(super) const RANGE_CHUNK: ChunkSize = ChunkSize { keys: 1024, bytes: 256 << 10 };
 
@@ -56,8 +58,9 @@ pub(super) const WINDOW_BYTES: (u32, u32) = (64 << 10, 4 << 20);
 /// The window of a connection when the windows of the others add up to an eighth of the host's memory.
 pub(super) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
 const _: () = assert!(WINDOW_BYTES.0 / 8 * (256 - 8) <= WINDOW_BYTES.1 / 2);
-/// Streams that an HTTP/2 client may open and reset before we have handled them; more ends the connection.
-pub(super) const MAX_PENDING_RESETS: usize = 20;
+/// Streams that an HTTP/2 client may open and reset before we have handled them; more ends the connection. All calls of a sound client
+/// time out while the member pauses.
+pub(super) const MAX_PENDING_RESETS: usize = MAX_STREAMS as usize;
 
 /// Events that may wait for one watcher; a watch that lags further behind is ended, as in etcd.
 pub(super) const WATCHER_BACKLOG: usize = 100;

@@ -114,7 +114,8 @@ impl JsonRequests {
         }
         // Parsed straight into the message, because a generic JSON value would take many times its size.
         let mut object = serde_json::Deserializer::from_slice(object);
-        let options = DeserializeOptions::new();
+        // As in etcd: a client may be made for a later version.
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
         let message = DynamicMessage::deserialize_with_options(self.kind.clone(), &mut object, &options);
         Ok(message.map_err(|error| InvalidRequest::Json(error.to_string()))?.encode_to_vec().into())
     }
@@ -163,7 +164,8 @@ mod tests {
         }
         assert_eq!(parse(""), [Ok(Bytes::new())]);
         assert!(matches!(&parse(r#"{"key":"Zm9v"} {} "#)[..], [Ok(_), Ok(_)]));
-        for wrong in ["{\"nokey\":1} {}", "{} x {}"] {
+        assert_eq!(parse(r#"{"of_a_later_version":1}"#), [Ok(Bytes::new())]);
+        for wrong in ["{\"lease\":[]} {}", "{} x {}"] {
             assert!(matches!(parse(wrong).last(), Some(Err(InvalidRequest::Json(_)))), "{wrong}");
         }
     }

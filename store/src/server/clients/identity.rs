@@ -212,12 +212,15 @@ impl Identities {
     }
 
     /// The user to whom a token was issued.
-    fn user_of(&self, shared: &SharedState, token: &str) -> Result<String, UserRefusal> {
+    fn user_of(&self, shared: &SharedState, token: &str, is_in_use: bool) -> Result<String, UserRefusal> {
         if let Some(jwt) = &self.jwt {
             return jwt.check(shared.machine.read().keyspace.users(), token);
         }
         let said =
             shared.machine.read().keyspace.users().check_token(token).ok_or(UserRefusal::InvalidToken)?;
+        if is_in_use {
+            return Ok(said.name);
+        }
         let mut used = self.tokens.lock();
         let (now, ttl) = (now(), self.token_ttl);
         let is_current = match used.get(token) {
@@ -250,6 +253,16 @@ impl Identities {
     /// # Errors
     /// [`UserRefusal::InvalidToken`].
     pub(super) fn v3_user(&self, shared: &SharedState, shown: &Credentials) -> Result<String, UserRefusal> {
+        self.v3_user_of_stream(shared, shown, false)
+    }
+
+    /// The same. A token `is_in_use` if a stream that it has opened is still open. It is not idle then, but ends for all other reasons.
+    pub(super) fn v3_user_of_stream(
+        &self,
+        shared: &SharedState,
+        shown: &Credentials,
+        is_in_use: bool,
+    ) -> Result<String, UserRefusal> {
         if !shared.requires_users() {
             return Ok(String::new());
         }
@@ -258,7 +271,7 @@ impl Identities {
         let authorization = || shown.authorization.as_ref().filter(|_| !shown.has_password());
         if let Some(token) = shown.token.as_ref().or_else(authorization) {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
-            return self.user_of(shared, token.strip_prefix("Bearer ").unwrap_or(token));
+            return self.user_of(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use);
         }
         Ok(shown.certificate_name().unwrap_or_default().to_owned())
     }

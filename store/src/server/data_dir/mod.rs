@@ -57,11 +57,12 @@ pub(in crate::server) struct OpenedDataDir {
     pub(in crate::server) _lock: nix::fcntl::Flock<fs::File>,
 }
 
-/// Checks that the data directory belongs to this store, or is unused.
+/// Checks that the data directory belongs to this store, or is unused. Takes it over if etcd's tool has restored a backup there.
 ///
 /// # Errors
-/// It was written by etcd.
-pub(in crate::server) fn check_owner(config: &Config) -> anyhow::Result<()> {
+/// An etcd has run on it.
+pub(in crate::server) fn claim(config: &Config) -> anyhow::Result<()> {
+    restore::take_over(config)?;
     let member_dir = config.data_dir.join("member");
     let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
     if is_etcds && has_member(config) {

@@ -19,12 +19,14 @@ use crate::archive::files::KeyspaceDirs;
 use crate::archive::fill::ArchiveFiller;
 use crate::backup::{self, Fingerprint, Restored};
 use crate::config::Config;
+use crate::etcd_dir::{self, RestoredMember};
 use crate::log::engine::EngineLog;
 use crate::machine::Machine;
+use crate::membership::{Member, Membership};
 use crate::mvcc::records::ArchiveError;
 use crate::server::{data_dir, dirs};
-use crate::state::StateStore as _;
 use crate::state::sled::SledState;
+use crate::state::{MemberIdentity, StateStore as _};
 use crate::tree::Tree;
 
 /// Makes the directory `config.data_dir` from `file`, which may be [a data directory](EtcdSource). Without
@@ -47,15 +49,91 @@ pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions
     dirs::make_dirs(&config.data_dir, "data-dir")?;
     let dir = enter_as_owner(&config.data_dir)
         .with_context(|| format!("--data-dir: cannot write to {} as its owner", config.data_dir.display()))?;
+    make_member(config, &dir, |member_dir| {
+        fill(data_dir::bootstrap(config)?, source, skipped_revisions, member_dir)
+            .with_context(|| file.display().to_string())
+    })
+}
+
+/// Where etcd's files are while a member is made from them, and afterwards. A start that finds the first makes it again.
+const TAKING: &str = "member.etcd-restoring";
+const TAKEN: &str = "member.etcd";
+
+/// Takes over a directory that `etcdutl snapshot restore` has made. As in etcd, the members are those that it was told of. Does nothing with
+/// any other directory.
+///
+/// # Errors
+/// This member is none of them, or the directory cannot be read or written.
+pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
+    let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
+    let (taking, is_made) = (dir.join(TAKING), data_dir::has_member(config));
+    let etcds = if taking.exists() { &taking } else { &member_dir };
+    let Some(members) =
+        Some(etcds).filter(|dir| etcd_dir::is_one(dir)).and_then(|dir| etcd_dir::restored_members(dir))
+    else {
+        return Ok(());
+    };
+    let about = || format!("--data-dir: {}", etcds.display());
+    if !is_made {
+        if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
+            bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
+        }
+        let founder = founder(config, members)?;
+        let source = EtcdSource::open(etcds, true).with_context(about)?;
+        make_member(config, dir, |new| {
+            fill(founder, source, 0, new).with_context(about)?;
+            fs::rename(etcds, &taking).with_context(about)?;
+            dirs::sync_dir(dir, "data-dir")
+        })?;
+    }
+    let names = (0..).map(|n| dir.join(if n == 0 { TAKEN.to_owned() } else { format!("{TAKEN}.{n}") }));
+    let kept = names.take(1000).find(|name| !name.exists()).with_context(about)?;
+    fs::rename(&taking, &kept).with_context(about)?;
+    tracing::info!(kept = %kept.display(), "took over the keys that etcdutl has restored; etcd's files can be removed");
+    dirs::sync_dir(dir, "data-dir")
+}
+
+/// This member, in a new cluster of these members.
+fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<(MemberIdentity, Machine)> {
+    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
+    // Runbooks for one member restore without flags.
+    if let [only] = &mut members[..] {
+        only.name.clone_from(&config.name);
+        only.peer_urls.clone_from(&own);
+    }
+    let by_url = members.iter().position(|member| member.peer_urls.iter().any(|url| own.contains(url)));
+    let Some(me) = by_url.or_else(|| members.iter().position(|member| member.name == config.name)) else {
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        bail!(
+            "--name: {} was restored for the members {names:?}; give one of these names",
+            config.data_dir.display()
+        );
+    };
+    // The same for all, and not that of the cluster which the backup is from.
+    let token = format!("restored-{:x}", members.iter().fold(0, |all, member| all ^ member.id));
+    let members: Vec<Member> =
+        members.iter().map(|it| Member::bootstrap(&it.name, &it.peer_urls, &token)).collect();
+    let member_id = members[me].id;
+    let machine = Machine::bootstrap(Membership::bootstrap(members));
+    Ok((MemberIdentity { cluster_id: machine.membership.cluster_id, member_id }, machine))
+}
+
+/// Makes `member` in `dir`, which is the data directory.
+fn make_member(
+    config: &Config,
+    dir: &Path,
+    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let place = config.data_dir.join("member");
     // It counts once it is whole.
     let private = Permissions::from_mode(0o700);
-    let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(&dir);
+    let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(dir);
     let new = new.with_context(|| format!("--data-dir: cannot write to {}", config.data_dir.display()))?;
-    fill(config, source, skipped_revisions, new.path()).with_context(|| file.display().to_string())?;
+    fill(new.path())?;
     let new = new.keep();
     let moved = fs::rename(&new, dir.join("member"));
     moved.with_context(|| format!("--data-dir: cannot rename {} to {}", new.display(), place.display()))?;
-    dirs::sync_dir(&dir, "data-dir")
+    dirs::sync_dir(dir, "data-dir")
 }
 
 /// Returns the path to write to, below the data directory. A member usually runs as its own user, who owns that directory and could put
@@ -135,12 +213,11 @@ pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
 }
 
 fn fill(
-    config: &Config,
+    (identity, mut machine): (MemberIdentity, Machine),
     source: EtcdSource,
     skipped_revisions: i64,
     member_dir: &Path,
 ) -> anyhow::Result<()> {
-    let (identity, mut machine) = data_dir::bootstrap(config)?;
     let home = KeyspaceDirs::new(member_dir);
     let first = home.first();
     home.prepare(first.dir())?;

@@ -94,12 +94,12 @@ impl KeyspaceCounts {
             Ok(V3Answer::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
             Ok(V3Answer::DeleteRange(_)) => self.add(&Operations { deletes: 1, ..Operations::default() }),
             Ok(V3Answer::Txn(txn)) => self.add(&Operations::of(txn)),
-            Ok(V3Answer::Granted(ttl_s)) => {
+            Ok(V3Answer::Granted { ttl_s, .. }) => {
                 self.granted.inc();
                 self.times_to_live.observe(*ttl_s as f64);
             }
             Ok(V3Answer::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(leads && *ttl_s > 0)),
-            Ok(V3Answer::Revoked) => {
+            Ok(V3Answer::Revoked(_)) => {
                 self.revoked.inc();
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
@@ -108,7 +108,7 @@ impl KeyspaceCounts {
                 self.expired.inc_by(if leads { *leases } else { 0 });
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
-            Ok(V3Answer::Done) | Err(_) => {}
+            Ok(V3Answer::Compacted(_) | V3Answer::Done) | Err(_) => {}
         }
         let size = |change: &V3Change| (change.kv().key.len() + change.kv().value.len()) as u64;
         self.put_bytes

@@ -284,7 +284,8 @@ async fn greet(
         Some(side) => {
             let stream = handshake(Arc::clone(&side.config), tcp).await?;
             let (_, session) = stream.get_ref();
-            certificate = session.peer_certificates().and_then(|shown| shown.first().cloned());
+            let shown = session.peer_certificates().filter(|_| !side.takes_any_host);
+            certificate = shown.and_then(|shown| shown.first().cloned());
             let address = from.ip().to_canonical();
             unfit =
                 certificate.as_ref().and_then(|certificate| tls::is_valid_for(certificate, address).err());

@@ -206,7 +206,11 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, in
                 log.log_fault(now(), "lost the link to peer", &url, &error);
             }
             Err((_, LinkError::Removed)) => return send_reliably(&inputs, Input::Removed { by: id }).await,
-            Err((url, error)) => log.log_fault(now(), "cannot link to peer", &url, &error),
+            Err((url, error)) => {
+                // Raft's messages are dropped meanwhile, and etcd's alerts look at this count.
+                stats.count_dropped();
+                log.log_fault(now(), "cannot link to peer", &url, &error);
+            }
         }
         let _ = inputs.try_send(Input::Unreachable(id));
         tokio::time::sleep(REDIAL).await;

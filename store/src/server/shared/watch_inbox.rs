@@ -276,6 +276,25 @@ struct NoticeQueue {
 }
 
 impl NoticeQueue {
+    /// Drops the last events of a watch that its client has canceled, so that they do not delay its other watches. Those before a progress
+    /// notice stay, because it says that they have been sent.
+    fn drop_events(&mut self, id: i64, totals: &Totals) {
+        let is_barrier = |(notice, _): &(Notice, usize)| match notice.content {
+            NoticeContent::Events { .. } => false,
+            NoticeContent::Progress => true,
+            _ => notice.id == id,
+        };
+        let first = self.notices.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
+        for (notice, bytes) in self.notices.split_off(first) {
+            if notice.id == id {
+                self.bytes -= bytes;
+                totals.taken(bytes, events(&notice));
+            } else {
+                self.notices.push_back((notice, bytes));
+            }
+        }
+    }
+
     /// The memory that a notice adds. Events that it shares with the previous notice are not counted again.
     fn weight(&self, notice: &Notice) -> usize {
         let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
@@ -297,6 +316,9 @@ fn events(notice: &Notice) -> usize {
 impl NoticeSink for Arc<StreamOutbox> {
     fn send(&self, notice: Notice) -> bool {
         let mut queue = self.queue.lock();
+        if matches!(notice.content, NoticeContent::Canceled(0)) && queue.bytes > STREAM_NOTICE_BYTES / 4 {
+            queue.drop_events(notice.id, &self.totals);
+        }
         let bytes = queue.weight(&notice);
         let is_event = matches!(notice.content, NoticeContent::Events { .. });
         let is_too_much = queue.bytes + bytes > STREAM_NOTICE_BYTES

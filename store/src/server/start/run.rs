@@ -84,7 +84,7 @@ pub enum StoreEnd {
 pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result<StoreEnd> {
     log_notes(&config);
     config.check_others()?;
-    data_dir::check_owner(&config)?;
+    data_dir::claim(&config)?;
     let _own_files = make_certificates(&config)?;
     let mut signals = Signals::new()?;
     tokio::select! {

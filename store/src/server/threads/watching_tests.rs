@@ -102,3 +102,20 @@ async fn a_state_that_takes_the_place_of_another_hides_nothing() {
     }
     assert_eq!(told(&stream, 199).await, (2..200).collect::<Vec<_>>());
 }
+
+#[tokio::test]
+async fn the_backlog_of_a_canceled_watch_is_dropped() {
+    let world = TestWatchThread::start();
+    let (late, other) = (world.watch(0), world.watch(0));
+    for _ in 0..64 {
+        world.put(&vec![b'v'; 32 << 10], true);
+    }
+    late.cancel(0);
+    // The thread works in order, so it has canceled that watch when it tells of this.
+    world.put(b"v", true);
+    told(&other, 66).await;
+    let next = async || timeout(LIMIT, poll_fn(|cx| late.poll_next(cx))).await.unwrap().content;
+    assert!(matches!(next().await, NoticeContent::Created));
+    assert!(matches!(next().await, NoticeContent::Canceled(0)));
+    assert_eq!(world.inbox.totals().bytes.load(Ordering::Relaxed), 0);
+}

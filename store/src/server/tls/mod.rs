@@ -63,6 +63,8 @@ pub struct TlsSide<C> {
     open: Option<Arc<OpenCertificates>>,
     /// `None` if this side shows no certificate.
     own: Option<Arc<OwnCertificate>>,
+    /// As [`Tls::takes_any_host`].
+    pub(in crate::server) takes_any_host: bool,
 }
 
 /// The TLS of a listener.
@@ -72,14 +74,14 @@ pub type ClientTls = TlsSide<ClientConfig>;
 
 impl<C> Clone for TlsSide<C> {
     fn clone(&self) -> Self {
-        TlsSide { config: Arc::clone(&self.config), open: self.open.clone(), own: self.own.clone() }
+        TlsSide { config: Arc::clone(&self.config), open: self.open.clone(), own: self.own.clone(), ..*self }
     }
 }
 
 impl<C> TlsSide<C> {
     fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
         let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
-        TlsSide { config: Arc::new(config), open, own }
+        TlsSide { config: Arc::new(config), open, own, takes_any_host: false }
     }
 
     /// A number that changes when this side's own certificate is replaced. Reads no files: where the other side is verified, a task
@@ -260,7 +262,7 @@ pub fn server_config(
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Some(TlsSide::new(config, trust, Some(own))))
+    Ok(Some(TlsSide { takes_any_host: tls.takes_any_host, ..TlsSide::new(config, trust, Some(own)) }))
 }
 
 /// The TLS for dialling members: their CA, and our own certificate if there is one. Members with self-signed certificates do not verify

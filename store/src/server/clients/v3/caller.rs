@@ -250,12 +250,12 @@ impl Caller {
         Err(GrpcStatus::new(GrpcCode::ResourceExhausted, busy))
     }
 
-    /// As which user the client acts now: its token may have ended since the call began.
+    /// As which user the client acts now: its token may have ended since the call began. `is_in_use` keeps it from being idle.
     ///
     /// # Errors
     /// It has.
-    pub(super) fn user_now(&self) -> Result<String, UserRefusal> {
-        self.api.identities.v3_user(self.shared(), &self.shown)
+    pub(super) fn user_now(&self, is_in_use: bool) -> Result<String, UserRefusal> {
+        self.api.identities.v3_user_of_stream(self.shared(), &self.shown, is_in_use)
     }
 
     /// Replicates a request.
@@ -289,7 +289,7 @@ impl Caller {
     /// An answer as it is sent. A large one waits until there is memory for it.
     ///
     /// # Errors
-    /// There is none in time.
+    /// Those of [`Caller::write`].
     pub(super) async fn encode<M: Message + Clone + 'static>(
         &self,
         message: &M,
@@ -303,15 +303,7 @@ impl Caller {
             let (caller, message) = (self.clone(), message.clone());
             return Box::pin(make_apart(&self.api, self.from, bytes, move || caller.write(&message))).await;
         }
-        let memory = self.api.admission.answers(self.from);
-        let reserved = timeout(self.api.handle.timeout(), memory.reserve(bytes)).await;
-        let busy = |_| {
-            let text = format!(
-                "etcdserver: too many requests: no room for an answer of {bytes} bytes beside the others"
-            );
-            GrpcStatus::new(GrpcCode::ResourceExhausted, text)
-        };
-        let reserved = reserved.map_err(busy)?;
+        let reserved = self.api.admission.answers(self.from).reserve(bytes).await;
         Ok(holding_memory(self.write(message)?, reserved))
     }
 

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::caller::Caller;
-use super::messages::{MessageStream, to_json};
+use super::messages::{MessageStream, UnaryAnswer, to_json};
 use super::requests::CallRequests;
 use super::services;
 use crate::access::{Rpc, find_json_rpc};
@@ -89,7 +89,10 @@ async fn call(
         drop(requests.next().transpose()?);
         drop(requests);
         let caller = Caller { json: Some(output), ..caller };
-        return Ok(json(StatusCode::OK, services::unary(&caller, rpc, request).await?));
+        return match services::unary(&caller, rpc, request).await? {
+            UnaryAnswer::Whole(text) => Ok(json(StatusCode::OK, text)),
+            UnaryAnswer::InPieces(..) => Err(super::kv::unexpected_result()),
+        };
     }
     let messages = services::stream(&caller, rpc, CallRequests::Json(Box::new(requests)))?;
     let lines = unfold((output, Some(messages)), |(output, messages)| async move {

@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 
 use super::caller::Caller;
-use super::messages::MessageStream;
+use super::messages::{MessageStream, UnaryAnswer};
 use super::requests::{CallRequests, RequestFrames};
 use super::services;
 use crate::access::{Rpc, find_rpc};
@@ -82,7 +82,12 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
     // Further data from the client is not buffered while the call is served.
     drop(frames);
     calls.received(path, request.len());
-    let message = services::unary(caller, rpc, request).await?;
-    calls.sent(path, message.len());
-    Ok(ResponseBody::Message(Some(message)))
+    let (bytes, body) = match services::unary(caller, rpc, request).await? {
+        UnaryAnswer::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
+        UnaryAnswer::InPieces(bytes, pieces) => {
+            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(pieces))))
+        }
+    };
+    calls.sent(path, bytes);
+    Ok(body)
 }

@@ -9,20 +9,22 @@ use prost::Message;
 
 use super::caller::Caller;
 use super::large::make_apart;
+use super::messages::UnaryAnswer;
+use super::range_stream;
 use crate::access::node;
 use crate::mvcc::check;
 use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clock::now;
-use crate::server::limits::INLINE_GET_BYTES;
+use crate::server::limits::{INLINE_GET_BYTES, WHOLE_LIST_BYTES};
 use crate::users::permission::KeyAccess;
 
 /// The most keys that the client's own task reads from disk. Larger reads move to another thread.
 const INLINE_READS: usize = 16;
 
 /// Reads keys. Returns the encoded response.
-pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Bytes, GrpcStatus> {
+pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
     check::range(&request)?;
     caller.check_node(|_| node::check_read(&request.key, &request.range_end))?;
     if !request.serializable {
@@ -34,11 +36,18 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Byte
     answer
 }
 
-async fn read_range(caller: &Caller, request: RangeRequest) -> Result<Bytes, GrpcStatus> {
+async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
     let selection = {
         let machine = caller.shared().machine.read();
         let users = machine.keyspace.users();
         users.check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+        let is_grpc = caller.json.is_none();
+        let large = if is_grpc { machine.keyspace.open_if_large(&request, WHOLE_LIST_BYTES)? } else { None };
+        if let Some(large) = large {
+            drop(machine);
+            caller.shared().metrics.keyspace.read();
+            return range_stream::in_pieces(caller, large);
+        }
         machine.keyspace.select(&request)?
     };
     caller.shared().metrics.keyspace.read();
@@ -48,6 +57,7 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<Bytes, Grp
         Ok(answer)
     })
     .await
+    .map(UnaryAnswer::Whole)
 }
 
 /// Loads the values that a read has selected. Returns the encoded response.
@@ -141,8 +151,10 @@ pub(super) async fn compact(
     caller: &Caller,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, GrpcStatus> {
-    caller.propose(V3Op::Compact(request)).await?;
-    Ok(CompactionResponse { header: caller.header_now() })
+    let V3Answer::Compacted(revision) = caller.propose(V3Op::Compact(request)).await? else {
+        return Err(unexpected_result());
+    };
+    Ok(CompactionResponse { header: caller.header(revision) })
 }
 
 /// The internal error for a result that belongs to another kind of request.

@@ -38,10 +38,11 @@ pub(super) async fn grant(
     };
     let id = if request.id == 0 { drawn() } else { request.id };
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
-    let V3Answer::Granted(ttl) = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await? else {
+    let granted = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await?;
+    let V3Answer::Granted { ttl_s: ttl, revision } = granted else {
         return Err(unexpected_result());
     };
-    Ok(LeaseGrantResponse { header: caller.header_now(), id, ttl, error: String::new() })
+    Ok(LeaseGrantResponse { header: caller.header(revision), id, ttl, error: String::new() })
 }
 
 /// Ends a lease and deletes its keys.
@@ -50,8 +51,10 @@ pub(super) async fn revoke(
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, GrpcStatus> {
     caller.check_node(|node| node.check_lease(request.id))?;
-    caller.propose(V3Op::RevokeLease(request.id)).await?;
-    Ok(LeaseRevokeResponse { header: caller.header_now() })
+    let V3Answer::Revoked(revision) = caller.propose(V3Op::RevokeLease(request.id)).await? else {
+        return Err(unexpected_result());
+    };
+    Ok(LeaseRevokeResponse { header: caller.header(revision) })
 }
 
 /// Starts the time of leases anew, one for each request. Answers come in the order of the requests.

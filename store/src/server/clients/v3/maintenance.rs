@@ -213,7 +213,8 @@ pub(super) async fn hash_kv(caller: &Caller, request: HashKvRequest) -> Result<H
     let _timer = caller.shared().metrics.disk.past_hashes.start_timer();
     let machine = caller.shared().machine.read();
     let (hash, hash_revision) = machine.keyspace.hash_until(request.revision)?;
-    let compact_revision = machine.keyspace.compacted();
+    // etcd says -1 until the first compaction.
+    let compact_revision = Some(machine.keyspace.compacted()).filter(|at| *at > 0).unwrap_or(-1);
     let header = caller.header(machine.keyspace.revision());
     Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
 }

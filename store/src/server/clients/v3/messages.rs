@@ -22,11 +22,16 @@ pub(super) const PREFIX_BYTES: usize = 5;
 
 /// A message as it is sent.
 pub(super) fn encode(message: &impl prost::Message) -> Bytes {
+    encode_start(message, 0)
+}
+
+/// The same, if `more` bytes of other fields follow.
+pub(super) fn encode_start(message: &impl prost::Message, more: usize) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.push(0);
-    // No answer has four gigabytes.
-    bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+    // Only a list can have four gigabytes, and that is refused before.
+    bytes.extend(u32::try_from(length + more).unwrap_or(u32::MAX).to_be_bytes());
     message.encode(&mut bytes).expect("a vector grows");
     bytes.into()
 }
@@ -47,6 +52,13 @@ pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, 
 
 /// The answers of a stream, each as [`encode`] makes it. After an error there are no more.
 pub(super) type EncodedAnswers = Pin<Box<dyn Stream<Item = Result<Bytes, GrpcStatus>> + Send>>;
+
+/// The one message that answers a call.
+pub(super) enum UnaryAnswer {
+    Whole(Bytes),
+    /// Its length, and its pieces, which are made when the connection asks for them. Never for JSON.
+    InPieces(usize, EncodedAnswers),
+}
 
 /// The body of an answer that has any number of messages.
 pub(super) struct MessageStream {

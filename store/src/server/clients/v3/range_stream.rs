@@ -1,4 +1,4 @@
-//! `KV.RangeStream`: the answer of `Range` in chunks ([`crate::mvcc::chunks`]).
+//! Lists in [chunks](crate::mvcc::chunks): `KV.RangeStream` sends a message for each, and a large `KV.Range` one message in pieces.
 //!
 //! A chunk is made only when the connection asks for it, and counts against the memory for answers. A client that does not read it
 //! loses its connection, as with any large answer.
@@ -7,17 +7,18 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use etcd_proto::etcdserverpb::{RangeRequest, RangeStreamResponse};
-use futures_util::TryStreamExt as _;
+use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use futures_util::stream::{once, try_unfold};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use prost::Message;
 use tokio::time::timeout;
 
 use super::caller::Caller;
 use super::kv;
-use super::messages::EncodedAnswers;
+use super::messages::{EncodedAnswers, PREFIX_BYTES, UnaryAnswer, encode_start};
 use super::requests::{CallRequests, decode};
-use crate::mvcc::check;
-use crate::mvcc::chunks::RangeCursor;
+use crate::mvcc::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
+use crate::mvcc::{V3Refusal, check};
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::memory::Reservation;
 use crate::server::limits::{RANGE_CHUNK, form_time};
@@ -69,21 +70,61 @@ impl StreamedRange {
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
             keyspace.select_chunk(cursor, RANGE_CHUNK)?
         };
-        // A chunk is loaded again if there was no memory for it, and then ends at the same key.
-        let rest = Arc::new(OnceLock::new());
-        let found_rest = Arc::clone(&rest);
-        let chunk = kv::answer(caller, selection.work(), move |caller| {
-            let (mut chunk, rest) = selection.load()?;
-            match rest {
-                Some(rest) => drop(found_rest.set(rest)),
-                None => caller.complete(&mut chunk.header),
+        let (chunk, rest) = load(caller, selection, |caller, mut chunk| {
+            if chunk.header.is_some() {
+                caller.complete(&mut chunk.header);
             }
-            Ok(RangeStreamResponse { range_response: Some(chunk) })
+            RangeStreamResponse { range_response: Some(chunk) }
         })
         .await?;
-        self.rest = rest.get().cloned();
+        self.rest = rest;
         Ok(Some((chunk, self)))
     }
+}
+
+/// The answer of `Range` for a large list. Protobuf lets fields come in any order, so the keys follow all else.
+pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAnswer, GrpcStatus> {
+    let MeasuredRange { mut head, bytes, cursor } = range;
+    caller.complete(&mut head.header);
+    let start = encode_start(&head, bytes);
+    let length = start.len() + bytes;
+    if u32::try_from(length).is_err() {
+        let text = format!("grpc: a list of {length} bytes is too large for one message: read it in pages");
+        return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, text));
+    }
+    let pieces = try_unfold((caller.clone(), Some(cursor), bytes), |(caller, cursor, left)| async move {
+        if left == 0 {
+            return Ok(None);
+        }
+        // The keys have ended too early.
+        let cursor = cursor.ok_or(V3Refusal::Compacted)?;
+        let selection = caller.shared().machine.read().keyspace.select_chunk(cursor, RANGE_CHUNK)?;
+        let only_keys =
+            |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };
+        let (chunk, rest) = load(&caller, selection, only_keys).await?;
+        let piece = chunk.slice(PREFIX_BYTES..);
+        let left = left.checked_sub(piece.len()).ok_or_else(kv::unexpected_result)?;
+        Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
+    });
+    Ok(UnaryAnswer::InPieces(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
+}
+
+/// Reads and encodes a chunk. Also returns the rest of the range.
+async fn load<M: Message + Clone + 'static>(
+    caller: &Caller,
+    selection: ChunkSelection,
+    message: fn(&Caller, RangeResponse) -> M,
+) -> Result<(Bytes, Option<RangeCursor>), GrpcStatus> {
+    // A chunk is loaded again if there was no memory for it, and then ends at the same key.
+    let rest = Arc::new(OnceLock::new());
+    let found_rest = Arc::clone(&rest);
+    let chunk = kv::answer(caller, selection.work(), move |caller| {
+        let (chunk, rest) = selection.load()?;
+        drop(found_rest.set(rest));
+        Ok(message(caller, chunk))
+    })
+    .await?;
+    Ok((chunk, rest.get().cloned().flatten()))
 }
 
 /// The request of the call. Other streams may wait for theirs without a limit.

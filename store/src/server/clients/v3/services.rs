@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::caller::Caller;
-use super::messages::EncodedAnswers;
+use super::messages::{EncodedAnswers, UnaryAnswer};
 use super::requests::{CallRequests, decode};
 use super::{
     auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
@@ -46,15 +46,15 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
 ///
 /// # Errors
 /// [`GrpcStatus`].
-pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<Bytes, GrpcStatus> {
+pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<UnaryAnswer, GrpcStatus> {
     let path = rpc.path;
     let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?)?;
     if !path.starts_with("/etcdserverpb.KV/") {
-        return Box::pin(other_unary(caller, path, request)).await;
+        return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
     }
     caller.check_capable()?;
-    match path {
-        "/etcdserverpb.KV/Range" => kv::range(caller, decode(request)?).await,
+    let whole = match path {
+        "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
             let answer = kv::put(caller, decode(request)?).await?;
             caller.encode(&answer).await
@@ -69,7 +69,8 @@ pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<
             caller.encode(&answer).await
         }
         _ => Err(unknown(path)),
-    }
+    };
+    whole.map(UnaryAnswer::Whole)
 }
 
 /// All calls except those of `KV`. They have their own function, so that the futures of `KV` calls stay small.

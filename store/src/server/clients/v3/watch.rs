@@ -1,7 +1,7 @@
 //! The service `Watch`: one stream, any number of watches.
 //!
-//! The [watch thread](crate::server::threads::watching) decides which notices each watch gets. This module encodes and sends them. It
-//! reads the client's requests only as fast as the client reads the responses.
+//! The [watch thread](crate::server::threads::watching) decides which notices each watch gets. This module encodes and sends them. A
+//! request goes before the events that wait, but a client cannot send many more requests than it reads responses to.
 
 use std::future::poll_fn;
 
@@ -10,6 +10,7 @@ use etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use etcd_proto::mvccpb;
 use etcd_proto::mvccpb::event::EventType;
+use futures_util::FutureExt as _;
 use futures_util::stream::unfold;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -24,6 +25,8 @@ use crate::users::permission::KeyAccess;
 
 /// The number of a watch that was never created.
 const NO_WATCH: i64 = -1;
+/// How many requests are taken while notices wait. Each adds a notice that cannot be refused.
+const REQUESTS_AHEAD: usize = 64;
 
 /// A stream of watches.
 struct Watching {
@@ -31,6 +34,10 @@ struct Watching {
     requests: CallRequests,
     /// The client has said its last; its watches go on.
     has_ended: bool,
+    /// Requests that were taken while notices waited, less the responses to them.
+    ahead: usize,
+    /// Whether the client had a valid user when it opened the stream.
+    has_user: bool,
     stream: WatchStream,
     /// Parts of a revision that is sent in several answers.
     parts: std::vec::IntoIter<WatchResponse>,
@@ -43,6 +50,8 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
         caller: caller.clone(),
         requests,
         has_ended: false,
+        ahead: 0,
+        has_user: caller.user_now(false).is_ok_and(|user| !user.is_empty()),
         stream: WatchStream::open(&caller.shared().watches),
         parts: Vec::new().into_iter(),
         _place: caller.take_stream()?,
@@ -60,24 +69,38 @@ impl Watching {
             return self.caller.encode(&part).await;
         }
         loop {
-            tokio::select! {
-                biased;
-                notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
-                    let most = self.caller.api.v3.max_request_bytes;
-                    let mut parts = split(self.answer(notice), most).into_iter();
-                    if let Some(first) = parts.next() {
-                        self.parts = parts;
-                        return self.caller.encode(&first).await;
-                    }
-                }
-                request = self.requests.next(), if !self.has_ended => match read(&self.caller, "watch", request)? {
-                    Some(request) => {
-                        if let Some(refused) = self.ask(request) {
-                            return self.caller.encode(&refused).await;
+            let is_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
+            let request =
+                if let Some(request) = is_ahead.then(|| self.requests.next().now_or_never()).flatten() {
+                    self.ahead += 1;
+                    request
+                } else {
+                    tokio::select! {
+                        biased;
+                        notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
+                            let is_response = !matches!(notice.content, NoticeContent::Events { .. });
+                            self.ahead = self.ahead.saturating_sub(is_response.into());
+                            let most = self.caller.api.v3.max_request_bytes;
+                            let mut parts = split(self.answer(notice), most).into_iter();
+                            let Some(first) = parts.next() else { continue };
+                            self.parts = parts;
+                            return self.caller.encode(&first).await;
+                        }
+                        request = self.requests.next(), if !self.has_ended => {
+                            // No notice waits. This forgets the requests that get no response.
+                            self.ahead = 0;
+                            request
                         }
                     }
-                    None => self.has_ended = true,
-                },
+                };
+            match read(&self.caller, "watch", request)? {
+                Some(request) => {
+                    if let Some(refused) = self.ask(request) {
+                        self.ahead = self.ahead.saturating_sub(1);
+                        return self.caller.encode(&refused).await;
+                    }
+                }
+                None => self.has_ended = true,
             }
         }
     }
@@ -103,7 +126,7 @@ impl Watching {
 
     fn check(&self, create: &WatchCreateRequest) -> Result<(), WatchResponse> {
         // Before the lock, which this needs too.
-        let user = self.caller.user_now();
+        let user = self.caller.user_now(self.has_user);
         let machine = self.caller.shared().machine.read();
         // An empty key stands for the first one.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
