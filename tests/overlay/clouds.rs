@@ -127,11 +127,13 @@ const NO_PROBLEMS: &str = "hosts: 2 of 2 report, no problems";
 fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let cloud = Cloud::start(&fabric, backend)?;
-    let foreign =
-        [("172.18.5.0/24", TERMINATED), ("172.17.6.0/24", "gateway"), ("172.17.8.0/22", TERMINATED)];
-    for (to, host) in
-        foreign.into_iter().chain([("172.17.7.0/24", TERMINATED), ("172.17.1.0/24", TERMINATED)])
-    {
+    let foreign = [
+        ("172.18.5.0/24", TERMINATED),
+        ("172.17.6.0/24", "gateway"),
+        ("172.17.7.0/24", TERMINATED),
+        ("172.17.8.0/22", TERMINATED),
+    ];
+    for (to, host) in foreign.into_iter().chain([("172.17.1.0/24", TERMINATED)]) {
         cloud.call("route", &json!([to, host]))?;
     }
     cloud.call("terminate", &json!([TERMINATED]))?;
@@ -139,7 +141,6 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let [first, second] = [0, 1].map(|node| subnet(&pair.nodes[node]));
     cloud.wait_route(&first, A)?;
     cloud.wait_route(&second, B)?;
-    cloud.wait_route("172.17.7.0/24", Value::Null)?;
     pair.whole()?;
     let exchange = || tcp_exchange(&pair.boxes[0].ns, &pair.boxes[1].ns, pair.boxes[1].address);
     ensure!(exchange()? == pair.boxes[0].address, "the source is masqueraded");
@@ -167,10 +168,20 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
 
     // A stopped daemon keeps its route, until its lease is gone. Another cluster's route stays.
     pair.nodes[1].stop()?;
-    cloud.call("route", &json!(["172.17.9.0/24", STRANGER]))?;
-    pair.says_in_health("without a lease, such as 172.17.9.0/24")?;
+    // The first host has to see that route with its lease.
+    let checks =
+        |node: &mut Node<'_>| anyhow::Ok(node.process()?.log().matches("checked the cloud's routes").count());
+    let before = checks(&mut pair.nodes[0])?;
+    wait_for("two checks", PATIENCE, || {
+        ensure!(checks(&mut pair.nodes[0])? >= before + 2);
+        Ok(())
+    })?;
     ping(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
     pair.cli(&["rm", &format!("/coreos.com/network/subnets/{}", second.replace('/', "-"))])?.ok()?;
+    cloud.wait_route(&second, Value::Null)?;
+    cloud.call("route", &json!(["172.17.9.0/24", STRANGER]))?;
+    pair.says_in_health("without a lease, such as 172.17.9.0/24")?;
+    cloud.call("route", &json!([second, TERMINATED]))?;
     cloud.wait_route(&second, Value::Null)?;
     let left = foreign.into_iter().chain([("172.17.9.0/24", STRANGER), (&first, A)]).collect::<Value>();
     ensure!(cloud.state("routes")? == left, "{}", cloud.state("routes")?);

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use self::plan::{Change, Planner, Route, View};
-use crate::config::network::CloudConfig;
+use crate::config::network::{CloudConfig, Range};
 use crate::problem::stats;
 use crate::problem::{Code, Problems};
 use crate::types::Subnet;
@@ -60,6 +60,8 @@ enum CloudError {
 pub(crate) struct CloudHost {
     pub network: Subnet,
     pub own: Subnet,
+    /// Where in the network subnets are leased.
+    pub range: Range,
     /// The address of the interface that carries the overlay. It identifies the network card in the cloud.
     pub address: IpAddr,
     /// The other hosts' leases, once they are listed.
@@ -80,7 +82,7 @@ async fn keep_in(mut cloud: impl Cloud, mut host: CloudHost) {
     if host.leases.wait_for(Option::is_some).await.is_err() {
         return;
     }
-    let mut planner = Planner::new(host.network, host.own);
+    let mut planner = Planner::new(host.network, host.own, host.range.min..=host.range.max);
     let (mut troubles, mut lasting, mut failures) = (Problems::new(Code::CloudRoutes), Vec::new(), 0);
     loop {
         let (mut problems, mut passing) = (Vec::new(), Vec::new());
@@ -135,6 +137,9 @@ async fn round(
                     ),
                     (Ok(()), None) => info!("made the route to {} in {table}", host.own),
                     (Err(_), _) => {}
+                }
+                if let (Ok(()), Some(old)) = (&outcome, old) {
+                    planner.note_replaced(old);
                 }
                 if is_repair && outcome.is_ok() {
                     stats::count_repair("route");

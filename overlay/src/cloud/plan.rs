@@ -1,9 +1,11 @@
 //! Decides which cloud routes to change, and when to look again. Pure.
 //!
 //! A route does not say who made it, and other clusters and operators share the table. So a route of another subnet is deleted
-//! only if it has no lease, and either its instance is gone or this host has seen it with a lease.
+//! only if it has no lease, and either its instance is gone or this host has seen it with a lease and no sign of another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::types::Subnet;
@@ -12,6 +14,8 @@ use crate::types::Subnet;
 pub(super) const FAILURES_TO_TELL: u32 = 3;
 /// A route must be without a lease in so many rounds. A lease may be gone only for a moment, or the watch may lag.
 const ROUNDS_WITHOUT_LEASE: u32 = 2;
+/// A host makes its route just after its lease. After so many rounds it is missing.
+const ROUNDS_WITHOUT_ROUTE: u32 = 3;
 /// Each host adds this to the time between rounds. All hosts share one quota of calls.
 const PER_HOST: Duration = Duration::from_millis(500);
 
@@ -79,15 +83,27 @@ struct History {
 pub(super) struct Planner {
     network: Subnet,
     own: Subnet,
+    /// The first addresses of the subnets that hosts lease.
+    range: RangeInclusive<IpAddr>,
     /// By table, destination and target: a route that was changed starts anew.
     history: BTreeMap<(String, Subnet, String), History>,
     /// The tables in which this host's route has been right.
     was_right: BTreeSet<String>,
+    /// The tables and targets from which this host has taken its route. One that takes it back is another cluster's host.
+    rivals: BTreeSet<(String, String)>,
+    /// For how many rounds a table has lacked the route of a lease.
+    missing: BTreeMap<(String, Subnet), u32>,
 }
 
 impl Planner {
-    pub(super) fn new(network: Subnet, own: Subnet) -> Self {
-        Self { network, own, history: BTreeMap::new(), was_right: BTreeSet::new() }
+    pub(super) fn new(network: Subnet, own: Subnet, range: RangeInclusive<IpAddr>) -> Self {
+        let (history, was_right, rivals, missing) = Default::default();
+        Self { network, own, range, history, was_right, rivals, missing }
+    }
+
+    /// This host's route has taken the place of this one.
+    pub(super) fn note_replaced(&mut self, route: &Route) {
+        self.rivals.insert((route.table.clone(), route.target.clone()));
     }
 
     /// `leased` has the other hosts' subnets.
@@ -104,9 +120,9 @@ impl Planner {
             } else if history.had_lease || route.to.len() == self.own.len() {
                 history.rounds_without_lease = history.rounds_without_lease.saturating_add(1);
                 let is_certain = history.rounds_without_lease >= ROUNDS_WITHOUT_LEASE;
-                if history.had_lease || route.hop == Hop::Dead {
-                    expired.extend(is_certain.then_some(Change::Delete(route)));
-                } else {
+                if history.had_lease || route.hop == Hop::Dead && self.range.contains(&route.to.base()) {
+                    expired.extend(is_certain.then_some(route));
+                } else if route.hop == Hop::Running {
                     strangers.push((route, is_certain));
                 }
             }
@@ -118,8 +134,35 @@ impl Planner {
                 strangers.iter().filter(|(it, _)| it.table == *table).max_by_key(|(_, certain)| *certain);
             self.plan_own_route(table, view, stranger.copied(), &mut plan);
         }
-        plan.changes.extend(expired);
+        // Beside another cluster, a lease of ours may have had the subnet of one of its hosts.
+        let is_shared = |route: &Route| strangers.iter().any(|(it, _)| it.table == route.table);
+        plan.changes.extend(
+            expired.into_iter().filter(|it| it.hop == Hop::Dead || !is_shared(it)).map(Change::Delete),
+        );
+        plan.problems.extend(self.missing_routes(view, leased));
         plan
+    }
+
+    /// A problem for each table that lacks the routes of other hosts.
+    fn missing_routes(&mut self, view: &View, leased: &BTreeSet<Subnet>) -> Vec<String> {
+        let earlier = std::mem::take(&mut self.missing);
+        let mut of_table = |table: &String| {
+            let routed =
+                view.routes.iter().filter(|route| route.table == *table).map(|route| route.to).collect();
+            let mut first = None;
+            for subnet in leased.difference(&routed) {
+                let key = (table.clone(), *subnet);
+                let rounds = earlier.get(&key).map_or(1, |rounds| rounds.saturating_add(1));
+                first = first.or((rounds >= ROUNDS_WITHOUT_ROUTE).then_some(*subnet));
+                self.missing.insert(key, rounds);
+            }
+            Some(format!(
+                "in the cloud, {table} lacks routes to other hosts' subnets, such as {}. Read that host's log. If it uses another route \
+                 table of AWS, name all of them in Backend.RouteTableID",
+                first?
+            ))
+        };
+        view.tables.iter().filter_map(&mut of_table).collect()
     }
 
     /// `stranger` is a host's route in the same table that no lease explains, and whether that is certain.
@@ -150,7 +193,10 @@ impl Planner {
                 plan.is_waiting = true;
             }
             Some(Route { hop, target, .. })
-                if *hop == Hop::NoInstance || *hop == Hop::Running && !is_repair && stranger.is_some() =>
+                if *hop == Hop::NoInstance
+                    || *hop == Hop::Running
+                        && (!is_repair && stranger.is_some()
+                            || self.rivals.contains(&(table.to_owned(), target.clone()))) =>
             {
                 plan.problems.push(format!(
                     "in the cloud, the route to {own} in {table} leads to {target}, so other hosts miss this host's containers. \
@@ -186,7 +232,7 @@ mod tests {
     }
 
     fn planner() -> Planner {
-        Planner::new("10.5.0.0/16".parse().unwrap(), subnet(1))
+        Planner::new("10.5.0.0/16".parse().unwrap(), subnet(1), subnet(1).base()..=subnet(99).base())
     }
 
     /// One round, in words.
@@ -232,6 +278,29 @@ mod tests {
         assert_eq!(round(&mut second, &routes, &[]), ["problem", "problem"]);
         // The lease was only late.
         assert_eq!(round(&mut second, &routes, &[2]), ["replace a"]);
+    }
+
+    #[test]
+    fn a_lease_for_another_clusters_subnet_does_not_cost_that_its_route() {
+        let routes = [(1, Hop::ThisHost), (2, Hop::Running), (3, Hop::Running), (200, Hop::Dead)];
+        let (routes, mut planner) = (routes.map(|(third, hop)| route(subnet(third), "x", hop)), planner());
+        for leased in [&[2][..], &[], &[], &[]] {
+            assert!(round(&mut planner, &routes, leased).iter().all(|it| it == "problem"));
+        }
+    }
+
+    #[test]
+    fn a_route_that_is_taken_back_is_not_fought_over() {
+        let (routes, mut planner) = ([route(subnet(1), "a", Hop::Running)], planner());
+        assert_eq!(round(&mut planner, &routes, &[]), ["replace a"]);
+        planner.note_replaced(&routes[0]);
+        assert_eq!(round(&mut planner, &routes, &[]), ["problem"]);
+    }
+
+    #[test]
+    fn a_lease_that_gets_no_route_in_this_table_is_a_problem() {
+        let (routes, mut planner) = ([route(subnet(1), "me", Hop::ThisHost)], planner());
+        assert_eq!([(); 3].map(|()| round(&mut planner, &routes, &[2]).len()), [0, 0, 1]);
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl StackSetup<'_> {
             let (address, leases, resync) = (external.address, known_targets.clone(), config.cloud_resync);
             tasks.spawn(cloud::keep(
                 cloud.clone(),
-                CloudHost { network: us.network, own, address, leases, resync },
+                CloudHost { network: us.network, own, range: network.range, address, leases, resync },
             ));
         }
         let context = ProbeContext {
