@@ -71,7 +71,7 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     annotate("node-public-ip", None)?;
 
     annotate("public-ip-overwrite", Some("192.168.31.63"))?;
-    says("health", 1, &["[same-address] "])?;
+    says("health", 1, &["[same-address] the leases", "has this Node's address 192.168.31.63 too"])?;
     annotate("public-ip-overwrite", None)?;
     let condition = |status: &str| {
         let condition = json!({"type": "NetworkUnavailable", "status": status, "reason": "NoRouteCreated"});

@@ -240,6 +240,11 @@ impl Stack {
     ) -> tokio::time::Instant {
         self.host_watch.warn_of_overlaps(self.us.name.subnet, &self.table.verdict().peers);
         self.warn_of_detours();
+        if !self.is_second() {
+            let own = self.host_watch.endpoint().public_ip;
+            let same = self.table.leases().find(|it| it.value.public_ip == own && it.subnet != self.own());
+            upkeep.handle_same_address(same.map(|lease| (lease.subnet, own)));
+        }
         let new = match &change {
             PeerChange::Added(peers) => Some(peers),
             PeerChange::None | PeerChange::Other => None,

@@ -11,6 +11,7 @@ mod store;
 mod store_upkeep;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::pin::pin;
 
 use futures_util::future::{BoxFuture, ready};
@@ -133,6 +134,9 @@ pub(crate) trait Upkeep: Send {
     fn give_up(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
+
+    /// Is told of another lease that has this host's own public address, if there is one. The store gives such a host no lease.
+    fn handle_same_address(&mut self, _peer: Option<(Subnet, IpAddr)>) {}
 
     /// Whether the source lets this host count as ready.
     fn is_ready(&self) -> bool {

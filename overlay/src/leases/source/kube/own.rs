@@ -147,11 +147,16 @@ pub(super) struct NodeUpkeep {
     status: watch::Receiver<Status>,
     /// The subnet of an older Node with this host's id.
     original: Option<Subnet>,
+    /// Whether another Node has this one's address. Their pods are cut off then, and a rollout must stop.
+    shares_address: bool,
+    same_address: Problems,
 }
 
 impl NodeUpkeep {
     pub(super) fn new(subnet: Subnet, status: watch::Receiver<Status>) -> Self {
-        Self { held: Held { subnet, modified_index: 0, expires: None }, status, original: None }
+        let (held, same_address) =
+            (Held { subnet, modified_index: 0, expires: None }, Problems::new(Code::SameAddress));
+        Self { held, status, original: None, shares_address: false, same_address }
     }
 }
 
@@ -175,7 +180,17 @@ impl Upkeep for NodeUpkeep {
     }
 
     fn is_ready(&self) -> bool {
-        self.held().is_some() && self.status.borrow().is_watching
+        self.held().is_some() && self.status.borrow().is_watching && !self.shares_address
+    }
+
+    fn handle_same_address(&mut self, peer: Option<(Subnet, IpAddr)>) {
+        self.shares_address = peer.is_some();
+        self.same_address.set(peer.map(|(subnet, address)| {
+            format!(
+                "the Node with the podCIDR {subnet} has this Node's address {address} too, so their pods are cut off: give overlayd \
+                 -iface or -iface-regex, or delete that Node if it is gone"
+            )
+        }));
     }
 
     fn handle_skipped(&mut self, skipped: &[Skipped]) {
