@@ -1,9 +1,13 @@
 //! The commands of `cli` with their arguments.
 
-use clap::{Parser, Subcommand};
+use clap::{
+    Parser, Subcommand,
+    builder::{EnumValueParser, TypedValueParser as _},
+};
 
 use crate::{
     cluster,
+    common::output::OutputFormat,
     complete::CompletionShell,
     connect::StoreArgs,
     data::{backup, migrate, store},
@@ -50,7 +54,7 @@ pub(crate) enum Command {
     GiveKeys(give_keys::GiveKeysArgs),
     #[command(hide = true)]
     CniList(cni_list::CniListArgs),
-    Overlay(datapath::OverlayCommandArgs),
+    Overlay(OverlayCommandArgs),
     Store(store::StoreCommandArgs),
     Backup(backup::BackupArgs),
     Migrate(migrate::MigrateArgs),
@@ -71,6 +75,27 @@ Examples:
     },
 }
 
+/// Shows or changes the overlay network, and shows its packets on this host
+#[derive(Debug, clap::Args)]
+pub(crate) struct OverlayCommandArgs {
+    #[command(subcommand)]
+    pub(crate) command: OverlayCommand,
+    /// Output format
+    // It has the type that the store's options give it, because clap shares its value with them.
+    #[arg(long, short, global = true, default_value = "text", value_name = "FORMAT")]
+    #[arg(value_parser = EnumValueParser::new().map(|format| match format {
+        datapath::ReportFormat::Text => OutputFormat::Simple,
+        datapath::ReportFormat::Json => OutputFormat::Json,
+    }))]
+    pub(crate) output: OutputFormat,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum OverlayCommand {
+    Config(crate::network_config::ConfigArgs),
+    Datapath(datapath::DatapathArgs),
+}
+
 impl Command {
     /// The options for the store, if the command asks it and has none of etcdctl 3.
     pub(crate) fn store_mut(&mut self) -> Option<&mut StoreArgs> {
@@ -79,6 +104,9 @@ impl Command {
             Command::PingMesh(args) => Some(&mut args.store),
             Command::Containers(args) => Some(&mut args.store),
             Command::Drain(args) => Some(&mut args.store),
+            Command::Overlay(OverlayCommandArgs { command: OverlayCommand::Config(args), .. }) => {
+                Some(&mut args.store)
+            }
             Command::Key(command) => Some(command.store_mut()),
             Command::Member(args) if !args.is_v3() => Some(&mut args.store),
             Command::Migrate(args) => Some(&mut args.store),
@@ -93,7 +121,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::common::{command_line::parse, output::OutputFormat};
+    use crate::common::command_line::parse;
 
     #[test]
     fn the_definition_is_consistent() {

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["member", "move-leader", "endpoint", "alarm", "defrag", "check", "backup", "store", "migrate"],
     ),
     ("Commands for users and certificates", &["user", "role", "auth", "pki"]),
-    ("Commands for this host's network", &["overlay", "network", "docker-opts"]),
+    ("Commands for the network", &["overlay", "network", "docker-opts"]),
     ("Commands for the shell", &["completions"]),
 ];
 

@@ -24,6 +24,7 @@ mod etcdctl;
 mod help;
 mod hosts;
 mod manual;
+mod network_config;
 mod on_host;
 mod pki;
 
@@ -38,7 +39,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::Con
 #[cfg(test)]
 use weft_test_support as _;
 
-use args::{Cli, Command};
+use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
 use common::{
     command_line::{self, command_name, program_name},
     exit::Exit,
@@ -190,7 +191,14 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::EnvFile(args) => env_file::run(&args)?,
         Command::GiveKeys(args) => give_keys::run(&args)?,
         Command::CniList(args) => cni_list::run(&args)?,
-        Command::Overlay(args) => with_runtime(false, datapath::run(&args, &mut out, &mut err))??,
+        Command::Overlay(OverlayCommandArgs { command, output }) => match command {
+            OverlayCommand::Config(args) => {
+                with_runtime(args.store.debug, network_config::run(&args, &mut out))??
+            }
+            OverlayCommand::Datapath(args) => {
+                with_runtime(false, datapath::run(&args, output.into(), &mut out, &mut err))??
+            }
+        },
         Command::Store(args) => match store::run(args)? {},
         Command::Backup(args) => backup::run(args)?,
         Command::Migrate(args) => with_runtime(args.store.debug, migrate::run(&args))??,

@@ -33,9 +33,8 @@ fn follow(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
         let sign = format!("run on {}: ", host.address);
         text.lines().filter_map(|line| line.split_once(&sign)).try_for_each(|(_, line)| shell(host, line))?;
     }
-    if let Some((_, line)) = text.lines().find_map(|line| line.split_once("after you run: cli set ")) {
-        let (key, value) = line.split_once(' ').context("no value")?;
-        pair.cli(&["set", key, value.trim_matches('\'')])?.ok()?;
+    if let Some((_, line)) = text.lines().find_map(|line| line.split_once("after you run: cli ")) {
+        pair.cli(&line.split(' ').collect::<Vec<_>>())?.ok()?;
         pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
     }
     Ok(())
@@ -116,7 +115,7 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
     let mut pair =
         ContainerPair::start(&fabric, &config.to_string(), &[&format!("-public-ip={TRANSLATED}")])?;
     let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} lets in only answers");
-    let words = [closed.as_str(), r#""PersistentKeepaliveInterval":25"#, "1 of 2 paths\n"];
+    let words = [closed.as_str(), "PersistentKeepaliveInterval=25", "1 of 2 paths\n"];
     broken(&pair, &words)?;
     // What the first probes have opened does not mislead the next.
     let text = broken(&pair, &words)?;
@@ -230,4 +229,41 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
     pair.nodes[0].stop().and_then(|()| pair.nodes[0].start())?;
     complete(&pair)?;
     pair.says_in_health("encryption: seen on 2 of 2 paths")
+}
+
+#[test]
+fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    for host in &fabric.hosts {
+        host.ns.run("iptables", "-A INPUT -i eth0 -p udp ! --dport 8472 -j DROP")?.ok()?;
+    }
+    let mut pair =
+        ContainerPair::of(&fabric, &CONFIG.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#), &[])?;
+    let mut change = |backend: &str, is_refused_first: bool| -> Result<()> {
+        let mut words = vec!["overlay", "config", backend];
+        if is_refused_first {
+            let out = pair.cli(&words)?;
+            ensure!(out.code == Some(1) && out.stderr.contains("--end-encryption"), "{out}");
+            words.push("--end-encryption");
+        }
+        let out = pair.cli(&words)?;
+        ensure!(out.ok()?.contains("restart overlayd, then") && !out.stdout.contains("let in"), "{out}");
+        pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
+        wait_for("an echo between containers", SOON, || ping(&pair.boxes[0].ns, pair.boxes[1].address, 56))
+    };
+    change("Backend.Type=wireguard", false)?;
+    change("Backend.Type=udp", true)?;
+    change("Backend.Type=wireguard", false)?;
+    change("Backend.Type=vxlan", true)?;
+    pair.says_in_health("no longer encrypted")?;
+    for words in [["overlay", "config", "-o", "json"], ["overlay", "-o", "json", "config"]] {
+        let out = pair.cli(&words)?;
+        let backend = serde_json::from_str::<Value>(out.ok()?)?["Backend"].take();
+        ensure!(
+            backend == json!({"Type": "vxlan", "Datapath": "rust", "Port": 8472})
+                && out.stdout.lines().count() == 1,
+            "{out}"
+        );
+    }
+    Ok(())
 }

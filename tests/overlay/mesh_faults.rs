@@ -532,7 +532,7 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
     let mut pair = ContainerPair::new(&fabric, &[])?;
     // The kernel lets 4 bytes more pass, for a VLAN tag.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
-    let command = r#"cli set /coreos.com/network/config '{"Backend":{"MTU":1404,"Type":"vxlan"},"Network":"172.17.0.0/16"}'"#;
+    let command = "cli overlay config Backend.MTU=1404";
     let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
     pair.told(&[
         &format!(
@@ -546,9 +546,7 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
     let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.exits(1)?)?;
     let path = &report["paths"][0];
     ensure!(path["fault"] == "length" && path["longest_packet"] == 1354, "{report}");
-    let words =
-        command.strip_prefix("cli set ").and_then(|words| words.split_once(" '")).context("the command")?;
-    pair.cli(&["set", words.0, words.1.trim_end_matches('\'')])?.ok()?;
+    pair.cli(&command.split(' ').skip(1).collect::<Vec<_>>())?.ok()?;
     for node in &mut pair.nodes {
         node.kill9()?;
         node.start()?;

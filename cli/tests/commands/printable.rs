@@ -27,7 +27,7 @@ fn a_report_cannot_fake_a_whole_mesh() {
         for (host, other) in [(5, 6), (6, 5)] {
             let report = format!(
                 r#"{{"version":1,"subnet":"172.17.{host}.0/24","public_ip":"10.0.0.{host}","hostname":"\u001b[2J","probes":[
-                {{"subnet":"172.17.{other}.0/24","public_ip":"10.0.0.{other}","sent":1,"received":0,"rtt_us":null,
+                {{"subnet":"172.17.{other}.0/24","public_ip":"10.0.0.{other}","sent":0,"received":0,"rtt_us":null,
                 "error":"\u001b[2J\u009b1;1H\nmesh is complete: 2 hosts, 2 of 2 paths\n"}}]}}"#
             );
             set(&format!("mesh/results/{id}/172.17.{host}.0-24"), &report);
@@ -44,8 +44,8 @@ from \\ to     10.0.0.5     10.0.0.6
 10.0.0.5             -  unreachable
 10.0.0.6   unreachable            -
 no container's packets probed at 10.0.0.5, 10.0.0.6: overlayd there is of an earlier release
-10.0.0.5 -> 10.0.0.6: unreachable: none of 1 probes answered ({forged})
-10.0.0.6 -> 10.0.0.5: unreachable: none of 1 probes answered ({forged})
+[lease-ignored] 10.0.0.5 -> 10.0.0.6: unreachable: not probed ({forged})
+[lease-ignored] 10.0.0.6 -> 10.0.0.5: unreachable: not probed ({forged})
 mesh is broken: 2 hosts, 0 of 2 paths
 "
         )

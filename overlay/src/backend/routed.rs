@@ -84,7 +84,7 @@ impl Routed {
     }
 }
 
-/// Removes the devices of other backends that have an address in these networks, and leaves `device`. Returns their names.
+/// Removes the devices of other backends that have an address in these networks, and leaves those that `stay`. Returns their names.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -92,12 +92,12 @@ pub(crate) async fn remove_devices(
     netlink: &Netlink,
     vni: Vni,
     networks: &[Subnet],
-    device: Option<&str>,
+    stay: impl Fn(&str) -> bool,
 ) -> Result<Vec<String>, DeviceError> {
     let interfaces = netlink.interfaces().await?;
     let others: BTreeSet<&str> =
         of_other_networks(vni, &interfaces).into_iter().map(|device| device.name.as_str()).collect();
-    let is_left = |name: &str| is_overlay_device(name) && Some(name) != device && !others.contains(name);
+    let is_left = |name: &str| is_overlay_device(name) && !stay(name) && !others.contains(name);
     let mut removed = Vec::new();
     for device in interfaces.iter().filter(|device| is_left(&device.name)) {
         let is_in_them = |address: &IpAddr| networks.iter().any(|network| network.contains(*address));
@@ -224,7 +224,7 @@ impl DataPath for Routed {
             self.host.netlink.add_routes(&self.guard()).await?;
             let device = self.device().to_owned();
             let Host { netlink, vni, .. } = &self.host;
-            remove_devices(netlink, *vni, &self.host.networks(), Some(&device)).await?;
+            remove_devices(netlink, *vni, &self.host.networks(), |name| name == device).await?;
             if let Some(tunnel) = &mut self.tunnel {
                 return tunnel.configure(own).await;
             }

@@ -5,7 +5,8 @@ use tracing::info;
 use super::DaemonError;
 use super::second_stack::{Ipv6Host, SecondStack};
 use super::start::{Resumed, Start};
-use crate::backend::{DataPath, DeviceError, HostSetup, Place, vxlan};
+use crate::backend::{DataPath, DeviceError, HostSetup, Place, remove_devices, vxlan};
+use crate::config::network::BackendConfig;
 use crate::diagnosis::status_socket::server::StatusServer;
 use crate::host::claim::VniClaim;
 use crate::host::system::file::Directory;
@@ -14,6 +15,7 @@ use crate::host::underlay::networks::HostNetworks;
 use crate::host::watch::HostWatch;
 use crate::leases::source::Upkeep;
 use crate::leases::{Claim, KeeperSettings};
+use crate::problem::log_warn;
 use crate::types::{Family, HostId, VtepMac};
 use crate::wire::env::Previous;
 use crate::wire::lease::{LeaseName, LeaseValue};
@@ -113,6 +115,27 @@ impl Start<'_> {
         Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
     }
 
+    /// Removes the devices of another backend that may hold this one's UDP port, or have encrypted. The others go once there is a subnet.
+    async fn remove_other_tunnels(&self) -> Result<(), DaemonError> {
+        let backend = &self.network.backend;
+        let is_wireguard = |name: &str| name.starts_with("flannel-wg");
+        let stays = |name: &str| match backend {
+            BackendConfig::WireGuard(_) => is_wireguard(name),
+            BackendConfig::Udp { .. } => {
+                name.strip_prefix("flannel").is_some_and(|it| it.parse::<u8>().is_ok())
+            }
+            _ => !is_wireguard(name),
+        };
+        let networks: Vec<_> = self.network.networks().chain(self.previous().network).collect();
+        let removed = remove_devices(&self.netlink, backend.vni(), &networks, stays).await?;
+        if removed.iter().any(|name| is_wireguard(name)) {
+            log_warn(
+                "containers' packets are no longer encrypted: the network config names another backend now",
+            );
+        }
+        Ok(())
+    }
+
     /// Opens the devices and leases a subnet. Sets `mac` to the VTEP address in the lease.
     pub(super) async fn lease(
         &self,
@@ -120,6 +143,7 @@ impl Start<'_> {
         mac: &mut [u8; 6],
     ) -> Result<LeasedHost, DaemonError> {
         self.check_identity(&mut host).await?;
+        self.remove_other_tunnels().await?;
         let SurveyedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
         let (backend, lease_type) = (&*self.backend, self.network.backend.lease_type());
         let (datapath, second) = match ipv6 {

@@ -27,7 +27,7 @@ pub async fn remove(
     let Previous { network, subnet } = Previous::of(family, left);
     let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
     let netlink = netlink.of(family);
-    let devices = remove_devices(&netlink, vni, &[network], None).await?;
+    let devices = remove_devices(&netlink, vni, &[network], |_| false).await?;
     netlink.keep_routes(&[network], &BTreeSet::new(), |_| false).await?;
     let nothing = FirewallConfig {
         network,

@@ -126,13 +126,6 @@ pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
     found
 }
 
-/// Whether the text of a network config must not be shown: it has a `PSK`, or a key that may be meant as one.
-pub fn may_hold_secret(text: &str) -> bool {
-    let backend = gojson::object(text).ok().and_then(|top| gojson::field(&top, "Backend").cloned());
-    let has_psk = matches!(backend, Some(Value::Object(options)) if gojson::field(&options, "PSK").is_some());
-    has_psk || !unknown_keys(text).is_empty()
-}
-
 fn ignored(
     object: &Map<String, Value>,
     known: &[&'static str],
@@ -253,14 +246,10 @@ mod tests {
             r#""Backend":{"Type":"wireguard","PSK":"<PSK>",}"#,
         ] {
             let shown = match NetworkConfig::parse(&config(rest)) {
-                Ok(parsed) => {
-                    assert!(may_hold_secret(&config(rest)), "{rest}");
-                    format!("{parsed:?}")
-                }
+                Ok(parsed) => format!("{parsed:?}"),
                 Err(error) => error.to_string(),
             } + &said(rest);
             assert!(!shown.contains(&PSK[..8]) && !shown.contains("115, 101, 99"), "{shown}");
         }
-        assert!(!may_hold_secret(&config(r#""Backend":{"Type":"wireguard"}"#)));
     }
 }

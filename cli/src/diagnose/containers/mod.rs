@@ -61,16 +61,16 @@ pub(crate) struct ContainersArgs {
 }
 
 /// A network in the store.
-struct Network {
+pub(crate) struct Network {
     store: Client,
-    registry: Registry,
+    pub(crate) registry: Registry,
     prefix: String,
     limit: Duration,
 }
 
 impl Network {
     /// `None` after wrong usage, which it has reported.
-    async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
+    pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
         if args.output == OutputFormat::Extended {
             say("Error:  --output extended is for key commands; this one has simple and json");
             return Ok(None);
@@ -93,7 +93,7 @@ impl Network {
         }))
     }
 
-    fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+    pub(crate) fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
         in_time(self.limit, Box::pin(work))
     }
 

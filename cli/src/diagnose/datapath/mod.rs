@@ -12,39 +12,30 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 use overlay::api::status_socket::Client;
 use overlay::datapath::recording::Limits;
 use overlay::datapath::status::DEFAULT_SOCKET;
 use store_client::Printable;
 
 use crate::common::exit::Exit;
-use crate::common::output::print_json;
-
-/// Shows the overlay on this host
-#[derive(Debug, Args)]
-pub(crate) struct OverlayCommandArgs {
-    #[command(subcommand)]
-    command: OverlayCommand,
-    /// Output format
-    #[arg(long, short, global = true, value_enum, default_value_t, value_name = "FORMAT")]
-    output: ReportFormat,
-}
-
-#[derive(Debug, Subcommand)]
-enum OverlayCommand {
-    Datapath(DatapathArgs),
-}
+use crate::common::output::{OutputFormat, print_json};
 
 /// How a report is printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-enum ReportFormat {
+pub(crate) enum ReportFormat {
     /// Tables
     #[default]
     #[value(alias = "simple")]
     Text,
     /// One JSON object on one line
     Json,
+}
+
+impl From<OutputFormat> for ReportFormat {
+    fn from(format: OutputFormat) -> Self {
+        if format == OutputFormat::Json { Self::Json } else { Self::Text }
+    }
 }
 
 /// Shows which packets this host's overlayd carries and drops, or captures them
@@ -66,7 +57,7 @@ checksums that are not filled in yet. It ends at the first limit that is reached
 
 Exit codes: 0 shown, saved, paused; 1 overlayd does not answer, its data path has stopped, the capture is not \
 complete, or there is no shortcut to pause; 2 usage")]
-struct DatapathArgs {
+pub(crate) struct DatapathArgs {
     /// overlayd's status socket (its -status-socket)
     #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET, value_hint = clap::ValueHint::FilePath)]
     socket: PathBuf,
@@ -121,29 +112,29 @@ impl LimitArgs {
     }
 }
 
-/// Runs `cli overlay`.
+/// Runs `cli overlay datapath`.
 ///
 /// # Errors
 /// Those of `out` and `err`. Any other error is printed and gives the exit code.
 pub(crate) async fn run(
-    args: &OverlayCommandArgs,
+    datapath: &DatapathArgs,
+    format: ReportFormat,
     out: &mut (dyn Write + Send),
     err: &mut (dyn Write + Send),
 ) -> io::Result<Exit> {
-    let OverlayCommand::Datapath(datapath) = &args.command;
     let client = Client::new(&datapath.socket);
     let err = &mut Printable::text(err);
     if let Some(file) = &datapath.pcap {
         let options = pcap::CaptureOptions { file, limits: datapath.limits.limits(), force: datapath.force };
-        return pcap::save(&client, &options, args.output, out, err).await;
+        return pcap::save(&client, &options, format, out, err).await;
     }
     let out = &mut Printable::lines(out);
     if let Some(time) = datapath.pause {
-        return pause::ask(&client, time, args.output, out, err).await;
+        return pause::ask(&client, time, format, out, err).await;
     }
     if let Some(seconds) = datapath.watch {
         return tokio::select! {
-            ended = watch::follow(&client, Duration::from_secs(seconds), args.output, out, err) => ended,
+            ended = watch::follow(&client, Duration::from_secs(seconds), format, out, err) => ended,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Success),
         };
     }
@@ -151,7 +142,7 @@ pub(crate) async fn run(
         Ok(report) => report,
         Err(error) => return failed(err, &error),
     };
-    match args.output {
+    match format {
         ReportFormat::Json => print_json(out, &report)?,
         ReportFormat::Text => show::text(out, &report)?,
     }

@@ -3,16 +3,13 @@
 use overlay::{
     api::{
         config::NetworkConfig,
-        wire::{
-            config_keys::may_hold_secret,
-            mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
-        },
+        wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
     },
     types::{Family, Mtu},
 };
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use crate::common::output::MAX_TEXT;
+use crate::network_config::edit::{Setting, edit};
 
 /// Seconds between keepalives that hold a way through usual firewalls and NAT open.
 const KEEPALIVE_S: u16 = 25;
@@ -21,18 +18,15 @@ const IPV4_MIN: u16 = 576;
 
 pub(super) struct StoredConfig {
     pub(super) parsed: NetworkConfig,
-    json: Map<String, Value>,
-    /// The command that writes it, up to the value, if one does.
+    text: String,
+    /// The command that changes it, up to the keys, if one does.
     write: Option<String>,
-    may_hold_secret: bool,
 }
 
 impl StoredConfig {
     /// `None` if it is not valid.
     pub(super) fn new(text: &str, write: Option<String>) -> Option<Self> {
-        let text = text.trim_start_matches('\u{feff}');
-        let (parsed, json) = (NetworkConfig::parse(text).ok()?, serde_json::from_str(text).ok()?);
-        Some(Self { parsed, json, write, may_hold_secret: may_hold_secret(text) })
+        Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), write })
     }
 
     /// What makes containers send packets that arrive, given the `longest` that do.
@@ -91,35 +85,24 @@ impl StoredConfig {
         ))
     }
 
-    /// How to set these keys of `Backend`: a command, unless that would show a secret, be too long, or be refused by overlayd.
+    /// How to set these keys of `Backend`: a command, unless that would be refused.
     fn set(&self, options: &[(&str, Value)]) -> String {
-        let mut config = self.json.clone();
-        let backend = take(&mut config, "Backend").filter(Value::is_object);
-        let mut backend = backend.unwrap_or_else(|| json!({"Type": "vxlan"}));
-        if let Some(backend) = backend.as_object_mut() {
-            for (key, value) in options {
-                take(backend, key);
-                backend.insert((*key).to_owned(), value.clone());
-            }
-        }
-        config.insert("Backend".to_owned(), backend);
-        let config = Value::Object(config).to_string();
-        let is_valid = NetworkConfig::parse(&config).is_ok();
-        let config = config.replace('\'', r"'\''");
-        let Some(write) =
-            self.write.as_ref().filter(|_| is_valid && config.len() <= MAX_TEXT && !self.may_hold_secret)
-        else {
-            let options = options.iter().map(|(key, value)| format!("Backend.{key} to {value}"));
-            return format!("set {} in the network config", options.collect::<Vec<_>>().join(" and "));
+        let settings: Vec<Setting> = options
+            .iter()
+            .map(|(key, value)| Setting(format!("Backend.{key}"), Some(value.clone())))
+            .collect();
+        let is_valid = edit(&self.text, &settings).is_ok_and(|edited| !edited.ends_encryption);
+        let words = |between: &str| -> Vec<String> {
+            options
+                .iter()
+                .map(|(key, value)| format!("Backend.{key}{between}{}", value.to_string().trim_matches('"')))
+                .collect()
         };
-        format!("run: {write} '{config}'")
+        match self.write.as_ref().filter(|_| is_valid) {
+            Some(write) => format!("run: {write} {}", words("=").join(" ")),
+            None => format!("set {} in the network config", words(" to ").join(" and ")),
+        }
     }
-}
-
-/// Removes a key in any case of its letters, as it is read.
-fn take(object: &mut Map<String, Value>, key: &str) -> Option<Value> {
-    let found = object.keys().find(|found| found.eq_ignore_ascii_case(key))?.clone();
-    object.remove(&found)
 }
 
 #[cfg(test)]
@@ -127,27 +110,22 @@ mod tests {
     use super::*;
 
     fn shorter(config: &str, longest: &[(Family, u16)]) -> String {
-        let config = StoredConfig::new(config, Some("cli set /n/config".to_owned()));
+        let config = StoredConfig::new(config, Some("cli overlay config".to_owned()));
         config.and_then(|config| config.shorter_packets(longest)).unwrap_or_default()
     }
 
     #[test]
-    fn the_command_keeps_the_rest_of_the_config_and_shows_no_secret() {
+    fn the_command_names_only_its_key() {
         let cure = |config: &str| shorter(config, &[(Family::V4, 1350)]);
-        let told = cure(
-            "\u{feff}{\"Network\":\"10.5.0.0/16\",\"backend\":{\"Type\":\"vxlan\",\"VNI\":7,\"mtu\":1500}}",
-        );
-        let command =
-            r#"cli set /n/config '{"Backend":{"MTU":1400,"Type":"vxlan","VNI":7},"Network":"10.5.0.0/16"}'"#;
-        assert!(told.ends_with(command), "{told}");
-        let told = cure(r#"{"Network":"10.5.0.0/16"}"#);
-        assert!(told.contains(r#""MTU":1400,"Type":"vxlan"}"#), "{told}");
-        let told = cure(r#"{"Network":"10.5.0.0/16","PKS":"It's secret"}"#);
-        assert!(told.ends_with("in the network config") && !told.contains("secret"), "{told}");
-        let told = cure(
-            r#"{"Network":"10.5.0.0/16","Backend":{"Type":"wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="}}"#,
-        );
-        assert!(told.ends_with("after you set Backend.MTU to 1430 in the network config"), "{told}");
+        for config in
+            ["\u{feff}{\"Network\":\"10.5.0.0/16\"}", r#"{"Network":"10.5.0.0/16","PKS":"It's secret"}"#]
+        {
+            assert!(
+                cure(config).ends_with("after you run: cli overlay config Backend.MTU=1400"),
+                "{}",
+                cure(config)
+            );
+        }
         assert_eq!(cure("[]"), "");
         assert!(
             shorter(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
@@ -160,8 +138,8 @@ mod tests {
         let cure = |backend: &str, longest: &[(Family, u16)]| {
             shorter(&format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#), longest)
         };
-        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains(r#""MTU":1400"#));
-        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains(r#""MTU":1390"#));
+        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains("MTU=1400"));
+        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains("MTU=1390"));
         let without_option = cure("host-gw", &[(Family::V4, 1400)]);
         assert!(
             without_option.contains("lower that of the hosts' interfaces") && !without_option.contains("cli")

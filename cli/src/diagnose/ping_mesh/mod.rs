@@ -30,7 +30,7 @@ use clap::Args;
 use overlay::{
     api::{
         config::EtcdApi,
-        registry::{self, Keys},
+        registry,
         wire::mesh::{self, ProbeReport, ProbeRequest},
     },
     types::Subnet,
@@ -241,7 +241,9 @@ async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
             now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
         })
     };
-    let write = format!("cli {} {prefix}/config", if matches!(keys, Keys::V2(_)) { "set" } else { "kv put" });
+    let of_prefix =
+        if prefix == "/coreos.com/network" { String::new() } else { format!(" --prefix {prefix}") };
+    let write = format!("cli overlay config{of_prefix}");
     let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| hosts.ask(request, awaited).await;
     let mesh = examine(args, request, (&picture, Some(write)), names, ask).await;
     let what = format!("the probes' request and reports under {prefix}/mesh");
