@@ -152,7 +152,7 @@ fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
 
 #[test]
 fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
-    shows(NAT, &[r#""PersistentKeepaliveInterval":3"#])
+    shows(NAT, &["PersistentKeepaliveInterval=3"])
 }
 
 #[test]

@@ -175,7 +175,7 @@ fn a_drop_of_iptables_legacy_is_named_beside_the_rules_of_today() -> Result<()> 
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
     let cure = told(&mut nodes[1], "iptables-legacy", "FORWARD policy DROP`")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
-    ensure!(cure == format!("until the next boot, run: iptables-legacy -I FORWARD {ALL}"), "{cure}");
+    ensure!(cure == format!("until the next boot, run: iptables-legacy -A FORWARD {ALL}"), "{cure}");
     mend(&mut nodes[1], &cure)?;
     reach(&boxes)
 }
@@ -199,7 +199,7 @@ fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<(
     ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
     let cure = told(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
-    ensure!(cure == format!("until the next boot, run: iptables-nft -I FORWARD {ALL}"), "{cure}");
+    ensure!(cure == format!("until the next boot, run: iptables-nft -A FORWARD {ALL}"), "{cure}");
     mend(&mut nodes[1], &cure)?;
     reach(&boxes)
 }

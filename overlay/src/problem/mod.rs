@@ -174,7 +174,7 @@ pub(crate) fn log_warn(text: &str) {
 /// Logs a problem without listing it, unless it was logged a moment ago.
 pub(crate) fn log_only(code: Code, text: &str) {
     if should_log(text) {
-        warn!(%code, "[{code}] {text}");
+        warn!("[{code}] {text}");
     }
 }
 
