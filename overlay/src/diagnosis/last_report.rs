@@ -7,6 +7,7 @@ use store_client::v3::Client;
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::exchange::REPORT_LEASE;
 use crate::config::Config;
 use crate::host::kernel::sysctl;
 use crate::host::system::file;
@@ -41,5 +42,5 @@ async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     (report.complaints, report.codes) = (vec![why], vec![Code::OverlaydStopped]);
     report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
-    network.keys.rewrite(&key, text, REPORT_TTL_S).await.ok()
+    network.keys.rewrite(&key, text, REPORT_TTL_S, &REPORT_LEASE).await.ok()
 }

@@ -11,7 +11,7 @@ mod store;
 use store_client::ClientError;
 use tokio::sync::mpsc;
 
-pub(crate) use self::store::StoreKeys;
+pub(crate) use self::store::{REPORT_LEASE, StoreKeys};
 use crate::types::Subnet;
 
 /// What `cli` asks for.

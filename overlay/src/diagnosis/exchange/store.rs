@@ -1,5 +1,6 @@
 //! Requests and reports as keys in the store. [`crate::wire::mesh`] and [`crate::wire::mesh::node_report`] name the keys.
 
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use store_client::{ClientError, Node};
@@ -18,6 +19,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a
 /// quorum read, which a member that hangs or is cut off cannot answer.
 const RESYNC: Duration = Duration::from_secs(30);
+
+/// The v3 lease of this process's reports. The one that the key has may be another identity's, which a node may not renew.
+pub(crate) static REPORT_LEASE: AtomicI64 = AtomicI64::new(0);
 
 /// The keys of one network.
 #[derive(Clone)]
@@ -56,7 +60,7 @@ impl StoreKeys {
     }
 
     pub(super) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
-        self.keys.rewrite(&report_key(&self.prefix, subnet), json, REPORT_TTL_S).await
+        self.keys.rewrite(&report_key(&self.prefix, subnet), json, REPORT_TTL_S, &REPORT_LEASE).await
     }
 
     /// With the command that lets the role `overlay` write reports.

@@ -4,6 +4,8 @@
 //! seconds that it has left; error 100 says that there is no such key, 101 and 105 that a condition does not hold. What the v3
 //! API calls a revision is an index here.
 
+use std::sync::atomic::AtomicI64;
+
 use store_client::{Client, ClientError, Node, Response};
 
 use super::{v2, v3};
@@ -74,17 +76,22 @@ impl Keys {
         }
     }
 
-    /// Writes a key that always gets the same time to live. With the v3 API it keeps its lease, where [`Self::put`] leaves one behind.
+    /// Writes a key that always gets the same time to live. With the v3 API it reuses one `lease`, which is 0 at first, where
+    /// [`Self::put`] leaves one behind each time.
     ///
     /// # Errors
     /// When the store refuses or does not answer.
-    pub async fn rewrite(&self, key: &str, value: String, ttl_s: u64) -> Result<(), ClientError> {
-        if let Self::V3(client) = self
-            && v3::put_with_its_lease(client, key, &value, ttl_s).await.is_some()
-        {
-            return Ok(());
+    pub async fn rewrite(
+        &self,
+        key: &str,
+        value: String,
+        ttl_s: u64,
+        lease: &AtomicI64,
+    ) -> Result<(), ClientError> {
+        match self {
+            Self::V2(_) => self.put(key, value, Some(ttl_s), Condition::Always).await.map(drop),
+            Self::V3(client) => v3::rewrite(client, key, value, ttl_s, lease).await,
         }
-        self.put(key, value, Some(ttl_s), Condition::Always).await.map(drop)
     }
 
     /// Makes a directory that goes after so many seconds, with all that is in it. With the v3 API there are no directories, and

@@ -4,6 +4,7 @@
 //! without a key, as flannel's do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -87,17 +88,23 @@ pub(super) async fn put(
     Ok(written?.map(|kv| node(&kv, ttl)).unwrap_or_default())
 }
 
-/// Renews the key's lease, and writes the value. `None` if there is no such lease of this length, or this client may not use it.
-pub(super) async fn put_with_its_lease(client: &Client, key: &str, value: &str, ttl_s: u64) -> Option<()> {
-    let request = RangeRequest { key: bytes(key), keys_only: true, ..RangeRequest::default() };
-    let lease =
-        client.range(request).await.ok()?.kvs.first().map(|kv| kv.lease).filter(|lease| *lease != 0)?;
-    client.lease_keep_alive_once(lease).await.ok().filter(|renewed| unsigned(renewed.ttl) == ttl_s)?;
-    client
-        .put(PutRequest { key: bytes(key), value: bytes(value), lease, ..PutRequest::default() })
-        .await
-        .ok()
-        .map(drop)
+/// Renews the `lease`, or replaces it if it has ended, and writes the key with it.
+pub(super) async fn rewrite(
+    client: &Client,
+    key: &str,
+    value: String,
+    ttl_s: u64,
+    lease: &AtomicI64,
+) -> Result<(), ClientError> {
+    let mut id = lease.load(Ordering::Relaxed);
+    if id == 0 || !client.lease_keep_alive_once(id).await.is_ok_and(|renewed| renewed.ttl > 0) {
+        let ttl = i64::try_from(ttl_s).unwrap_or(i64::MAX);
+        id = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.id;
+        lease.store(id, Ordering::Relaxed);
+    }
+    // A node may write only in a transaction.
+    let put = PutRequest { key: bytes(key), value: value.into(), lease: id, ..PutRequest::default() };
+    commit(client, key, Condition::Always, vec![op(Request::RequestPut(put))]).await.map(drop)
 }
 
 pub(super) async fn delete(client: &Client, key: &str, index: u64) -> Result<(), ClientError> {
