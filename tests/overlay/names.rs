@@ -239,7 +239,11 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
         Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"]
             .take())
     };
-    let before = published()?;
+    let before = wait_for("the host's record, its container's, and that of its services", SOON, || {
+        let all = published()?;
+        ensure!(all.as_array().is_some_and(|all| all.len() == 3), "{all}");
+        Ok(all)
+    })?;
     let client = b.client(&fabric.hosts[B].ns, SOON)?;
     b.node.stop()?;
     let waiting = thread::spawn(move || client.lookup("db"));
