@@ -157,7 +157,7 @@ fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
 
 #[test]
 fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
-    let cure = "run on 10.99.0.3: iptables -I INPUT 1 -p 4 -j ACCEPT";
+    let cure = "run on 10.99.0.3: iptables -I INPUT 1 -s 10.99.0.2/32 -p 4 -j ACCEPT";
     shows(IPIP, &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", cure, "the shortcut carries ipip\n"])
 }
 

@@ -346,6 +346,8 @@ fn decides_on_the_shortcut(
 /// firewalld as its package leaves it: the tunnel's port is shut, and what is forwarded is refused.
 #[test]
 fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()> {
+    const TUNNEL: &str =
+        "rule family=ipv4 source address=192.168.31.63/32 port port=8472 protocol=udp accept";
     let fabric = Fabric::new(&HOSTS[..2])?;
     let root = Root::prepared("debian-firewalld")?;
     let machine = root.boot(&fabric.hosts[1].ns)?;
@@ -357,7 +359,7 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     for (what, cure) in [
         (
             "nftables drops what other hosts send through the tunnel: `",
-            "firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --reload",
+            &format!("firewall-cmd --permanent --add-rich-rule='{TUNNEL}' && firewall-cmd --reload")[..],
         ),
         (
             "nftables drops packets between containers of different hosts: `",
@@ -373,7 +375,7 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     }
     reach(&boxes)?;
     nodes[1].process()?.wait_for_log(MENDED, SOON)?;
-    let [shut, open] = ["firewall-cmd --remove-port=8472/udp", "firewall-cmd --reload"];
+    let [shut, open] = [&format!("firewall-cmd --remove-rich-rule='{TUNNEL}'"), "firewall-cmd --reload"];
     decides_on_the_shortcut(&machine, &mut nodes, &boxes, shut, open)?;
     machine.power_off()
 }
@@ -390,7 +392,8 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     is_cut_off(&boxes[0].ns, &boxes[1])?;
     let shut = "iptables drops what other hosts send through the tunnel: `INPUT policy DROP`";
     let shut = nodes[1].process()?.wait_for_log(shut, SOON)?;
-    let cure = "ufw prepend allow in 8472/udp";
+    let tunnel = "in proto udp from 192.168.31.63/32 to any port 8472";
+    let cure = &format!("ufw prepend allow {tunnel}");
     ensure!(shut.ends_with(&format!("; to fix that, run: {cure}")), "{shut}");
     machine.run(cure)?.ok()?;
     reach(&boxes)?;
@@ -405,9 +408,10 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     machine.run("ufw reload")?.ok()?;
     reach(&boxes)?;
     // The same form as the cure's, which ufw takes for the same rule.
-    machine.run("ufw delete allow in 8472/udp && ufw deny in 8472/udp")?.ok()?;
+    machine.run(&format!("ufw delete allow {tunnel} && ufw deny {tunnel}"))?.ok()?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
-    let cure = cure_in(&nodes[1].process()?.wait_for_log("`ufw-user-input -p udp", SOON)?)?;
+    let cure =
+        cure_in(&nodes[1].process()?.wait_for_log("`ufw-user-input -s 192.168.31.63/32 -p udp", SOON)?)?;
     machine.run(&cure["run: ".len()..])?.ok()?;
     reach(&boxes)?;
     let rule = format!("deny proto udp from {}", boxes[0].address);

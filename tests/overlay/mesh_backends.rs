@@ -62,8 +62,9 @@ fn mend_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
             "iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT; iptables -P INPUT DROP",
         )?;
     }
-    let cures =
-        [A, B].map(|host| format!("run on {host}: iptables -A INPUT -p udp --dport {port} -j ACCEPT"));
+    let cures = [(A, B), (B, A)].map(|(host, other)| {
+        format!("run on {host}: iptables -A INPUT -s {other}/32 -p udp --dport {port} -j ACCEPT")
+    });
     let text = broken(&pair, &[&cures[0], &cures[1], "0 of 2 paths"])?;
     ensure!(!text.contains("Keepalive") && (port == 8472 || !text.contains("8472")), "{text}");
     follow(&mut pair, &text)?;

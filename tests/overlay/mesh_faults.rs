@@ -138,7 +138,7 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
         &none,
         &format!(
             "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
-             {B}: iptables -A INPUT -p udp --dport 8473 -j ACCEPT"
+             {B}: iptables -A INPUT -s 172.17.0.0/16 -p udp --dport 8473 -j ACCEPT"
         ),
         &format!("{A} -> {B}: unreachable: none of 3 probes answered"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
@@ -456,7 +456,7 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
         let named = format!(
-            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A} -p udp --dport 8472 -j ACCEPT"
+            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
         );
         pair.mend(&pair.told(&[&named, there, back, broken])?)?;
     }
@@ -615,8 +615,8 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
     shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
     let port = format!(
         "{B} (<S6>): nftables drops what other hosts send through the tunnel: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
-         chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in udp dport \
-         8472 accept"
+         chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in ip6 saddr \
+         fd99::63/128 udp dport 8472 accept"
     );
     let silent = "unreachable: none of 3 probes answered";
     let out = pair.told(&[&port, &only_ipv4(A, B, silent), &only_ipv4(B, A, silent), broken])?;

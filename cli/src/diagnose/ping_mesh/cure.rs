@@ -4,7 +4,7 @@
 //! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
 //! of the values in it. A network, port or protocol must be one that the network config names.
 
-use std::{net::IpAddr, time::Duration};
+use std::time::Duration;
 
 use overlay::{
     api::{
@@ -163,8 +163,9 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
                 ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", needs.network(from)?),
                 ["-p", protocol] if needs.has_protocol(protocol) => rest.join(" "),
                 ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", needs.port(port)?),
+                ["-s", from, "-p", "4"] if needs.has_protocol("4") => format!("-s {} -p 4", sender(from)?),
                 ["-s", from, "-p", "udp", "--dport", port] => {
-                    format!("-s {} -p udp --dport {}", from.parse::<IpAddr>().ok()?, needs.port(port)?)
+                    format!("-s {} -p udp --dport {}", sender(from)?, needs.port(port)?)
                 }
                 _ => return None,
             };
@@ -176,6 +177,12 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
                     (format!(" position {}", handle.parse::<u64>().ok()?), rest)
                 }
                 rest => (String::new(), rest),
+            };
+            let (position, rest) = match rest {
+                [ip @ ("ip" | "ip6"), "saddr", from, rest @ ..] if matches!(rest, ["udp" | "meta", ..]) => {
+                    (format!("{position} {ip} saddr {}", sender(from)?), rest)
+                }
+                rest => (position, rest),
             };
             let packets = match rest {
                 // Questions for hardware addresses alone.
@@ -199,14 +206,40 @@ fn command(text: &str, needs: &Needs) -> Option<String> {
             )
         }
         ["ufw", rest @ ..] => ufw(rest, needs)?,
-        ["firewall-cmd", "--permanent", "--zone=trusted", source] => {
-            let source = needs.network(source.strip_prefix("--add-source=")?)?;
-            format!("firewall-cmd --permanent --zone=trusted --add-source={source}")
+        ["firewall-cmd", "--permanent", rest @ ..] => {
+            format!("firewall-cmd --permanent {}", firewalld(rest, needs)?)
         }
-        ["firewall-cmd", "--permanent", "--add-protocol=4"] if needs.has_protocol("4") => text.to_owned(),
-        ["firewall-cmd", "--permanent", port] => {
-            let port = needs.port(port.strip_prefix("--add-port=")?.strip_suffix("/udp")?)?;
-            format!("firewall-cmd --permanent --add-port={port}/udp")
+        _ => return None,
+    })
+}
+
+/// The same for the options of `firewall-cmd`. Earlier releases name no senders.
+fn firewalld(words: &[&str], needs: &Needs) -> Option<String> {
+    Some(match words {
+        ["--zone=trusted", source] => {
+            format!("--zone=trusted --add-source={}", needs.network(source.strip_prefix("--add-source=")?)?)
+        }
+        ["--add-protocol=4"] if needs.has_protocol("4") => words.concat(),
+        [port] => {
+            format!("--add-port={}/udp", needs.port(port.strip_prefix("--add-port=")?.strip_suffix("/udp")?)?)
+        }
+        [
+            "--add-rich-rule='rule",
+            family @ ("family=ipv4" | "family=ipv6"),
+            "source",
+            from,
+            packets @ ..,
+            "accept'",
+        ] => {
+            let packets = match packets {
+                ["port", port, "protocol=udp"] => {
+                    format!("port port={} protocol=udp", needs.port(port.strip_prefix("port=")?)?)
+                }
+                ["protocol", "value=4"] if needs.has_protocol("4") => packets.join(" "),
+                _ => return None,
+            };
+            let from = sender(from.strip_prefix("address=")?)?;
+            format!("--add-rich-rule='rule {family} source address={from} {packets} accept'")
         }
         _ => return None,
     })
@@ -224,6 +257,9 @@ fn ufw(words: &[&str], needs: &Needs) -> Option<String> {
         ("", [way @ ("in" | "out"), port]) => {
             format!("{way} {}/udp", needs.port(port.strip_suffix("/udp")?)?)
         }
+        ("", ["in", "proto", "udp", "from", from, "to", "any", "port", port]) => {
+            format!("in proto udp from {} to any port {}", sender(from)?, needs.port(port)?)
+        }
         (" route", [way @ ("in" | "out"), "on", device]) => format!("{way} on {}", tunnel(device)?),
         (" route", ["from", from, "to", to]) if from == to => {
             format!("from {0} to {0}", needs.network(from)?)
@@ -231,6 +267,11 @@ fn ufw(words: &[&str], needs: &Needs) -> Option<String> {
         _ => return None,
     };
     Some(format!("ufw{kind}{verb} allow {packets}"))
+}
+
+/// Any network will do, because a sender only narrows what a command opens.
+fn sender(text: &str) -> Option<Subnet> {
+    text.parse().ok()
 }
 
 /// A bridge that a container runtime makes.
@@ -304,6 +345,10 @@ mod tests {
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload",
             "firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --reload",
             "ufw prepend allow in 8472/udp",
+            "ufw prepend allow in proto udp from 10.0.0.2/32 to any port 8472",
+            "firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.0/28 port port=8472 protocol=udp accept'",
+            "nft add rule ip filter INPUT ip saddr 10.0.0.2/32 udp dport 8472 accept",
+            "iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT",
             "ufw route prepend allow in on flannel.1 && ufw route prepend allow out on flannel.1",
             "ufw route prepend allow in on flannel-wg",
             "iptables -I INPUT 1 -p 4 -j ACCEPT && nft insert rule inet t f meta l4proto 4 accept",

@@ -9,7 +9,7 @@ use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
 use crate::host::kernel::nftables::SOURCES;
 use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::Code;
-use crate::types::{Family, Wrapping};
+use crate::types::{Family, Subnet, Wrapping};
 use crate::wire::mesh::{Fault, PORT, UNTIL_BOOT};
 
 /// The cure where our own rules were turned off.
@@ -25,6 +25,34 @@ const WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets 
 const POLICIES: [&str; 6] =
     ["kube-network-policies", "KUBE-NWPLCY", "KUBE-POD-FW", "cali", "CILIUM", "WEAVE-NPC"];
 const A_POLICY: &str = "change the network policy that makes this rule, unless it is meant to drop them";
+
+/// So many hosts get a command each. More of them get one for their common network.
+const FEW_HOSTS: usize = 4;
+
+/// The packets that other hosts send to this one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Tunnel<'a> {
+    pub(crate) wrapping: Wrapping,
+    /// The addresses in their leases.
+    pub(crate) peers: &'a [IpAddr],
+}
+
+impl Tunnel<'_> {
+    /// The senders to let in. Empty if they are too many, and too far apart for one rule.
+    fn senders(self, rule: &Rule) -> Vec<Subnet> {
+        let mut peers: BTreeSet<IpAddr> = self.peers.iter().copied().collect();
+        if let Some(only) = rule.only_sender() {
+            peers = [only].into();
+        }
+        let (Some(first), Some(last), true) = (peers.first(), peers.last(), peers.len() > FEW_HOSTS) else {
+            return peers.into_iter().map(Subnet::host).collect();
+        };
+        // At most the size of one site.
+        let lengths = if first.is_ipv4() { 16..32 } else { 48..128 };
+        let mut networks = lengths.rev().filter_map(|len| Subnet::containing(*first, len));
+        Vec::from_iter(networks.find(|network| network.contains(*last)))
+    }
+}
 
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,7 +87,7 @@ pub(crate) fn fault(
     rule: &Rule,
     stages: &BTreeSet<Stage>,
     wanted: &FirewallConfig,
-    tunnel: Wrapping,
+    tunnel: Tunnel<'_>,
 ) -> Fault {
     let Rule { program, family, table, chain, text, .. } = rule;
     let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
@@ -111,7 +139,7 @@ fn whose(stage: Stage, more: usize) -> String {
     }
 }
 
-fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
+fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
     let Rule { table, chain, .. } = rule;
     let is_dockers = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
@@ -128,25 +156,26 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     if is_dockers && !wanted.docker {
         return WITH_DOCKER.to_owned();
     }
-    if let Wrapping::Udp(port) = tunnel
+    if tunnel.wrapping != Wrapping::Bare
         && stages.contains(&Stage::Arriving)
-        && rule.only_sender().is_none()
-        && rule.chooses_sources(port)
+        && tunnel.senders(rule).is_empty()
     {
-        return format!(
-            "before that rule, let in UDP port {port} from the address of each other host, as this host admits only some senders"
-        );
+        let packets = match tunnel.wrapping {
+            Wrapping::Udp(port) => format!("UDP port {port}"),
+            _ => "IP protocol 4".to_owned(),
+        };
+        return format!("before that rule, let in {packets} from the address of each other host");
     }
     command_for(rule, stages, wanted, tunnel)
 }
 
 /// The commands that let these packets past a rule, and how long they count.
-fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Wrapping) -> String {
+fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
     let Rule { program, family, table, chain, number, .. } = rule;
     let network = wanted.network;
     let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
     let wrapping = |stage: &Stage| match stage {
-        Stage::Arriving | Stage::Leaving => tunnel,
+        Stage::Arriving | Stage::Leaving => tunnel.wrapping,
         Stage::Echoes => Wrapping::Udp(PORT),
         _ => Wrapping::Bare,
     };
@@ -157,19 +186,23 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
         }
         keeper => (keeper, rule.file),
     };
-    let command = |stage: &Stage| match (keeper, *program, wrapping(stage)) {
-        (Some(FirewallManager::Firewalld), _, Wrapping::Udp(port)) => {
-            format!("firewall-cmd --permanent --add-port={port}/udp")
+    let senders = |stage: Stage| match (stage, tunnel.wrapping) {
+        (Stage::Arriving, Wrapping::Udp(_) | Wrapping::IpInIp) => {
+            tunnel.senders(rule).into_iter().map(Some).collect()
         }
-        (Some(FirewallManager::Firewalld), _, Wrapping::IpInIp) => {
-            "firewall-cmd --permanent --add-protocol=4".to_owned()
+        (Stage::Echoes, _) => vec![Some(network)],
+        _ => vec![None],
+    };
+    let command = |(stage, from): (&Stage, Option<Subnet>)| match (keeper, *program, wrapping(stage)) {
+        (Some(FirewallManager::Firewalld), _, wrapping @ (Wrapping::Udp(_) | Wrapping::IpInIp)) => {
+            firewalld(from, wrapping)
         }
         (Some(FirewallManager::Firewalld), ..) => {
             format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
         }
         (Some(FirewallManager::Ufw), _, Wrapping::Udp(port)) => {
-            let way = if *stage == Stage::Leaving { "out" } else { "in" };
-            rule.ufw("", &format!("{way} {port}/udp"))
+            let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
+            rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
         }
         (Some(FirewallManager::Ufw), ..)
             if wanted.uplink.is_none() && is_overlay_device(wanted.device.as_str()) =>
@@ -192,28 +225,26 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
             // Only as early as needed, so that earlier rules still drop what they are meant to.
             let verb = if *number == 0 { "add" } else { "insert" };
             let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
-            format!("nft {verb} rule {family} {table} {chain}{position} {packets} accept")
+            let from =
+                from.map(|it| format!(" {} saddr {it}", nftables::family(it.family()))).unwrap_or_default();
+            format!("nft {verb} rule {family} {table} {chain}{position}{from} {packets} accept")
         }
         (None, _, wrapping) => {
             let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
             let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
             let packets = match wrapping {
-                Wrapping::Udp(port) => {
-                    let from = rule
-                        .only_sender()
-                        .filter(|_| *stage == Stage::Arriving)
-                        .map(|from| format!("-s {from} "));
-                    format!("{}-p udp --dport {port}", from.unwrap_or_default())
-                }
+                Wrapping::Udp(port) => format!("-p udp --dport {port}"),
                 Wrapping::IpInIp => "-p 4".to_owned(),
                 _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
                 Wrapping::Bare => format!("-s {network} -d {network}"),
             };
-            format!("{program}{table} {place} {packets} -j ACCEPT")
+            let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
+            format!("{program}{table} {place}{from} {packets} -j ACCEPT")
         }
     };
     let mut commands: Vec<String> = Vec::new();
-    for command in stages.iter().map(command) {
+    let openings = stages.iter().flat_map(|stage| senders(*stage).into_iter().map(move |from| (stage, from)));
+    for command in openings.map(command) {
         if !commands.contains(&command) {
             commands.push(command);
         }
@@ -230,6 +261,17 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
     format!("{lasting}run: {}", commands.join(" && "))
 }
 
+/// The command by which firewalld lets in a tunnel's packets.
+fn firewalld(from: Option<Subnet>, wrapping: Wrapping) -> String {
+    let packets = match wrapping {
+        Wrapping::Udp(port) => format!("port port={port} protocol=udp"),
+        _ => "protocol value=4".to_owned(),
+    };
+    let family = |from: Subnet| if from.base().is_ipv4() { "ipv4" } else { "ipv6" };
+    let from = from.map(|from| format!(" family={} source address={from}", family(from))).unwrap_or_default();
+    format!("firewall-cmd --permanent --add-rich-rule='rule{from} {packets} accept'")
+}
+
 impl Rule {
     /// The address, if this is a rule of iptables against a single sender.
     fn only_sender(&self) -> Option<IpAddr> {
@@ -240,14 +282,6 @@ impl Rule {
             .or(source.strip_suffix("/128"))?
             .parse()
             .ok()
-    }
-
-    /// Whether this rule, or one before it for the tunnel's port, looks at the sender. A command that opens the port to all would undo that.
-    fn chooses_sources(&self, port: u16) -> bool {
-        let has = |rule: &str, words: &[&str]| rule.split([' ', ',']).any(|word| words.contains(&word));
-        let has_source = |rule: &str| has(rule, &["-s", "saddr", "--src-range", "--match-set"]);
-        has_source(&self.text)
-            || self.before.iter().any(|rule| has_source(rule) && has(rule, &[&port.to_string()]))
     }
 
     /// The commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
@@ -285,9 +319,11 @@ mod tests {
     use super::*;
     use crate::filter::rules::tests::wanted;
 
+    const PEER: &[IpAddr] = &[IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2))];
+    const VXLAN: Tunnel<'_> = Tunnel { wrapping: Wrapping::Udp(8472), peers: PEER };
+
     fn said(rule: &Rule, stages: &[Stage]) -> [String; 2] {
-        let fault =
-            fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472));
+        let fault = fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), VXLAN);
         [fault.what, fault.cure]
     }
 
@@ -299,24 +335,31 @@ mod tests {
     #[test]
     fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
         let cuts_off = |rule: Rule, stage| {
-            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), Wrapping::Udp(8472))
-                .cuts_containers_off()
+            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), VXLAN).cuts_containers_off()
         };
         assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
         assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));
     }
 
     #[test]
-    fn a_host_that_chooses_its_senders_is_not_opened_to_all() {
-        let cure = |rule: &Rule| said(rule, &[Stage::Arriving])[1].clone();
-        let one = filter("INPUT", 2, "-s 10.0.0.1/32 -j DROP");
-        assert!(cure(&one).ends_with("iptables -I INPUT 2 -s 10.0.0.1 -p udp --dport 8472 -j ACCEPT"));
-        let before = vec!["-s 10.0.0.2/32 -p udp -m udp --dport 8472 -j ACCEPT".to_owned()];
-        for rule in
-            [Rule { before, ..filter("INPUT", 2, "-j DROP") }, filter("INPUT", 1, "! -s 10.0.0.0/30 -j DROP")]
-        {
-            assert!(cure(&rule).starts_with("before that rule, let in UDP port 8472 from"), "{rule:?}");
-        }
+    fn only_the_other_hosts_are_let_in() {
+        let cure = |text: &str, peers: &[[u8; 4]]| {
+            let peers: Vec<IpAddr> = peers.iter().copied().map(IpAddr::from).collect();
+            let tunnel = Tunnel { peers: &peers, ..VXLAN };
+            fault(&filter("INPUT", 2, text), &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel)
+                .cure
+        };
+        let senders = |text, peers| {
+            let cure = cure(text, peers);
+            cure.split(" -s ").skip(1).filter_map(|rest| rest.split(' ').next()).collect::<Vec<_>>().join(" ")
+        };
+        let peers = [1, 2, 3, 4, 9].map(|last| [10, 0, 0, last]);
+        assert_eq!(senders("-j DROP", &peers[..2]), "10.0.0.1/32 10.0.0.2/32");
+        assert_eq!(senders("-j DROP", &peers), "10.0.0.0/28");
+        assert_eq!(senders("-s 10.0.0.1/32 -j DROP", &peers), "10.0.0.1/32");
+        let mut apart = peers;
+        apart[0] = [198, 51, 100, 7];
+        assert!(cure("-j DROP", &apart).starts_with("before that rule, let in UDP port 8472 from"));
     }
 
     #[test]
@@ -334,7 +377,7 @@ mod tests {
             said(&kept, &[Stage::Arriving]),
             [
                 "iptables drops what other hosts send through the tunnel: `FORWARD -j DROP` in table raw",
-                "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -p udp --dport 8472 -j ACCEPT"
+                "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
             ]
         );
         let guard = Rule {
@@ -376,25 +419,29 @@ mod tests {
 
     #[test]
     fn the_command_is_for_the_packets_of_the_backend() {
-        let cure = |rule: &Rule, tunnel| {
-            fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).cure
+        let cure = |rule: &Rule, wrapping| {
+            fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), Tunnel { wrapping, ..VXLAN })
+                .cure
         };
         let policy = filter("INPUT", 0, "policy DROP");
-        assert!(cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -A INPUT -p 4 -j ACCEPT"));
+        assert!(
+            cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT")
+        );
         assert!(cure(&policy, Wrapping::Bare).ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"));
         let nft = Rule { program: "nft", ..policy.clone() };
         assert!(
-            cure(&nft, Wrapping::IpInIp).ends_with("run: nft add rule ip filter INPUT meta l4proto 4 accept")
+            cure(&nft, Wrapping::IpInIp)
+                .ends_with("run: nft add rule ip filter INPUT ip saddr 10.0.0.2/32 meta l4proto 4 accept")
         );
         let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
         assert!(
             cure(&firewalld, Wrapping::IpInIp)
-                .starts_with("run: firewall-cmd --permanent --add-protocol=4 &&")
+                .starts_with("run: firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.2/32 protocol value=4 accept' &&")
         );
         let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
         assert_eq!(
             cure(&ufw, Wrapping::IpInIp),
-            "add the same rules to /etc/ufw/before.rules, and run: iptables -A INPUT -p 4 -j ACCEPT"
+            "add the same rules to /etc/ufw/before.rules, and run: iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT"
         );
     }
 
@@ -410,10 +457,11 @@ mod tests {
     fn programs_that_keep_rules_are_told() {
         let ufw =
             Rule { before: vec!["-j ufw-before-input".to_owned()], ..filter("INPUT", 0, "policy DROP") };
-        assert_eq!(said(&ufw, &[Stage::Arriving])[1], "run: ufw prepend allow in 8472/udp");
+        let allow = "allow in proto udp from 10.0.0.2/32 to any port 8472";
+        assert_eq!(said(&ufw, &[Stage::Arriving])[1], format!("run: ufw prepend {allow}"));
         assert_eq!(
             said(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
-            "run: ufw allow in 8472/udp && ufw delete allow in 8472/udp && ufw prepend allow in 8472/udp"
+            format!("run: ufw {allow} && ufw delete {allow} && ufw prepend {allow}")
         );
         let firewalld = Rule { program: "nft", table: "firewalld".to_owned(), ..filter("x", 1, "drop") };
         assert_eq!(

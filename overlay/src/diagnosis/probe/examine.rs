@@ -336,7 +336,7 @@ impl Prober {
             let rule = named::rule(id).await;
             let stages = rule::counting(&rule, stages, tried);
             if let Some(first) = stages.first() {
-                found.push((*first, rule::fault(&rule, &stages, &self.context.wanted, self.me.wrapping)));
+                found.push((*first, self.fault_of(&rule, &stages)));
             }
         }
         let first = found.iter().map(|(first, _)| *first).min();
@@ -371,10 +371,21 @@ impl Prober {
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
         let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
-        let (chain, wanted) = (dropped.chain.clone(), &self.context.wanted);
+        let chain = dropped.chain.clone();
         let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
         let rule = named::legacy_rule(family, dropped).await?;
-        Some((chain, rule::fault(&rule, &[stage].into(), wanted, self.me.wrapping)))
+        Some((chain, self.fault_of(&rule, &[stage].into())))
+    }
+
+    fn fault_of(&self, rule: &rule::Rule, stages: &BTreeSet<Stage>) -> Fault {
+        let peers: Vec<IpAddr> =
+            self.context.targets.borrow().iter().flatten().map(|it| it.public_ip).collect();
+        rule::fault(
+            rule,
+            stages,
+            &self.context.wanted,
+            rule::Tunnel { wrapping: self.me.wrapping, peers: &peers },
+        )
     }
 }
 
