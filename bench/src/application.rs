@@ -10,11 +10,13 @@ use crate::report::{BenchMachine, BenchReport};
 type Event = fn(&mut Application<'_>) -> Result<()>;
 
 /// They happen to web2, which has one of two replicas. Swarm gets the first three.
-const EVENTS: [(&str, Event); 5] = [
+const EVENTS: [(&str, Event); 7] = [
     ("redeploy, one host after the other", |app| app.deploy_again()),
     ("systemctl poweroff", |app| app.shut_down(1)),
     ("power cut", |app| app.cut_power(1)),
     ("cli cluster restore", |app| app.types("cli cluster restore saved.db --yes")?.ok().map(drop)),
+    ("cli cluster up --encrypt", |app| app.types("cli cluster up --encrypt --yes")?.ok().map(drop)),
+    ("cli cluster up --no-encrypt", |app| app.types("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
     ("cli cluster remove", |app| app.types("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
 ];
 

@@ -2,18 +2,21 @@
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::application::Application;
+use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::wait::{PATIENCE, wait_for};
 
 /// The containers that run on a host, with their addresses.
 const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker ps --quiet) | sort";
 
+#[expect(clippy::print_stdout, reason = "a test's output")]
 fn survives(
     app: &mut Application<'_>,
     what: &str,
     event: fn(&mut Application<'_>) -> Result<()>,
 ) -> Result<()> {
     let outcome = app.under_load(event).context(what.to_owned())?;
+    println!("{what}: {outcome:?}");
     ensure!(outcome.wrong == 0, "{what}: {outcome:?}");
     Ok(())
 }
@@ -58,4 +61,103 @@ fn no_request_reaches_another_projects_database() -> Result<()> {
     let back = running(app)?;
     ensure!(back.matches(" 172.17.").count() == 2, "{back}");
     app.wait_for_both_replicas()
+}
+
+fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+    Ok(())
+}
+
+/// Sends lines of several full packets through one TCP connection from web1 to web2, which notes when each has arrived.
+const STREAM: [&str; 2] = [
+    "docker run --detach --interactive --name sink busybox sh -c \
+        'busybox nc -l -p 7000 | while read -r line; do read -r now idle </proc/uptime; echo $now; done'",
+    "docker run --detach --name source busybox sh -c \
+        'until while busybox printf \"%4000s\\n\" x; do sleep 0.1; done | busybox nc sink 7000; do sleep 1; done'",
+];
+
+/// Waits until the stream of [`STREAM`] flows. Returns its longest pause so far, in seconds.
+fn stream_flows(app: &Application<'_>) -> Result<f64> {
+    let arrivals = || -> Result<Vec<f64>> {
+        Ok(app
+            .machine(1)?
+            .run("docker logs sink")?
+            .ok()?
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .collect())
+    };
+    let before = arrivals()?.len();
+    wait_for("more lines of the stream", PATIENCE, || {
+        let all = arrivals()?;
+        ensure!(all.len() > before + 5);
+        Ok(all.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max))
+    })
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "a test's output")]
+fn the_network_changes_while_the_application_runs() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let app = &mut Application::new(&fabric, true)?;
+    app.start_on_weft()?;
+    app.machine(1)?.run(STREAM[0])?.ok()?;
+    app.machine(0)?.run(STREAM[1])?.ok()?;
+    stream_flows(app)?;
+    let started = |app: &Application<'_>| {
+        anyhow::Ok(app.machine(1)?.run("docker inspect --format '{{.State.StartedAt}}' sink")?.stdout)
+    };
+    let before = started(app)?;
+
+    survives(app, "encryption", |app| {
+        let done = app.types("cli cluster up --encrypt --yes")?;
+        println!("{done}");
+        done.ok().map(drop)
+    })?;
+    println!("the stream has paused for {:.1} s", stream_flows(app)?);
+    says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")?;
+    survives(app, "the way back, and metrics", |app| {
+        let done =
+            app.types("cli cluster up --no-encrypt --metrics --yes >said || { cat said; false; }; cat said")?;
+        says(&done, "containers' packets are no longer encrypted")?;
+        let check = r"ssh root@web2 cat /usr/share/weft/monitoring/weft-alerts.yml >weft-alerts.yml
+            sed -n '/^rule_files/,$p' said >prometheus.yml; promtool check config prometheus.yml
+            for target in $(grep -o '192[0-9.]*:238[12]' prometheus.yml); do curl -fsS --noproxy '*' $target/metrics; done";
+        let metrics = app.types(check)?;
+        ensure!(
+            ["\noverlayd_ready 1", "\nweft_store_alarms 0"].map(|it| metrics.stdout.matches(it).count())
+                == [3, 3],
+            "{metrics}"
+        );
+        Ok(())
+    })?;
+
+    // Something before web3 lets only VXLAN through that port.
+    fabric.hosts[2].ns.nft("add table ip way; add chain ip way in { type filter hook prerouting priority -500; }; add rule ip way in udp dport 8472 @th,64,8 != 8 drop")?;
+    survives(app, "a change that is taken back", |app| {
+        let failed = app.types("cli cluster up --encrypt --yes")?;
+        println!("{failed}");
+        ensure!(
+            failed.code == Some(1) && failed.stderr.contains("the network is as it was before"),
+            "{failed}"
+        );
+        Ok(())
+    })?;
+    stream_flows(app)?;
+    ensure!(started(app)? == before, "a container was restarted");
+
+    fabric.add_ipv6()?;
+    let asked = app.types("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
+    says(&asked, "containers are stopped only if --restart-docker")?;
+    app.types("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --yes --restart-docker")?.ok()?;
+    let address = app.machine(1)?.run(
+        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach busybox busybox sleep 600)",
+    )?;
+    let ping = format!(
+        "docker run --rm busybox sh -ec 'cat /sys/class/net/eth0/mtu; busybox ping -6 -c 1 -w 30 {}'",
+        address.ok()?.trim()
+    );
+    ensure!(app.machine(0)?.run(&ping)?.ok()?.starts_with("1330\n"), "another MTU");
+    app.wait_for_both_replicas()?;
+    says(&app.types("cli cluster up --ipv6-network fd00:17::/48 --metrics --yes")?, "nothing to do")
 }

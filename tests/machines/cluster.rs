@@ -209,6 +209,14 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     says(&restored, "3 of 3 members are healthy")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     says(&site.asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    // The timer's service saves one whenever it is due, and any host's can be restored.
+    web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
+    says(&site.asks("cli health")?, " min old (web1:/var/backups/weft/store-")?;
+    says(
+        &site.asks("cli kv put shop later; cli cluster restore web1: --yes")?,
+        "serves the keys of web1:/var/backups/weft/",
+    )?;
+    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 

@@ -89,6 +89,7 @@ fn older_systemds_find_every_program() -> Result<()> {
         "older-systemd/overlayd-filter.service",
         "older-systemd/overlayd-names.service",
         "older-systemd/weft-containers.service",
+        "weft-backup.service",
         "weft-drain.service",
         "weft-network.service",
     ] {
@@ -228,7 +229,7 @@ fn the_tarball_installs_the_same() -> Result<()> {
         systemd-sysusers weft.conf
         systemd-tmpfiles --create weft.conf
         store --version && overlayd -version && cli --version
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
     says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
     ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
@@ -241,7 +242,7 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     let verify = root
-        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service 2>&1")?;
+        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1")?;
     ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 35)] {
         let rate = |limit: u32| {
@@ -404,7 +405,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // The units for a systemd that knows less.
     let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
-        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
+        systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     says(&cli("health")?, "cluster is healthy")?;

@@ -19,6 +19,7 @@ mod mesh_backends;
 mod mesh_faults;
 mod mesh_pair;
 mod mirror;
+mod monitoring;
 mod names;
 mod networks;
 mod node_certificates;

@@ -5,12 +5,11 @@ they are answered, it kills the command. So each run gets a little further than 
 of every kind, also of those that are added later. The directory CUTS keeps what has been done.
 """
 
-import fcntl, json, os, re, signal, subprocess, sys, threading, time
+import fcntl, json, os, signal, subprocess, sys, threading, time
 
 SSH = "/usr/bin/ssh"
-# Requests, and words of commands, that change nothing.
-LOOKS = ["inspect", "answer", "reach", "tell", "tunnel", "read_store"]
-READS = ["true", "health", "get", "list", "status", "ping-mesh"]
+# Requests that change nothing.
+LOOKS = ["inspect", "answer", "reach", "tell", "tunnel", "read_store", "diagnose"]
 
 if not any("host serve" in word for word in sys.argv):
     os.execv(SSH, sys.argv)
@@ -21,12 +20,9 @@ host = sys.argv[sys.argv.index("--") + 1]
 def step_of(request, counts):
     """By what a run recognises a step that an earlier one has made, or None if the request only reads."""
     kind, details = next(iter(request.items())) if isinstance(request, dict) else (request, {})
-    words = details.get("command", [])
-    if kind in LOOKS or any(word in READS for word in words):
+    if kind in LOOKS:
         return None
-    text = " ".join([host, kind, details.get("path", ""), *details.get("change", {})] + words).replace("\n", " ")
-    # Each backup has the time in its name.
-    text = re.sub(r"weft-[0-9-]+\.db", "weft.db", text)
+    text = " ".join([host, kind, details.get("path", ""), details.get("service", ""), *details.get("change", {})])
     counts[text] = counts.get(text, 0) + 1
     return f"{text} ({counts[text]})"
 

@@ -6,7 +6,10 @@ use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use overlay::types::Subnet;
 
 use super::{
-    planning::finding::{self, Finding},
+    planning::{
+        finding::{self, Finding},
+        network::Wanted,
+    },
     protocol::files,
 };
 use crate::{
@@ -23,12 +26,14 @@ pub(crate) struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Makes the cluster, finishes it, or adds the hosts named
+    /// Makes the cluster, finishes it, adds the hosts named, or changes its network
     #[command(after_help = "\
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
   cli cluster up root@192.168.31.67      one more host, or a host's new address
   cli cluster up --store web4 --no-store web3      move a member of the store
+  cli cluster up --encrypt               also in a running cluster. Flags that are left out change nothing
+  cli cluster up --metrics               prints the settings for Prometheus
   cli cluster up -o json                 what is left to do, for scripts. With --yes it is done
 
 It looks at the hosts first, says what it is going to do, and asks. Run it again at any time: it does what is missing. \
@@ -125,15 +130,17 @@ Exit codes: 0 saved; 1 failed, or saved without a majority of the members; 2 usa
     },
     /// Gives the store the keys of a backup, also if most members are lost
     #[command(after_help = "\
-Example:
+Examples:
   cli cluster restore weft-2026-12-19-031500.db
+  cli cluster restore web1:                                the newest daily backup of that host
+  cli cluster restore web1:store-2026-12-19-031500.db      another one in /var/backups/weft, or any path there
 
 All members are stopped, and their data is kept under other names. The list of hosts and the revoked certificates stay as they are now, as \
 far as the members and hosts that are left know them. Hosts with a member that are lost leave the cluster. If it is cut off, run it again.
 
 Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
     Restore {
-        /// A file of `cli cluster backup` or `cli backup save`
+        /// A backup on this machine, or HOST:FILE
         #[arg(value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
@@ -209,6 +216,18 @@ pub(crate) struct UpArgs {
     pub(crate) change: ChangeArgs,
     #[command(flatten)]
     pub(crate) network: NetworkArgs,
+    /// Serve metrics at the hosts' addresses, on TCP ports 2381 and 2382, and print the settings for Prometheus
+    #[arg(long)]
+    metrics: bool,
+    /// Stop serving them
+    #[arg(long, conflicts_with = "metrics")]
+    no_metrics: bool,
+}
+
+impl UpArgs {
+    pub(crate) fn metrics(&self) -> Option<bool> {
+        (self.metrics || self.no_metrics).then_some(self.metrics)
+    }
 }
 
 /// The options of commands that change the cluster's hosts.
@@ -230,17 +249,38 @@ pub(crate) struct ChangeArgs {
 }
 
 /// The containers' network.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct NetworkArgs {
     /// Addresses for containers, such as 10.77.0.0/16; without it, a network that no host uses
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
     pub(crate) network: Option<Subnet>,
-    /// IPv6 addresses for the containers of a new cluster as well, such as `fd00:17::/48`
+    /// IPv6 addresses for containers as well, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
     pub(crate) ipv6_network: Option<Subnet>,
-    /// Encrypt containers' packets between the hosts of a new cluster (WireGuard)
+    /// Encrypt containers' packets between the hosts (WireGuard)
     #[arg(long)]
-    pub(crate) encrypt: bool,
+    encrypt: bool,
+    /// Stop encrypting them
+    #[arg(long, conflicts_with = "encrypt")]
+    no_encrypt: bool,
+    /// The longest packet that passes between the hosts; 0 for that of each interface
+    #[arg(long, value_name = "BYTES")]
+    mtu: Option<u16>,
+    /// The data path; rust has the shortcut
+    #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel", "auto"])]
+    datapath: Option<String>,
+}
+
+impl NetworkArgs {
+    pub(crate) fn wanted(&self) -> Wanted {
+        Wanted {
+            network: self.network,
+            ipv6: self.ipv6_network,
+            encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
+            mtu: self.mtu,
+            datapath: self.datapath.clone(),
+        }
+    }
 }
 
 #[derive(Debug, Args)]

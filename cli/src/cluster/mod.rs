@@ -63,7 +63,7 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<Exit> {
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
     match command {
-        ClusterCommand::Up(args) => up::run(session, &args.change, Some(&args.network), None).await,
+        ClusterCommand::Up(args) => up::run(session, &args.change, Some(args), None).await,
         ClusterCommand::Replace { change, old } => {
             up::run(session, change, None, Some(Departure { name: old, is_replaced: true })).await
         }

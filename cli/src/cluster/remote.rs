@@ -3,14 +3,13 @@
 use std::{fmt, net::Ipv4Addr, path::Path};
 
 use anyhow::Result;
-use overlay::types::Subnet;
 use pki::identity::Revocation;
 
 use super::{
     planning::{docker, inspected::InspectedHost, names, ports::ProbeResult},
     protocol::{
         store_wire::{StoreChange, StoreState},
-        wire::Firewall,
+        wire::{Diagnosis, Firewall, Opening, Service},
     },
 };
 use crate::{
@@ -18,28 +17,11 @@ use crate::{
     hosts::{Host, Roster},
 };
 
-/// One of Weft's services on a host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Service {
-    Store,
-    Overlayd,
-}
-
-impl Service {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Store => "store",
-            Self::Overlayd => "overlayd",
-        }
-    }
-}
-
 /// An idempotent change to one host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operation<'a> {
-    /// Opens the host's ports, and lets traffic from these container networks pass.
-    OpenPorts(Firewall, &'a [Subnet]),
-    /// Closes those that were not open before.
+    OpenPorts(Firewall, &'a [Opening]),
+    /// Closes the ports that were not open before.
     ClosePorts,
     /// Installs the programs, units and users.
     Install,
@@ -62,7 +44,9 @@ pub(crate) enum Operation<'a> {
     Names(&'a names::Work),
     /// Has names prefer other hosts' containers, and waits for clients' caches.
     WithdrawNames,
-    /// Keeps the member from starting at the next boot.
+    /// Turns the daily backups on, and saves one if it is due.
+    StartBackups,
+    /// Keeps the member and its backups from starting at the next boot.
     DisableStore,
     /// Stops the member, and renames its data directory.
     PutDataAside,
@@ -76,17 +60,6 @@ pub(crate) enum Operation<'a> {
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
     PutAllAside,
-}
-
-/// A report that a host can produce for the operator.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Diagnosis<'a> {
-    /// What `cli health` says in this format.
-    Health(&'a str),
-    /// What `cli ping-mesh` says in this format.
-    Mesh(&'a str),
-    /// The last log line of the host's member.
-    StoreLog,
 }
 
 /// A summary of a backup's contents.
@@ -151,6 +124,9 @@ pub(crate) trait Remote {
     /// Saves the store's keys in an existing file on this machine. Returns whether a majority confirmed that they are current.
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
 
+    /// Copies a host's backup, or else its newest daily one, into an existing file on this machine. Returns its path on the host.
+    async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String>;
+
     /// Reads a whole backup on this machine, and verifies its checksum.
     fn check_backup(&self, file: &Path) -> Result<BackupSummary>;
 
@@ -158,7 +134,7 @@ pub(crate) trait Remote {
         &self,
         through: &InspectedHost,
         endpoints: &[String],
-        what: Diagnosis<'_>,
+        what: Diagnosis,
     ) -> Result<Output>;
 
     /// Waits for a second.

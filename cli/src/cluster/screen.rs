@@ -58,9 +58,8 @@ impl Screen {
         Self { started, report, is_waiting, checks_begun: Mutex::new(started), has_failed }
     }
 
-    /// The `-o` value for `cli health` and `cli ping-mesh` on a host.
-    pub(crate) fn format(&self) -> &'static str {
-        if self.report.is_some() { "json" } else { "simple" }
+    pub(crate) fn is_json(&self) -> bool {
+        self.report.is_some()
     }
 
     /// Prints `text`, or for JSON output lets `keep` add it to the report.
@@ -119,7 +118,7 @@ impl Screen {
         }
     }
 
-    /// Prints what a program has said about the cluster, in the [`Self::format`] that was asked for.
+    /// Prints what a program has said about the cluster, in the format that was asked for.
     pub(crate) fn answer(&self, name: &'static str, text: &str) {
         let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
         self.tell(text.trim_end(), |report| {

@@ -3,7 +3,9 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use aws_lc_rs::digest::{Context, SHA256};
@@ -13,7 +15,7 @@ use store_client::v3::Client;
 use crate::common::exit::Exit;
 use crate::common::replace::create_private;
 use crate::connect::{self, StoreArgs};
-use crate::data::store;
+use crate::data::{rotation, store};
 
 /// Bytes of the checksum, which comes last.
 const SUM_BYTES: usize = 32;
@@ -46,6 +48,29 @@ Exit codes: 0 saved; 1 failed; 2 usage")]
         /// User root of the v2 API and its password, if they differ from --username
         #[arg(long, value_name = "NAME[:PASSWORD]")]
         v2_username: Option<String>,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Saves a backup in a directory, checks it, and deletes the oldest ones
+    #[command(after_help = "\
+Examples:
+  cli backup rotate /var/backups/weft
+  cli backup rotate --keep 24 /srv/hourly
+
+The files are called store-DATE-TIME.db, and no others are deleted. A backup leaves 512 MiB free, or its own size if that is more. Older \
+backups give way for that, except the newest. It takes a majority of the members. The key /weft/backup tells `cli health` about the newest.
+
+Exit codes: 0 saved, or not due; 1 failed; 2 usage")]
+    Rotate {
+        /// Directory of the backups. It is made if it is missing
+        #[arg(value_name = "DIR")]
+        folder: PathBuf,
+        /// How many backups to keep
+        #[arg(long, value_name = "NUMBER", default_value = "7")]
+        keep: NonZeroUsize,
+        /// Save none while the newest is younger than this, such as 23h
+        #[arg(long, value_name = "DURATION", value_parser = connect::duration)]
+        min_age: Option<Duration>,
         #[command(flatten)]
         store: StoreArgs,
     },
@@ -90,7 +115,7 @@ impl BackupCommand {
     /// The options for the store, if it is asked.
     pub(crate) fn store_mut(&mut self) -> Option<&mut StoreArgs> {
         match self {
-            BackupCommand::Save { store, .. } => Some(store),
+            BackupCommand::Save { store, .. } | BackupCommand::Rotate { store, .. } => Some(store),
             BackupCommand::Status { .. } | BackupCommand::Restore { .. } => None,
         }
     }
@@ -118,6 +143,14 @@ pub(crate) fn run(args: BackupArgs) -> Result<Exit> {
             writeln!(io::stdout(), "Saved {bytes} bytes in {}", file.display())?;
             return Ok(Exit::Success);
         }
+        BackupCommand::Rotate { folder, keep, min_age, store } => {
+            let done = crate::common::runtime::with_runtime(store.debug, async {
+                rotation::rotate(&folder, keep.get(), min_age.unwrap_or_default(), &connect::store(&store)?)
+                    .await
+            })??;
+            writeln!(io::stdout(), "{done}")?;
+            return Ok(Exit::Success);
+        }
         BackupCommand::Status { file, skip_hash_check } => {
             let skip = skip_hash_check.then(|| "--skip-hash-check".into());
             ["status".into(), file.into()].into_iter().chain(skip).collect()
@@ -133,7 +166,7 @@ pub(crate) async fn save(path: &Path, client: &Client, v2: &store_client::Client
     part.push(".part");
     let part = PathBuf::from(part);
     let file = create_private(&part).with_context(|| format!("cannot write {}", part.display()))?;
-    let saved = receive(file, client, v2).await.and_then(|bytes| {
+    let saved = receive(file, client, v2, |_| Ok(())).await.and_then(|bytes| {
         fs::rename(&part, path).with_context(|| format!("cannot write {}", path.display()))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(dir)
@@ -147,13 +180,22 @@ pub(crate) async fn save(path: &Path, client: &Client, v2: &store_client::Client
     saved
 }
 
-/// Writes a backup into an open file, and compares its checksum.
-pub(crate) async fn receive(file: File, client: &Client, v2: &store_client::Client) -> Result<u64> {
+/// Writes a backup into an open file, and compares its checksum. `make_room` is told its size before anything is written.
+pub(crate) async fn receive(
+    file: File,
+    client: &Client,
+    v2: &store_client::Client,
+    make_room: impl FnOnce(u64) -> Result<()>,
+) -> Result<u64> {
+    let mut make_room = Some(make_room);
     let mut answers = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
     let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
     // The last bytes received: they may be the checksum, or a part of it.
     let mut end: Vec<u8> = Vec::new();
     while let Some(answer) = answers.message().await.map_err(|status| failed(status.message()))? {
+        if let Some(make_room) = make_room.take() {
+            make_room(answer.remaining_bytes.saturating_add(answer.blob.len() as u64))?;
+        }
         end.extend_from_slice(&answer.blob);
         let sure = end.len().saturating_sub(SUM_BYTES);
         sum.update(&end[..sure]);

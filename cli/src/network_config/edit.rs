@@ -91,9 +91,17 @@ pub(crate) fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
         let said = unknown_keys(&alone(&key, &config)).into_iter().map(|unknown| unknown.to_string());
         bail!("{}", said.collect::<String>().replacen(" is ignored", " would be ignored", 1));
     }
-    let new = NetworkConfig::parse(&new_text).context("the network config would be invalid")?;
+    between(text, &new_text)
+}
 
-    let changed = differences(&before, &config);
+/// What it takes to go from one config to another.
+///
+/// # Errors
+/// The new one is not valid.
+pub(crate) fn between(text: &str, new_text: &str) -> Result<Edited> {
+    let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
+    let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
+    let changed = differences(&before, &read(new_text)?);
     let wrappings = |config: &NetworkConfig| -> Vec<Wrapping> {
         config.networks().map(|network| config.backend.wrapping(network.family())).collect()
     };
@@ -106,7 +114,7 @@ pub(crate) fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
         Wrapping::Bare => "packets with containers' addresses".to_owned(),
     };
     Ok(Edited {
-        text: new_text,
+        text: new_text.to_owned(),
         ends_encryption: kind(&before) == "wireguard" && !new.backend.is_encrypted(),
         to_open: added.into_iter().map(words).collect(),
         restarts_containers: changed
@@ -114,6 +122,11 @@ pub(crate) fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
             .any(|(key, _)| !ONLY_OVERLAYD.iter().any(|it| it.eq_ignore_ascii_case(key))),
         changes: changed.into_iter().map(|(key, change)| format!("{key}: {change}")).collect(),
     })
+}
+
+/// The value of a key such as `Backend.MTU`.
+pub(crate) fn value(text: &str, key: &str) -> Option<Value> {
+    flat(&read(text).ok()?).into_iter().find(|(its, _)| its.eq_ignore_ascii_case(key)).map(|(_, value)| value)
 }
 
 /// The config without its secrets.

@@ -48,7 +48,7 @@ pub(crate) struct ConfigArgs {
     #[arg(long)]
     dry_run: bool,
     /// Key under which overlayd keeps its network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    #[arg(long, value_name = "KEY", default_value = crate::hosts::NETWORK_PREFIX)]
     prefix: String,
     #[command(flatten)]
     pub(crate) store: StoreArgs,

@@ -50,6 +50,14 @@ pub fn shown_certificate(path: &Path) -> Option<String> {
     Some(BASE64_STANDARD.encode(certificates(path).ok()?.first()?))
 }
 
+/// When each certificate in a file expires, in seconds since 1970. Empty if the file cannot be read.
+pub fn expiries(path: &Path) -> Vec<i64> {
+    let end = |der: &CertificateDer<'_>| {
+        Some(x509_parser::parse_x509_certificate(der).ok()?.1.validity().not_after.timestamp())
+    };
+    certificates(path).unwrap_or_default().iter().filter_map(end).collect()
+}
+
 /// Reads the CA certificates that the other side's certificate is verified against.
 ///
 /// # Errors

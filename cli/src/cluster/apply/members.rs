@@ -2,19 +2,21 @@
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
-use super::steps::Cluster;
+use super::steps::{Cluster, on_hosts};
 use crate::{
     cluster::{
         planning::{
             credentials::{Credentials, TrustedCas},
             recognize::member_on,
             target::Target,
+            upkeep,
         },
         protocol::{
             files,
             store_wire::{Member, StoreChange, StoreState},
+            wire::{Diagnosis, Service},
         },
-        remote::{Diagnosis, Operation, Remote},
+        remote::{Operation, Remote},
     },
     hosts,
 };
@@ -24,7 +26,7 @@ const START_S: u64 = 60;
 
 /// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
 pub(crate) fn settings(
-    Target { host, machine, .. }: &Target,
+    Target { host, machine, work, .. }: &Target,
     name: &str,
     cluster: &str,
     is_new: bool,
@@ -33,18 +35,11 @@ pub(crate) fn settings(
     let mut variables = files::store_settings(host, name, cluster, is_new);
     if machine.file(files::CRL).is_some() {
         // Only the CRL has what an earlier release revoked.
-        variables
-            .extend(["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].map(|name| (name, files::CRL.to_owned())));
+        variables.extend(files::crl_settings());
     }
-    variables.extend(compaction(present));
+    variables.extend(work.upkeep.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
+    variables.extend(upkeep::compaction(present));
     files::with_variables(present, "", &variables)
-}
-
-/// The setting that bounds the store's history, unless the operator has chosen one. Every report and every name adds to the history. An API
-/// server compacts after minutes by itself, so it needs nothing that is this old.
-pub(crate) fn compaction(settings: &str) -> Option<(&'static str, String)> {
-    let has_one = settings.lines().any(|line| line.trim_start().starts_with("ETCD_AUTO_COMPACTION_"));
-    (!has_one).then(|| ("ETCD_AUTO_COMPACTION_RETENTION", "1h".to_owned()))
 }
 
 /// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its
@@ -76,6 +71,7 @@ impl<R: Remote> Cluster<'_, R> {
             let settings = settings(target, &target.host.name, &cluster, true);
             target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
             (target.work.new_member, target.work.start_store) = (false, true);
+            target.work.upkeep.store.clear();
             Ok(())
         };
         let configured = self.each(|target| target.host.is_store, configure).await?;
@@ -138,7 +134,51 @@ impl<R: Remote> Cluster<'_, R> {
         let (name, cluster) = joining(&target.host.name, &url, &self.read_store().await?.members)?;
         let settings = settings(target, &name, &cluster, false);
         target.write(self.remote, files::STORE_ENV, 0o640, &settings).await?;
+        target.work.upkeep.store.clear();
         target.apply(self.remote, Operation::StartStore).await
+    }
+
+    /// Restarts the members that get new settings, one at a time, and only while all others work.
+    pub(crate) async fn restart_members(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let mut due: Vec<&Target> =
+            self.targets.iter().filter(|it| !it.work.upkeep.store.is_empty()).collect();
+        if due.is_empty() {
+            return Ok(());
+        }
+        let store = self.read_store().await?;
+        // The leader comes last, so that it changes only once.
+        due.sort_by_key(|it| {
+            member_on(&it.machine, Some(&it.host), &store).is_some_and(|member| member.is_leader)
+        });
+        for (id, name) in due.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
+            if !self.read_store().await?.members.iter().all(|member| member.is_serving) {
+                self.fail(&format!("{name}: its member is not restarted while another one does not work. Run the same command again then"));
+                continue;
+            }
+            let restart = async |target: &mut Target| {
+                let settings = target.machine.facts.weft.file(files::STORE_ENV);
+                let settings = files::with_variables(settings, "", &target.work.upkeep.store);
+                target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
+                target.apply(remote, Operation::Restart(Service::Store)).await
+            };
+            if self.each(|target| target.id == id, restart).await? > 0 {
+                let healthy = self.wait_for_store().await?;
+                self.screen.step(&format!("{name}: the member has its new settings. {healthy}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns the daily backups on.
+    pub(crate) async fn start_backups(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
+        let count = self.each(|target| target.work.upkeep.backups, start).await?;
+        if count > 0 {
+            self.screen.step(&format!("backups: every day on {}", on_hosts(count)));
+        }
+        Ok(())
     }
 
     /// Removes the members of the hosts that stay without one. That waits until all other members work.

@@ -2,5 +2,6 @@
 
 pub(super) mod certificates;
 pub(super) mod members;
+mod network;
 pub(super) mod removal;
 pub(super) mod steps;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::join_all;
-use overlay::types::Subnet;
 
 use crate::{
     cluster::{
@@ -15,8 +14,9 @@ use crate::{
         protocol::{
             files,
             store_wire::{StoreChange, StoreState},
+            wire::{Diagnosis, Service},
         },
-        remote::{Diagnosis, Operation, Remote, Service},
+        remote::{Operation, Remote},
         screen::Screen,
     },
     common::{exit::Exit, output::with_causes, run::Output},
@@ -53,6 +53,11 @@ pub(crate) fn on_hosts(count: usize) -> String {
 impl Target {
     pub(crate) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
         remote.apply(&self.host, &self.machine, operation).await
+    }
+
+    pub(crate) async fn restart_overlayd(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+        self.apply(remote, Operation::VerifyTunnel).await
     }
 
     /// The host as it is now.
@@ -248,23 +253,19 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     /// Opens ports in the hosts' firewalls and tests them again. Returns the findings, and updates `path_mtu`.
-    pub(crate) async fn open_ports(
-        &mut self,
-        networks: &[Subnet],
-        path_mtu: &mut Option<u16>,
-    ) -> Result<Vec<Finding>> {
+    pub(crate) async fn open_ports(&mut self, path_mtu: &mut Option<u16>) -> Result<Vec<Finding>> {
         let remote = self.remote;
-        let open = async |target: &mut Target| match target.work.open {
-            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, networks)).await,
+        let open = async |target: &mut Target| match target.machine.facts.firewall {
+            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, &target.work.open)).await,
             None => Ok(()),
         };
-        if self.each(|target| target.work.open.is_some(), open).await? == 0 {
+        if self.each(|target| !target.work.open.is_empty(), open).await? == 0 {
             return Ok(Vec::new());
         }
         let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
         let sent = remote.test_ports(&machines).await?;
         let is_open = |Target { host, work, .. }: &&Target| {
-            work.open.is_some() && !sent.iter().any(|sent| sent.is_lost_at(host))
+            !work.open.is_empty() && !sent.iter().any(|sent| sent.is_lost_at(host))
         };
         let count = self.targets.iter().filter(is_open).count();
         if count > 0 {
@@ -311,17 +312,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
     /// Starts overlayd where it does not run, or where its settings or its key have changed.
     pub(crate) async fn start_overlay(&mut self) -> Result<()> {
         let remote = self.remote;
-        let is_due = |Target { work, .. }: &Target| {
-            work.start_overlayd || work.settings || work.limit || work.revoke_old_keys
-        };
+        let is_due = |target: &Target| target.work.restarts_overlayd();
         if self.targets.iter().any(is_due) {
             self.screen.wait("waiting until every host has a subnet");
         }
-        let start = async |target: &mut Target| {
-            target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
-            target.apply(remote, Operation::VerifyTunnel).await
-        };
-        let count = self.each(is_due, start).await?;
+        let count = self.each(is_due, async |target| target.restart_overlayd(remote).await).await?;
         if count > 0 {
             self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
         }
@@ -346,7 +341,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
-    async fn diagnose(&self, what: Diagnosis<'_>) -> Result<Output> {
+    pub(super) async fn diagnose(&self, what: Diagnosis) -> Result<Output> {
         self.ask(async |through, endpoints| self.remote.diagnose(&through.machine, endpoints, what).await)
             .await
     }
@@ -357,11 +352,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
             return Ok(());
         }
         self.screen.wait("testing whether the hosts reach each other");
-        let format = self.screen.format();
-        let output = self.diagnose(Diagnosis::Mesh(format)).await?;
+        let is_json = self.screen.is_json();
+        let output = self.diagnose(Diagnosis::Mesh { is_json }).await?;
         self.has_failed |= output.code != Some(0);
         match output.stdout.lines().last() {
-            _ if format == "json" => self.screen.answer("mesh", &output.stdout),
+            _ if is_json => self.screen.answer("mesh", &output.stdout),
             Some(line) if output.code == Some(0) => self.screen.step(line),
             _ => {
                 self.fail("not all hosts were seen to reach each other:");
@@ -373,7 +368,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Shows what `cli health` says.
     pub(crate) async fn show_health(&mut self) -> Result<()> {
-        let health = self.diagnose(Diagnosis::Health(self.screen.format())).await?;
+        let health = self.diagnose(Diagnosis::Health { is_json: self.screen.is_json() }).await?;
         self.has_failed |= health.code != Some(0);
         self.screen.answer("health", &(health.stdout + &health.stderr));
         Ok(())
@@ -411,13 +406,8 @@ pub(crate) fn settings(
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
     variables.extend(tunnel::settings(host, &machine.facts));
     variables.extend(work.names.serve.then(|| (names::SERVE, true.to_string())));
-    let [name, file] = files::CNI_CONF;
-    if machine.facts.docker.is_none()
-        && machine.facts.has_other_runtime
-        && files::variable(overlayd, name).is_none()
-    {
-        variables.push((name, file.to_owned()));
-    }
+    variables.extend(machine.cni_setting());
+    variables.extend(work.upkeep.overlayd.iter().cloned());
     let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
     if host.is_store {
         let cli = machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../../packaging/weft-cli.sh"));

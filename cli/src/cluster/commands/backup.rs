@@ -1,9 +1,6 @@
 //! `cli cluster backup`: saves the store's keys in a new file of this machine.
 
-use std::{
-    fs::File,
-    path::{Path, PathBuf},
-};
+use std::{fs::File, path::Path};
 
 use anyhow::{Context as _, Result};
 use time::OffsetDateTime;
@@ -16,6 +13,7 @@ use crate::{
             obstacles,
             recognize::{Machine, is_at},
         },
+        protocol::files,
         remote::Remote,
     },
     common::{exit::Exit, output::with_causes},
@@ -44,7 +42,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
         session.screen.print("There is no backup: no host with a member of the store is reached.");
         return Ok(Exit::Failure);
     };
-    let file = file.map_or_else(|| dated_name(first.inspected.facts.unix_ms), Path::to_owned);
+    let now = OffsetDateTime::from_unix_timestamp(first.inspected.facts.unix_ms / 1000)?;
+    let file = file.map_or_else(|| files::backup_name(now), Path::to_owned);
     // The temporary file is private, and gets its final name only after the check.
     let part =
         tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;
@@ -73,11 +72,4 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     }
     session.screen.print("There is no backup. `cli cluster check` says what is wrong with the store.");
     Ok(Exit::Failure)
-}
-
-/// A file name with this time, in UTC.
-fn dated_name(unix_ms: i64) -> PathBuf {
-    let now = OffsetDateTime::from_unix_timestamp(unix_ms / 1000).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (hour, minute, second) = now.to_hms();
-    format!("weft-{}-{hour:02}{minute:02}{second:02}.db", now.date()).into()
 }

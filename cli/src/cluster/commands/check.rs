@@ -9,7 +9,7 @@ use crate::{
         planning::{
             checks,
             layout::{DesiredChange, Status},
-            names, obstacles,
+            names, network, obstacles,
             plan::{self, VERSION},
         },
         remote::Remote,
@@ -33,6 +33,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
                 !session.args.ignores("rights") && plan::is_unlimited(&layout, target)
             }));
             found.extend(obstacles::leftovers(&layout));
+            found.extend(network::notes(&layout));
             if !session.args.ignores("names") {
                 found.extend(names::missing(&layout.machines()));
             }

@@ -20,13 +20,13 @@ use crate::{
         protocol::{
             files,
             store_wire::StoreChange,
-            wire::{Facts, Request},
+            wire::{Facts, Request, Service},
         },
         remote::Operation,
         screen::Screen,
         transport::{
             connection::Connection,
-            operations::{Executor, STEP},
+            operations::Executor,
             programs::{Programs, Release},
         },
     },
@@ -148,10 +148,7 @@ async fn pack(
     if host.is_store {
         let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
         to.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
-        // An earlier release may have revoked certificates here.
-        let (crl, env) = (files::CRL, files::STORE_ENV);
-        let script = format!("[ ! -e {crl} ] || printf 'ETCD_%s_CRL_FILE={crl}\\n' CLIENT PEER >>{env}");
-        to.shell(&script, STEP).await?;
+        to.ask::<()>(Request::KeepRevocations).await?;
         executor.apply(to, Operation::StartStore).await?;
     }
     let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
@@ -159,9 +156,7 @@ async fn pack(
         format!("waiting for the store, which needs most of {}: run their files, too", names.join(", "));
     to.ask::<()>(Request::Tell { text: waiting }).await?;
     if host.is_store {
-        let script =
-            format!(". {}; until {} health >/dev/null 2>&1; do sleep 1; done", files::CLI_ENV, files::CLI);
-        to.shell(&script, OTHERS).await?;
+        to.ask::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
         // Neither change overwrites a value that the store already has.
         for change in
@@ -169,16 +164,10 @@ async fn pack(
         {
             to.ask::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
         }
+        executor.apply(to, Operation::StartBackups).await?;
     }
-    let [name, file] = files::CNI_CONF;
-    let runtimes = format!(
-        "command -v dockerd || ! {{ command -v containerd || podman info | grep 'networkBackend: cni'; }} || grep ^{name}= {env} ||
-            echo {name}={file} >>{env}",
-        env = files::OVERLAYD_ENV
-    );
-    to.shell(&runtimes, STEP).await?;
     to.ask::<()>(Request::SetUpNames).await?;
-    to.shell("systemctl enable --quiet overlayd; systemctl restart overlayd", OTHERS).await?;
+    to.ask::<()>(Request::Restart { service: Service::Overlayd, limit_s: Some(OTHERS.as_secs()) }).await?;
     to.ask::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
     to.ask::<()>(Request::Tell { text: done.to_owned() }).await

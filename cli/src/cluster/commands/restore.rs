@@ -10,6 +10,7 @@ use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use pki::identity::{HostId, Revocation};
+use tempfile::NamedTempFile;
 
 use super::{session::Session, survey, up};
 use crate::{
@@ -21,10 +22,11 @@ use crate::{
             journal::{self, Journal},
             layout::{DesiredChange, Layout},
             obstacles,
+            recognize::{Machine, is_at},
             target::Target,
         },
-        protocol::{files, store_wire::StoreChange},
-        remote::{BackupSummary, Operation, Remote, Service},
+        protocol::{files, store_wire::StoreChange, wire::Service},
+        remote::{BackupSummary, Operation, Remote},
     },
     common::{exit::Exit, output::with_causes},
     hosts::Roster,
@@ -40,6 +42,8 @@ const INCOMPLETE: &str = "no majority of the members could be asked, so revocati
 struct Plan<'a> {
     layout: &'a Layout,
     file: &'a Path,
+    /// Where the operator has that backup.
+    place: String,
     backup: BackupSummary,
     /// The host that gets the first member.
     first: &'a Target,
@@ -47,9 +51,22 @@ struct Plan<'a> {
 }
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, file: &Path) -> Result<Exit> {
+    let on_host = file.to_str().filter(|_| !file.exists()).and_then(|text| text.split_once(':'));
+    let (copy, place) = match on_host.filter(|(host, _)| !host.contains('/')) {
+        Some((host, path)) => match Box::pin(copy_from(session, host, path)).await {
+            Ok(Some((copy, place))) => (Some(copy), place),
+            Ok(None) => return Ok(Exit::Usage),
+            Err(error) => return Ok(session.give_up(&format!(": {host}: {}.", with_causes(&error)))),
+        },
+        None => (None, file.display().to_string()),
+    };
+    let file = copy.as_ref().map_or(file, NamedTempFile::path);
     let backup = match session.remote.check_backup(file) {
         Ok(backup) => backup,
-        Err(error) => return Ok(session.give_up(&format!(": {}.", with_causes(&error)))),
+        Err(error) => {
+            let why = with_causes(&error).replace(&file.display().to_string(), &place);
+            return Ok(session.give_up(&format!(": {why}.")));
+        }
     };
     if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
         crate::common::output::say(format_args!(
@@ -71,7 +88,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     else {
         return Ok(session.refuse());
     };
-    let plan = Plan { layout: &layout, file, backup, first, journal: Journal::new(&layout) };
+    let plan = Plan { layout: &layout, file, place, backup, first, journal: Journal::new(&layout) };
     if let Some(exit) = session.confirm(&args.consent, &plan.in_words(), false)? {
         return Ok(exit);
     }
@@ -88,6 +105,32 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     }
     session.screen.print("The keys are restored, and need not be again. `cli cluster up` does what is left.");
     rest.map(|_| Exit::Failure)
+}
+
+/// Copies a backup from a host into a private file, and says where it is there. An empty `path` means its newest daily one. `None` if it is
+/// unclear which cluster is meant.
+async fn copy_from<R: Remote>(
+    session: &Session<'_, R>,
+    name: &str,
+    path: &str,
+) -> Result<Option<(NamedTempFile, String)>> {
+    let Some(survey) = survey::survey(session, true).await? else { return Ok(None) };
+    let host = survey.present_roster().list().into_iter().find(|host| host.is_called(name));
+    let is_it = |Machine { inspected, .. }: &&Machine| {
+        host.as_ref()
+            .map_or(inspected.facts.name == name || inspected.ssh == name, |host| is_at(inspected, host))
+    };
+    let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reached")?;
+    // /tmp may be in memory.
+    let mut builder = tempfile::Builder::new();
+    let copy = builder
+        .prefix(".weft-backup")
+        .tempfile_in(session.args.list.with_file_name("."))
+        .or_else(|_| builder.tempfile())?;
+    session.screen.wait(&format!("{name}: fetching the backup"));
+    let path = Some(Path::new(path)).filter(|_| !path.is_empty());
+    let path = session.remote.copy_backup(&machine.inspected, path, copy.path()).await?;
+    Ok(Some((copy, format!("{name}:{path}"))))
 }
 
 /// Chooses the host for the first member. Prefers one that the operator named, then the host of an earlier attempt. The backup must not
@@ -155,7 +198,7 @@ impl Plan<'_> {
         let mut text = format!(
             "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
              {}: a new member with the keys of the backup\n",
-            self.file.display(),
+            self.place,
             self.backup,
             names.join(", "),
             self.first.host.name
@@ -202,6 +245,10 @@ impl Plan<'_> {
             async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
         // `each` prints the failures, and `up` retries with new settings.
         let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
+        if self.first.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
+            // The restored store knows only the backups before its own.
+            let _ = self.first.apply(remote, Operation::StartBackups).await;
+        }
         Ok(is_verified)
     }
 
@@ -237,7 +284,7 @@ impl Plan<'_> {
         let is_restored =
             store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
         ensure!(is_restored, "the store that answers is not the restored one");
-        cluster.screen.step(&format!("{name} serves the keys of {}", self.file.display()));
+        cluster.screen.step(&format!("{name} serves the keys of {}", self.place));
         let unconfirmed = cluster.unconfirmed_revocations(&revocations).await?;
         if !unconfirmed.is_empty() {
             cluster.fail(&format!("revoked certificates may be accepted:\n  {}", unconfirmed.join("\n  ")));

@@ -15,7 +15,7 @@ use crate::{
             inspected::InspectedHost,
             journal::Journal,
             layout::{DesiredChange, Layout},
-            obstacles, ports,
+            network, obstacles, ports,
             recognize::{Machine, Survey, is_at, leads_to},
             target::Target,
         },
@@ -53,6 +53,7 @@ pub(crate) async fn inspect<R: Remote>(
     if session.has_problems(&mut layout.findings) {
         return Ok(Some(layout));
     }
+    network::plan(&mut layout, desired.network);
     let mut sent = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
         let is_shut = |sent: &ports::ProbeResult| sent.is_lost_at(host);

@@ -8,17 +8,19 @@ use super::{new_address, session::Session, survey};
 use crate::{
     cluster::{
         apply::steps::Cluster,
-        args::{ChangeArgs, ConsentArgs, NetworkArgs},
+        args::{ChangeArgs, ConsentArgs, UpArgs},
         authority::Authority,
         planning::{
             checks,
             finding::Finding,
             layout::{Departure, DesiredChange, Layout, Status},
             names::{self, Scope},
+            network::{self, Wanted},
             obstacles,
             plan::{self, OptionalFeatures, VERSION},
             recognize::is_at,
             target::Target,
+            upkeep,
         },
         protocol::{files, store_wire::StoreChange},
         remote::Remote,
@@ -36,22 +38,22 @@ struct Plan {
     authority: Option<Authority>,
 }
 
-/// Does the missing work, and removes the host in `departure`. Only `up` itself passes `network`, and applies the [`OptionalFeatures`] to
+/// Does the missing work, and removes the host in `departure`. Only `up` itself passes `up`, and applies the [`OptionalFeatures`] to
 /// all hosts.
 pub(crate) async fn run<R: Remote>(
     session: &Session<'_, R>,
     args: &ChangeArgs,
-    network: Option<&NetworkArgs>,
+    up: Option<&UpArgs>,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let nothing = NetworkArgs::default();
-    let asked = network.unwrap_or(&nothing);
+    let asked = &up.map(|up| up.network.wanted()).unwrap_or_default();
     let desired = DesiredChange {
         may_add: true,
         departure,
         stores: &args.store,
         no_stores: &args.no_store,
         may_open: args.open_ports,
+        network: up.map(|_| asked),
         stops_store: false,
     };
     let scope = if session.args.ignores("names") {
@@ -64,12 +66,17 @@ pub(crate) async fn run<R: Remote>(
     } else {
         Scope::Everywhere
     };
-    let features =
-        OptionalFeatures { limits: !session.args.ignores("rights"), scope, to_all: network.is_some() };
+    let features = OptionalFeatures {
+        backups: !session.args.ignores("timer"),
+        metrics: up.and_then(UpArgs::metrics),
+        limits: !session.args.ignores("rights"),
+        scope,
+        to_all: up.is_some(),
+    };
     let (mut may_restart, mut moved) = (true, Vec::new());
     loop {
         let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-        let found = if network.is_some() { new_address::find(session, &layout).await? } else { None };
+        let found = if up.is_some() { new_address::find(session, &layout).await? } else { None };
         if let Some(found) = found.filter(|(target, _)| !moved.contains(&target.id)) {
             moved.push(found.0.id);
             match Box::pin(new_address::follow(session, &layout, &args.consent, found)).await? {
@@ -77,11 +84,14 @@ pub(crate) async fn run<R: Remote>(
                 None => continue,
             }
         }
-        let mut plan = match plan(session, layout, asked, departure, may_restart, features).await? {
+        let mut plan = match plan(session, layout, (args, asked), departure, may_restart, features).await? {
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
         };
         if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
+            if features.metrics == Some(true) && plan::is_empty(&plan.layout) {
+                show_prometheus_settings(session, &plan.layout);
+            }
             return Ok(exit);
         }
         let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
@@ -97,15 +107,26 @@ pub(crate) async fn run<R: Remote>(
         let Some(removed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
             return Ok(session.refuse());
         };
-        return verify(session, &mut cluster, &plan, &removed).await;
+        let exit = verify(session, &mut cluster, &plan, &removed).await?;
+        if features.metrics == Some(true) || plan.layout.targets.iter().any(|it| it.work.upkeep.opens_metrics)
+        {
+            show_prometheus_settings(session, &plan.layout);
+        }
+        return Ok(exit);
     }
+}
+
+fn show_prometheus_settings<R>(session: &Session<'_, R>, layout: &Layout) {
+    let hosts =
+        layout.roster.hosts.iter().map(|entry| (&entry.host, layout.target(entry.id).map(|it| &it.machine)));
+    session.screen.print(&upkeep::prometheus_settings(&hosts.collect::<Vec<_>>()));
 }
 
 /// Computes the plan and prints the findings. If a problem stops the command, the inner error is its exit code.
 async fn plan<R: Remote>(
     session: &Session<'_, R>,
     mut layout: Layout,
-    asked: &NetworkArgs,
+    (args, asked): (&ChangeArgs, &Wanted),
     departure: Option<Departure<'_>>,
     may_restart: bool,
     features: OptionalFeatures,
@@ -113,9 +134,29 @@ async fn plan<R: Remote>(
     plan::assign_work(&mut layout, features);
     let mut found = std::mem::take(&mut layout.findings);
     found.extend(names::postponed(&layout.machines(), features.scope));
-    let network = network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    let network = ipv4_network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    if let Some(network) = network {
+        let networks = plan::networks(&layout, network, asked.ipv6);
+        found.extend(plan::assign_openings(
+            &mut layout,
+            &networks,
+            args.open_ports,
+            features.metrics == Some(true),
+        ));
+    }
+    if features.to_all {
+        found.extend(plan::assign_docker_restarts(
+            &mut layout,
+            args.consent.restart_docker,
+            asked.ipv6.is_some(),
+        ));
+    }
     if !session.has_problems(&mut found) {
-        found.extend(unsupported_options(&layout, asked));
+        if layout.targets.iter().any(|target| target.machine.lacks_programs()) {
+            found.extend(checks::versions(&layout.machines(), VERSION, false));
+        }
+        found.extend(network::notes(&layout));
+        found.extend(upkeep::obstacles(&layout));
         found.extend(obstacles::lost_data(&layout));
         found.extend(obstacles::leftovers(&layout));
         found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
@@ -144,30 +185,13 @@ async fn plan<R: Remote>(
 }
 
 /// The containers' network: the one that the cluster has already, or else a new one.
-fn network(layout: &Layout, asked: &NetworkArgs) -> Result<Subnet, Finding> {
+fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
         files::variable(target.machine.file(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
     });
     let present = stored.map(|config| config.network).or(used);
     present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
-}
-
-/// Reports hosts that cannot provide the requested options, and an existing network that differs from them.
-fn unsupported_options(layout: &Layout, asked: &NetworkArgs) -> Vec<Finding> {
-    let machines = layout.machines();
-    let mut found = Vec::new();
-    if machines.iter().any(|(_, machine)| machine.lacks_programs()) {
-        found.extend(checks::versions(&machines, VERSION, false));
-    }
-    if asked.encrypt {
-        found.extend(checks::encryption(&machines));
-    } else if asked.ipv6_network.is_some() {
-        found.extend(checks::ipv6(&machines));
-    }
-    let present = layout.store.network.as_deref().unwrap_or_default();
-    found.extend(checks::other_network(present, asked.network, asked.ipv6_network, asked.encrypt));
-    found
 }
 
 /// Asks the other hosts whether they reach a departing host that does not answer here. Perhaps only this machine cannot log in.
@@ -235,10 +259,9 @@ async fn apply<R: Remote>(
     cluster: &mut Cluster<'_, R>,
     Plan { layout, network, authority }: &mut Plan,
     consent: &ConsentArgs,
-    asked: &NetworkArgs,
+    asked: &Wanted,
 ) -> Result<Option<Vec<Leaver>>> {
-    let networks: Vec<Subnet> = [*network].into_iter().chain(asked.ipv6_network).collect();
-    let mut found = cluster.open_ports(&networks, &mut layout.path_mtu).await?;
+    let mut found = cluster.open_ports(&mut layout.path_mtu).await?;
     let is_shut = session.has_problems(&mut found);
     session.screen.found(&found);
     if is_shut {
@@ -289,12 +312,19 @@ async fn apply<R: Remote>(
     cluster.write_settings().await?;
     cluster.complete_store().await?;
     if layout.store.network.is_none() {
-        let config = files::network_config(*network, asked.ipv6_network, layout.path_mtu, asked.encrypt);
+        let config = asked.new_config(*network, layout.path_mtu)?;
         cluster.change_store(StoreChange::Network { config }).await?;
     }
-    cluster.start_overlay().await?;
-    cluster.retire_members().await?;
-    cluster.configure_runtimes().await;
+    if let Some(change) = &layout.change {
+        Box::pin(cluster.change_network(change)).await?;
+        cluster.retire_members().await?;
+    } else {
+        cluster.start_overlay().await?;
+        cluster.retire_members().await?;
+        cluster.configure_runtimes().await;
+    }
+    cluster.restart_members().await?;
+    cluster.start_backups().await?;
     Ok(Some(removed))
 }
 

@@ -6,7 +6,6 @@ use pki::identity::HostId;
 use super::{session::Session, survey};
 use crate::{
     cluster::{
-        apply::members,
         apply::steps::{Cluster, on_hosts},
         args::ConsentArgs,
         authority::Authority,
@@ -19,8 +18,8 @@ use crate::{
             plan::{self, VERSION},
             target::Target,
         },
-        protocol::files,
-        remote::{Operation, Remote, Service},
+        protocol::{files, wire::Service},
+        remote::{Operation, Remote},
     },
     common::{exit::Exit, output::with_causes},
     hosts::Roster,
@@ -83,16 +82,8 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     let versions = before.map_or(String::new(), |before| format!(", {before} -> {VERSION}"));
     plan::upgrade_order(&layout, &mut old);
     let names: Vec<&str> = old.iter().map(|target| target.host.name.as_str()).collect();
-    let keeps_all = |it: &&Target| {
-        it.host.is_store && members::compaction(it.machine.facts.weft.file(files::STORE_ENV)).is_some()
-    };
-    let history = if old.iter().any(keeps_all) {
-        "\n  the store keeps old versions of keys for an hour or two. To keep them all, set ETCD_AUTO_COMPACTION_RETENTION=0 in store.env"
-    } else {
-        ""
-    };
     let text = format!(
-        "  a backup of the store's keys{history}\n  {}: new programs{versions}, one host after the other. Containers run on. You may not be able to go back",
+        "  a backup of the store's keys\n  {}: new programs{versions}, one host after the other. Containers run on. You may not be able to go back",
         names.join(", ")
     );
     if let Some(exit) = session.confirm(consent, &text, false)? {
@@ -107,6 +98,10 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     cluster.test_paths().await?;
     if lacks_names {
         session.screen.print("Now run `cli cluster up`, which adds names and the network weft.");
+    } else if old.iter().any(|target| target.machine.facts.weft.backup_timer.is_none()) {
+        session
+            .screen
+            .print("Now run `cli cluster up`, which adds daily backups, and bounds the store's history.");
     }
     Ok(cluster.end())
 }
@@ -123,13 +118,6 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
             let restart = async |target: &mut Target| {
                 if std::mem::take(&mut target.work.install) {
                     target.apply(remote, Operation::Install).await?;
-                }
-                let settings = target.machine.facts.weft.file(files::STORE_ENV);
-                if let Some(setting) =
-                    members::compaction(settings).filter(|_| has_member && service == Service::Store)
-                {
-                    let settings = files::with_variables(settings, "", &[setting]);
-                    target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
                 }
                 if has_service { target.apply(remote, Operation::Restart(service)).await } else { Ok(()) }
             };

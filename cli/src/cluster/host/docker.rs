@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{
     containers::{self, Running},
-    names,
+    names, system,
 };
 use crate::{
     cluster::{
@@ -155,9 +155,10 @@ async fn bridge() -> Option<(Ipv4Addr, u8)> {
     address.parse().ok().zip(len.parse().ok())
 }
 
-fn is_started_with(option: &str) -> bool {
-    network::docker::process()
-        .is_some_and(|process| text(process.join("cmdline")).split('\0').any(|word| word == option))
+/// The value that the running dockerd was started with, for an option that ends with `=`.
+fn started_with(option: &str) -> Option<String> {
+    let words = text(network::docker::process()?.join("cmdline"));
+    words.split('\0').filter_map(|word| word.strip_prefix(option)).next_back().map(str::to_owned)
 }
 
 /// Docker as it is now, if the host has it.
@@ -187,7 +188,9 @@ pub(super) async fn inspect() -> Option<Docker> {
         command_drop_in: text(COMMAND_DROP_IN),
         bridge,
         bridge_len,
-        asks_overlayd: bridge.is_some_and(|address| is_started_with(&format!("--dns={address}"))),
+        asks_overlayd: bridge.is_some_and(|address| started_with("--dns=") == Some(address.to_string())),
+        mtu: started_with("--mtu=").and_then(|mtu| mtu.parse().ok()),
+        has_ipv6: started_with("--fixed-cidr-v6=").is_some(),
         networks_without_host,
         containers: Running::fates(&running, bridge),
     })
@@ -243,8 +246,8 @@ async fn restart() -> Result<()> {
         return Ok(());
     }
     // If dockerd was never started, its last line is from its previous clean shutdown.
-    match try_stdout(&["/bin/sh", "-c", &files::last_log_line("docker")]).await {
-        Some(line) if !line.trim().is_empty() && !line.contains("level=info") => {
+    match system::last_log_line("docker").await {
+        Some(line) if !line.contains("level=info") => {
             bail!("Docker does not start: {}", last_line(&line))
         }
         _ => bail!("Docker does not start (journalctl -u docker)"),

@@ -18,7 +18,7 @@ use crate::{
 /// What `--open-ports` has opened. It is not among the cluster's files, because a joining host puts those aside after this step.
 const OPENED: &str = "/var/lib/weft-opened-ports.json";
 
-fn opened() -> Result<Vec<(Firewall, Opening)>> {
+pub(super) fn opened() -> Result<Vec<(Firewall, Opening)>> {
     match fs::read(OPENED) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => serde_json::from_slice(&read.context(OPENED)?).with_context(|| format!("delete {OPENED}")),

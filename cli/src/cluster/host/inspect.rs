@@ -26,7 +26,7 @@ use overlay::{
 
 use super::{
     docker, names,
-    system::{active, holder, is_deleted, keeps_failing, overlayd_variable, process, text},
+    system::{active, holder, is_deleted, keeps_failing, process, text, value},
 };
 use crate::{
     cluster::{
@@ -36,7 +36,7 @@ use crate::{
             wire::{Address, Facts, Firewall, Installed, Tunnel},
         },
     },
-    common::run::try_stdout,
+    common::run::{LIMIT, output, try_stdout},
 };
 
 /// The VXLAN device of a network that `cli cluster` configured.
@@ -92,13 +92,22 @@ pub(super) async fn facts() -> Result<Facts> {
         has_memory_limits: limits_memory(&text("/sys/fs/cgroup/cgroup.controllers"), &text("/proc/cgroups")),
         has_packet_filter: has_program("iptables") || has_program("nft"),
         firewall: firewall().await,
+        opened: super::firewall::opened()
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(_, opening)| opening)
+            .collect(),
         mislabeled: mislabeled().await,
         free: statvfs("/var/lib")
             .map(|room| room.blocks_available() * room.fragment_size())
             .context("/var/lib")?,
         save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
         networks: networks.collect(),
-        taken: ports::ALL.into_iter().filter_map(|port| Some((port, holder(port, &[])?))).collect(),
+        taken: ports::ALL
+            .into_iter()
+            .chain(ports::METRICS)
+            .filter_map(|port| Some((port, holder(port, &[])?)))
+            .collect(),
         rivals: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
         has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
@@ -203,7 +212,7 @@ async fn installed() -> Installed {
     let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
     let package = try_stdout(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
-    let (mut running, mut outdated) = (Vec::new(), Vec::new());
+    let (mut running, mut outdated, mut in_force) = (Vec::new(), Vec::new(), BTreeMap::new());
     for service in active(&["store", "overlayd"]).await {
         // While systemd waits to start it again, there is no process.
         let Some(process) = process(&service).await else { continue };
@@ -213,8 +222,15 @@ async fn installed() -> Installed {
         if fs::read_link(process.join("exe")).is_ok_and(|program| is_deleted(&program)) {
             outdated.push(service.clone());
         }
+        let environment = fs::read(process.join("environ")).unwrap_or_default();
+        let names =
+            files::WATCHED.iter().filter(|(its, _)| its.name() == service).flat_map(|(_, names)| *names);
+        in_force.extend(names.filter_map(|name| Some(((*name).to_owned(), value(&environment, name)?))));
         running.push(service);
     }
+    // It fails for a timer that is not enabled.
+    let timer =
+        output(&["systemctl", "is-enabled", files::BACKUP_TIMER], LIMIT).await.unwrap_or_default().stdout;
     Installed {
         sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
@@ -224,7 +240,9 @@ async fn installed() -> Installed {
         has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
         running,
         outdated,
-        endpoints: overlayd_variable(files::ENDPOINTS).await,
+        in_force,
+        backup_timer: Some(timer.trim().to_owned())
+            .filter(|state| !["", "not-found"].contains(&state.as_str())),
         has_names: text(files::DOCKER_CONF).contains(crate::on_host::network::settings::FILE),
     }
 }

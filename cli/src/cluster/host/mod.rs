@@ -2,11 +2,13 @@
 //! begun is finished even if the connection is lost.
 
 mod containers;
+mod data;
 mod docker;
 mod firewall;
 mod inspect;
 mod names;
 mod reach;
+mod services;
 mod store;
 mod system;
 mod unpack;
@@ -29,10 +31,7 @@ use nix::{
     fcntl::{Flock, FlockArg},
     unistd::geteuid,
 };
-use overlay::{
-    api::{host::Netlink, leftovers},
-    types::{Family, Vni},
-};
+use overlay::api::host::Netlink;
 use pki::{
     issue,
     key::{KeySpec, PrivateKey},
@@ -45,13 +44,10 @@ use tokio::{
 };
 
 use super::{
-    protocol::{
-        files,
-        wire::{Answer, READY, Request},
-    },
+    protocol::wire::{Answer, BACKUP_STEP, READY, Request},
     screen::Screen,
 };
-use crate::common::{exit::Exit, output::OutputFormat, run};
+use crate::common::{exit::Exit, output::OutputFormat};
 
 /// Locked by the one `cli cluster` that works on this host.
 const LOCK: &str = "/run/weft-cluster.lock";
@@ -96,17 +92,6 @@ pub(crate) async fn run(args: &HostArgs) -> Result<Exit> {
         HostCommand::Serve { .. } => serve().await,
         HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset).await,
     }
-}
-
-/// Removes what overlayd has made in the kernel, in the network that `subnet.env` names.
-async fn clear_network() -> Result<()> {
-    let left = std::fs::read_to_string(files::SUBNET_ENV).unwrap_or_default();
-    let netlink = Netlink::open()?;
-    for family in Family::ALL {
-        leftovers::remove(&netlink, family, &left, Vni::DEFAULT, false).await?;
-        leftovers::remove_filter(family).await?;
-    }
-    Ok(())
 }
 
 async fn serve() -> Result<Exit> {
@@ -175,12 +160,25 @@ async fn answer(
             input.read_exact(&mut contents).await?;
             json(write(&path, mode, &contents).with_context(|| path.display().to_string())?)
         }
-        Request::InstallCli { path } => {
-            let program = std::fs::read("/proc/self/exe")?;
-            json(write(&path, 0o755, &program).with_context(|| path.display().to_string())?)
+        Request::Delete { path } => json(docker::remove(&path)?),
+        Request::CompleteInstallation { systemd, sums } => {
+            json(services::complete_installation(systemd, &sums).await?)
         }
+        Request::Restart { service, limit_s } => {
+            json(services::restart(service, limit_s.map(Duration::from_secs)).await?)
+        }
+        Request::DisableMember => json(services::disable_member().await?),
+        Request::StartBackups => json(services::start_backups(BACKUP_STEP).await?),
+        Request::PutDataAside => json(data::put_data_aside().await?),
+        Request::StageBackup { name, url, token, bump } => {
+            json(data::stage_backup(&name, &url, &token, bump).await?)
+        }
+        Request::UseBackup => json(data::use_backup()?),
+        Request::PutAllAside => json(Box::pin(data::put_all_aside()).await?),
+        Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
+        Request::KeepRevocations => json(unpack::keep_revocations()?),
+        Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),
         Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
-        Request::Run { command, limit_s } => json(run::output(&command, Duration::from_secs(limit_s)).await?),
         Request::Answer { ports } => json(answering.start(&ports).await),
         Request::Reach { targets } => json(reach::reach(&targets).await),
         Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
@@ -189,15 +187,15 @@ async fn answer(
         }
         Request::StartNames { services } => json(names::start(&services).await?),
         Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
-        Request::ReleaseDocker => json(docker::release().await?),
         Request::WithdrawNames => json(containers::withdraw_names().await?),
         Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
+        Request::KeepBackup { endpoints } => json(store::keep_backup(endpoints).await?),
+        Request::OpenBackup { path } => json(backup.open(path)?),
         Request::ReadBackup => json(backup.next_chunk()?),
         Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),
         Request::ClosePorts => json(firewall::close().await?),
-        Request::ClearNetwork => json(clear_network().await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);
             json(())

@@ -40,7 +40,7 @@ fn server() -> Option<Ipv4Addr> {
 }
 
 async fn is_served() -> bool {
-    let value = system::overlayd_variable(SERVE).await;
+    let value = system::variable("overlayd", SERVE).await;
     value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
 }
 
@@ -117,11 +117,10 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
     let inspected = InspectedHost { facts, ..InspectedHost::default() };
     notes(&inspected).iter().for_each(crate::common::output::say);
     let work = Work::new(&inspected, Scope::Everywhere);
-    if work.serve {
-        let before = inspected.facts.weft.file(files::OVERLAYD_ENV);
-        let text = files::with_variables(before, "", &[(SERVE, true.to_string())]);
-        replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
-    }
+    let variables: Vec<_> =
+        work.serve.then(|| (SERVE, true.to_string())).into_iter().chain(inspected.cni_setting()).collect();
+    let text = files::with_variables(inspected.facts.weft.file(files::OVERLAYD_ENV), "", &variables);
+    replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
     docker::set_settings(work.settings.map(settings::Settings::render).as_deref())?;
     for service in work.start {
         stdout(&["systemctl", "enable", "--now", service], 6 * LIMIT).await.context(service)?;

@@ -4,18 +4,19 @@ use std::{
     fs::File,
     io::{Read as _, Seek as _},
     net::IpAddr,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use etcd_proto::etcdserverpb::{
-    self as pb, Compare, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
-    PutRequest, RangeRequest, RequestOp, TxnRequest,
+    self as pb, Compare, DeleteRangeRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
+    MemberUpdateRequest, PutRequest, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op,
 };
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::join_all;
 use overlay::api::{
     config::EtcdApi,
     names,
@@ -27,18 +28,23 @@ use overlay::api::{
 };
 use pki::identity::{CertificateIdentity, Revocation};
 use store_client::{ClientError, Config, Node, TlsFiles, v3::Client};
+use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use crate::{
     cluster::protocol::{
         files,
         store_wire::{Enforces, Member, StoreChange, StoreState},
+        wire::{Diagnosis, STEP},
+    },
+    common::run::{self, Output},
+    data::{
+        backup,
+        member::{QUESTION, first_answer, range, roster_at},
+        rotation,
     },
     hosts,
 };
-
-/// How long a member may take to answer a question.
-const QUESTION: Duration = Duration::from_secs(4);
 
 fn client(endpoints: Vec<String>) -> Result<Client> {
     let [cert, key] = files::certificate("admin");
@@ -46,22 +52,42 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
     Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
 }
 
-fn range(key: &str, serializable: bool) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
+/// Runs the host's own `cli`, which is of the release of its overlayd.
+pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
+    let (name, is_json) = match what {
+        Diagnosis::Health { is_json } => ("health", is_json),
+        Diagnosis::Mesh { is_json } => ("ping-mesh", is_json),
+        Diagnosis::StoreLog => {
+            return Ok(Output {
+                stdout: super::system::last_log_line("store").await.unwrap_or_default(),
+                ..Output::default()
+            });
+        }
+    };
+    let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
+    let mut command = vec!["/usr/bin/env"];
+    command.extend(settings.iter().map(String::as_str));
+    command.extend([files::CLI, name, "-o", if is_json { "json" } else { "simple" }]);
+    run::output(&command, STEP).await
 }
 
-/// Reads the roster from the member at `url` only.
-async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
-    let one = all.with_endpoints(&[url.to_owned()])?;
-    let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
-    Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
+/// Waits as long as it takes until a majority answers.
+pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
+    let all = client(endpoints)?;
+    while first_answer(&all, false).await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
 }
 
-/// Reads the roster from whichever member answers first, so that a hanging member costs no time.
-async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, pb::RangeResponse)> {
-    let urls = all.endpoints();
-    let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
-    Ok(select_ok(asked).await?.0)
+/// Saves a backup that stays on this host, and returns its path.
+pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
+    // Only Debian has this directory by default.
+    std::fs::create_dir_all("/var/backups").context("/var/backups")?;
+    // The name is unique: a command holds the host's lock, and takes longer than a second.
+    let file = Path::new("/var/backups").join(files::backup_name(OffsetDateTime::now_utc()));
+    let store = client(endpoints)?;
+    backup::save(&file, &store, store.v2()).await.map(|_| file)
 }
 
 /// Asks the store, and each of its members.
@@ -84,6 +110,8 @@ pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
     if has_majority {
         let network = registry::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
         state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
+        state.network_before =
+            store.range(range(files::BEFORE_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
     }
     Ok(state)
@@ -130,10 +158,21 @@ impl Backup {
         };
         // /tmp may be in memory.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
-        crate::data::backup::receive(file.try_clone()?, &member, member.v2()).await?;
+        backup::receive(file.try_clone()?, &member, member.v2(), |_| Ok(())).await?;
         file.rewind()?;
         self.0 = Some(file);
         Ok(is_current)
+    }
+
+    /// Opens a file, or else the newest daily backup. Returns its path.
+    pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<PathBuf> {
+        let folder = Path::new(rotation::FOLDER);
+        let newest = || Some(rotation::list(folder).ok()?.pop()?.path);
+        let path = folder
+            .join(path.or_else(newest).with_context(|| format!("it has no backup in {}", rotation::FOLDER))?);
+        anyhow::ensure!(path.is_file(), "it has no file {}", path.display());
+        self.0 = Some(File::open(&path).with_context(|| path.display().to_string())?);
+        Ok(path)
     }
 
     /// The backup's next bytes as base64, or an empty string at the end.
@@ -151,6 +190,27 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
+        StoreChange::ReplaceNetwork { from, to } => {
+            let keys = registry::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
+            let stored = keys.get(files::CONFIG_KEY).await?.node.unwrap_or_default();
+            if stored.value != Some(from) {
+                return Ok(stored.value == Some(to));
+            }
+            if stored.value.as_ref() != Some(&to) {
+                keys.put(files::CONFIG_KEY, to, None, Condition::Unchanged(stored.modified_index)).await?;
+            }
+        }
+        StoreChange::NetworkBefore { json: Some(json) } => {
+            return put_if(&store, files::BEFORE_KEY, json, 0).await;
+        }
+        StoreChange::NetworkBefore { json: None } => {
+            store
+                .delete_range(DeleteRangeRequest {
+                    key: files::BEFORE_KEY.into(),
+                    ..DeleteRangeRequest::default()
+                })
+                .await?;
+        }
         StoreChange::AddMember { peer_url } => {
             if members(&store).await?.iter().any(|member| member.peer_ur_ls.contains(&peer_url)) {
                 return Ok(false);

@@ -61,9 +61,17 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
     })
 }
 
-/// A variable in the environment of the running overlayd.
-pub(super) async fn overlayd_variable(name: &str) -> Option<String> {
-    value(&fs::read(process("overlayd").await?.join("environ")).ok()?, name)
+/// A variable in the environment of a service that runs.
+pub(super) async fn variable(service: &str, name: &str) -> Option<String> {
+    value(&fs::read(process(service).await?.join("environ")).ok()?, name)
+}
+
+/// A service's own last log line. systemd's messages about the service give no reason.
+pub(super) async fn last_log_line(service: &str) -> Option<String> {
+    let unit = format!("_SYSTEMD_UNIT={service}.service");
+    let line =
+        try_stdout(&["journalctl", &unit, "--lines=1", "--quiet", "--output=cat", "--no-pager"]).await?;
+    Some(line.trim().to_owned()).filter(|line| !line.is_empty())
 }
 
 /// Whether systemd is restarting a service that failed during its start.
@@ -87,7 +95,7 @@ pub(super) fn is_deleted(target: &Path) -> bool {
 }
 
 /// A variable in /proc/PID/environ.
-fn value(variables: &[u8], name: &str) -> Option<String> {
+pub(super) fn value(variables: &[u8], name: &str) -> Option<String> {
     let mut variables = variables.split(|byte| *byte == 0).map(String::from_utf8_lossy);
     variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
 }

@@ -2,7 +2,7 @@
 
 use std::{io::SeekFrom, path::Path};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
@@ -12,10 +12,10 @@ use super::{answer, inspect::facts, reach::Listeners, store::Backup};
 use crate::{
     cluster::{
         planning::{checks, inspected::InspectedHost},
-        protocol::wire::Request,
+        protocol::{files, wire::Request},
         screen::Screen,
     },
-    common::{exit::Exit, output::OutputFormat, run::Output},
+    common::{exit::Exit, output::OutputFormat},
     hosts,
 };
 
@@ -43,13 +43,16 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
             return Ok(Exit::Success);
         }
         let request: Request = serde_json::from_str(&line).context("the file is damaged")?;
-        let is_program = matches!(request, Request::Run { .. });
-        let done = answer(request, &mut input, &mut answering, &mut Backup::default()).await?;
-        if is_program {
-            let output: Output = serde_json::from_value(done)?;
-            if output.code != Some(0) {
-                bail!("{}", (output.stdout + &output.stderr).trim());
-            }
-        }
+        answer(request, &mut input, &mut answering, &mut Backup::default()).await?;
     }
+}
+
+/// Only the CRL has what an earlier release revoked.
+pub(super) fn keep_revocations() -> Result<()> {
+    if !Path::new(files::CRL).exists() {
+        return Ok(());
+    }
+    let settings =
+        files::with_variables(&std::fs::read_to_string(files::STORE_ENV)?, "", &files::crl_settings());
+    super::write(Path::new(files::STORE_ENV), 0o640, settings.as_bytes()).context(files::STORE_ENV)
 }

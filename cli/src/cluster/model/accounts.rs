@@ -33,7 +33,7 @@ fn a_renamed_host_keeps_its_member() {
 }
 
 /// Runs a command that is cut off after so many steps, and then again. Returns whether the first run came to its end.
-fn cut_and_repeat(scene: &mut Scene, words: &str, steps: usize) -> bool {
+pub(super) fn cut_and_repeat(scene: &mut Scene, words: &str, steps: usize) -> bool {
     let mut command = scene.start(0, words);
     let has_ended = (0..steps).any(|_| scene.step(0, &mut command).is_some());
     drop(command);
@@ -216,6 +216,7 @@ fn nodes_of_the_earlier_release_get_limited_rights() {
     scene.world().computers[4].is_on = false;
     scene.expect(1, "upgrade", Failure, "not reached: web5");
     scene.expect(1, "remove web5 --ignore rights", Failure, "run: cli cluster renew --new-ca");
+    scene.expect(0, "up --ignore rights --ignore names", Success, "backups: every day on 3 hosts");
     scene.expect(0, "up --ignore rights --ignore names", Success, "nothing to do");
     scene.expect(0, "up --ignore rights", Success, "web1, web2, web3, web4: names and the network weft");
     scene.expect(0, "up", Success, "web4 may only do what overlayd needs. Its old key is revoked");

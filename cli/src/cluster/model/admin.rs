@@ -25,8 +25,11 @@ use crate::{
         commands::session::Session,
         dispatch,
         planning::{inspected::InspectedHost, ports::ProbeResult},
-        protocol::store_wire::{StoreChange, StoreState},
-        remote::{BackupSummary, Diagnosis, Operation, Remote},
+        protocol::{
+            store_wire::{StoreChange, StoreState},
+            wire::Diagnosis,
+        },
+        remote::{BackupSummary, Operation, Remote},
         screen::Screen,
     },
     common::{
@@ -253,6 +256,16 @@ impl Remote for Simulated {
         .await
     }
 
+    async fn copy_backup(&self, from: &InspectedHost, _: Option<&Path>, file: &Path) -> Result<String> {
+        self.on(from, |world, at| {
+            let number =
+                world.computers[at].disk.backup.ok_or_else(|| anyhow::anyhow!("it has no backup"))?;
+            fs::write(file, number.to_string())?;
+            Ok("daily.db".to_owned())
+        })
+        .await
+    }
+
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let backup = self.world.borrow().backup(file)?.clone();
         let roster = backup.roster.map(|json| hosts::Roster::parse(&json).unwrap());
@@ -265,15 +278,13 @@ impl Remote for Simulated {
         })
     }
 
-    async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis<'_>) -> Result<Output> {
+    async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis) -> Result<Output> {
         self.on(through, |world, _| {
-            let answers = |address: &Ipv4Addr| {
-                let computer = &world.computers[world.at(*address)];
-                computer.is_on && computer.disk.overlayd.is_some()
-            };
-            let is_good = world.has_majority()
-                && (!matches!(what, Diagnosis::Mesh(_)) || world.store.leases.iter().all(answers));
-            Ok(Output { code: Some(i32::from(!is_good)), ..Output::default() })
+            let is_mesh = matches!(what, Diagnosis::Mesh { .. });
+            let paths = if is_mesh { world.paths() } else { Vec::new() };
+            let is_good = world.has_majority() && paths.iter().all(|path| path["status"] == "reached");
+            let stdout = serde_json::json!({"paths": paths, "problems": []}).to_string();
+            Ok(Output { code: Some(i32::from(!is_good)), stdout, ..Output::default() })
         })
         .await
     }

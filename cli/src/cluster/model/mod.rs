@@ -7,12 +7,13 @@
 //! | when the faults end, `up` ends with a working cluster | [`Scene::assert_works`] |
 //!
 //! [`seeded`] generates random histories, and [`accounts`] replays those that happened on real hosts. [`recovery`] tests backups, and
-//! commands that stop the store.
+//! commands that stop the store. [`changes`] tests changes of a running cluster's settings.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod accounts;
 mod admin;
+mod changes;
 mod recovery;
 mod seeded;
 mod world;
@@ -218,7 +219,8 @@ impl Scene {
     fn assert_works(&self) {
         let mut world = self.world();
         let roster = world.roster().unwrap();
-        assert_eq!(roster.leaving, []);
+        assert_eq!((&roster.leaving[..], &world.store.network_before), (&[][..], &None));
+        assert!(world.paths().iter().all(|path| path["status"] == "reached"), "{:?}", world.paths());
         let stores: Vec<usize> =
             roster.hosts.iter().filter(|it| it.host.is_store).map(|it| world.at(it.host.address)).collect();
         assert_eq!(world.store.members.len(), stores.len());
@@ -230,6 +232,9 @@ impl Scene {
             assert_eq!(hosts::parse(computer.file(files::HOSTS)).unwrap(), roster.list());
             let (endpoints, in_use) = computer.disk.overlayd.clone().unwrap();
             assert_eq!(endpoints, files::endpoints(&roster.list()));
+            if computer.disk.programs == Some(Release::This) {
+                assert_eq!(computer.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
+            }
             let names = &computer.disk.names;
             let has_names = names.is_served && names.services.len() == 2;
             assert_eq!(has_names, computer.disk.programs == Some(Release::This), "{}", host.name);

@@ -173,7 +173,7 @@ impl Scene {
         if let Some(restore) = self.restore.as_ref().filter(|_| self.below(4) == 0) {
             return format!("{restore}{contact}");
         }
-        let (kind, any) = (self.below(12), self.below(COMPUTERS.into()) + 1);
+        let (kind, any) = (self.below(15), self.below(COMPUTERS.into()) + 1);
         let mut world = self.world();
         let world = &mut *world;
         let list = world
@@ -190,6 +190,17 @@ impl Scene {
             (5, _) => format!("renew{}{contact}", if any > 3 { " --new-ca" } else { "" }),
             (6, _) => format!("upgrade{contact}"),
             (7, _) => format!("up{contact}"),
+            (12.., _) => {
+                let flags = [
+                    "--encrypt",
+                    "--encrypt --metrics",
+                    "--no-encrypt",
+                    "--mtu 1400",
+                    "--datapath kernel",
+                    "--no-metrics",
+                ];
+                format!("up{contact} {}", flags[any - 1])
+            }
             _ => format!("up{contact} @{any}"),
         }
     }
@@ -230,6 +241,10 @@ impl Scene {
         }
         if self.restore.is_some() {
             self.world().retake_leases();
+        }
+        if self.restore.is_some() && self.run(admin, "check").1.contains("another network config") {
+            // A host that was off during the restore reads its config at its next start.
+            self.expect(admin, "up --encrypt", Exit::Success, "");
         }
         self.expect(admin, "up", Exit::Success, "nothing to do");
         self.expect(admin, "check", Exit::Success, "");

@@ -15,6 +15,7 @@ use pki::{
     request::{CertRequest, Subject},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::{Value, json};
 
 use crate::{
     cluster::{
@@ -22,9 +23,9 @@ use crate::{
         protocol::{
             files,
             store_wire::{Enforces, Member, StoreChange, StoreState},
-            wire::{Address, Facts, Installed, Names},
+            wire::{Address, Facts, Installed, Names, Service},
         },
-        remote::{Operation, Service},
+        remote::Operation,
     },
     hosts::{self, Roster},
     on_host::network::{self, settings},
@@ -57,6 +58,10 @@ pub(super) struct Disk {
     pub(super) overlayd: Option<(String, String)>,
     /// What it runs for names.
     pub(super) names: Names,
+    /// The watched settings with which its services have started.
+    in_force: BTreeMap<String, String>,
+    /// Its daily backup, as an index of [`World::backups`], if the timer is on.
+    pub(super) backup: Option<usize>,
 }
 
 #[derive(Debug, Clone)]
@@ -66,6 +71,8 @@ pub(super) struct Computer {
     pub(super) disk: Disk,
     pub(super) is_on: bool,
     pub(super) has_ssh: bool,
+    /// Whether something on the way to it drops encrypted packets.
+    pub(super) drops_encrypted: bool,
     /// The command that is logged in, and holds the lock.
     pub(super) login: Option<usize>,
 }
@@ -83,6 +90,18 @@ impl Computer {
     pub(super) fn is_public(&self) -> bool {
         let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
         urls != Some(files::client_url(Ipv4Addr::LOCALHOST).as_str())
+    }
+
+    fn is_encrypting(&self) -> bool {
+        self.file(files::CONFIG_IN_USE).contains("wireguard")
+    }
+
+    fn note_settings(&mut self, service: Service) {
+        for name in files::WATCHED.iter().filter(|(its, _)| *its == service).flat_map(|(_, names)| *names) {
+            let value =
+                files::variable(self.file(files::settings_of(service)), name).unwrap_or_default().to_owned();
+            self.disk.in_force.insert((*name).to_owned(), value);
+        }
     }
 
     pub(super) fn destination(&self) -> String {
@@ -113,6 +132,7 @@ pub(super) struct Store {
     /// How many revisions the next write skips.
     bump: i64,
     pub(super) network: Option<String>,
+    pub(super) network_before: Option<String>,
     pub(super) revoked: BTreeSet<Revocation>,
     pub(super) leases: BTreeSet<Ipv4Addr>,
     /// Stands for the keys of its users.
@@ -150,6 +170,7 @@ impl World {
             disk: Disk::default(),
             is_on: true,
             has_ssh: true,
+            drops_encrypted: false,
             login: None,
         };
         Self {
@@ -284,7 +305,14 @@ impl World {
                 .filter(|release| Some(**release) != disk.programs)
                 .map(|_| "store".to_owned())
                 .collect(),
-            endpoints: disk.overlayd.as_ref().map(|(endpoints, _)| endpoints.clone()),
+            in_force: disk
+                .in_force
+                .clone()
+                .into_iter()
+                .filter(|(name, _)| name != files::ENDPOINTS || disk.overlayd.is_some())
+                .collect(),
+            backup_timer: (disk.programs == Some(Release::This))
+                .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
             has_names: disk.programs == Some(Release::This),
             ..Installed::default()
         };
@@ -293,6 +321,7 @@ impl World {
             machine_id: at.to_string(),
             systemd: Some(252),
             has_vxlan: true,
+            has_wireguard: true,
             has_memory_limits: true,
             has_packet_filter: true,
             has_other_runtime: false,
@@ -336,8 +365,12 @@ impl World {
             Operation::OpenPorts(..)
             | Operation::ClosePorts
             | Operation::VerifyTunnel
-            | Operation::WithdrawNames
-            | Operation::DisableStore => {}
+            | Operation::WithdrawNames => {}
+            Operation::DisableStore => self.computers[at].disk.backup = None,
+            Operation::StartBackups => {
+                self.computers[at].disk.backup.get_or_insert(self.backups.len());
+                self.backups.push(self.store.clone());
+            }
             Operation::Install => {
                 assert!(is_listed, "{address} is not in the cluster, and gets the programs");
                 self.computers[at].disk.programs = Some(Release::This);
@@ -440,6 +473,7 @@ impl World {
             member.has_had_data = true;
             self.computers[at].disk.data = Some(member.id);
         }
+        self.computers[at].note_settings(Service::Store);
         let disk = &mut self.computers[at].disk;
         disk.store = disk.programs;
     }
@@ -464,11 +498,34 @@ impl World {
         self.connect(at, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
         ensure!(self.has_majority() && self.store.network.is_some(), "overlayd does not start");
         let computer = &mut self.computers[at];
+        computer.note_settings(Service::Overlayd);
+        computer.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
         computer.disk.overlayd = Some((endpoints, computer.certificate("overlay").to_owned()));
         computer.disk.names.is_served =
             files::variable(computer.file(files::OVERLAYD_ENV), names::SERVE).is_some();
         self.store.leases.insert(computer.address);
         Ok(())
+    }
+
+    /// The paths between the hosts with a lease, as `cli ping-mesh` prints them.
+    pub(super) fn paths(&self) -> Vec<Value> {
+        let hosts = || {
+            self.store
+                .leases
+                .iter()
+                .filter_map(|address| self.computers.iter().find(|it| it.address == *address))
+        };
+        let path = |(from, to): (&Computer, &Computer)| {
+            let status = if [from, to].iter().any(|it| !it.is_on || it.disk.overlayd.is_none()) {
+                "not tested"
+            } else if from.is_encrypting() != to.is_encrypting() || to.is_encrypting() && to.drops_encrypted {
+                "unreachable"
+            } else {
+                "reached"
+            };
+            json!({"from": from.address, "to": to.address, "status": status})
+        };
+        hosts().flat_map(|from| hosts().map(move |to| (from, to))).map(path).collect()
     }
 
     /// overlayd ends when it finds that a restored store lacks its lease, and systemd starts it again.
@@ -506,6 +563,7 @@ impl World {
             revision: self.store.revision,
             members: self.store.members.iter().map(member).collect(),
             network: self.store.network.clone().filter(|_| has_majority),
+            network_before: self.store.network_before.clone().filter(|_| has_majority),
             is_network_v2: false,
         })
     }
@@ -522,6 +580,18 @@ impl World {
             StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
             StoreChange::Roster { json, .. } => self.write_roster(json),
             StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
+            StoreChange::ReplaceNetwork { from, to } => {
+                assert!(self.store.network_before.is_some() || self.has_faults, "there is no way back");
+                let stored = self.store.network.as_mut().context("no config")?;
+                if stored == from {
+                    stored.clone_from(to);
+                }
+                return Ok(stored == to);
+            }
+            StoreChange::NetworkBefore { json: None } => self.store.network_before = None,
+            StoreChange::NetworkBefore { json: Some(json) } => {
+                self.store.network_before.get_or_insert_with(|| json.clone());
+            }
             StoreChange::AddMember { peer_url }
                 if self.store.members.iter().any(|member| member.url == *peer_url) =>
             {

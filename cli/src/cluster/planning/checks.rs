@@ -2,9 +2,9 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use overlay::{api::config::NetworkConfig, types::Subnet};
+use overlay::types::Subnet;
 
-use super::{dockerd, finding::Finding, inspected::InspectedHost, names, tunnel};
+use super::{dockerd, finding::Finding, inspected::InspectedHost, names, ports, tunnel};
 use crate::{
     cluster::protocol::{files, wire::Facts},
     hosts::Host,
@@ -62,7 +62,10 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        for (port, program) in facts.taken.iter().filter(|_| !is_ours && facts.rivals.is_empty()) {
+        let is_needed = |port| ports::ALL[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
+        for (port, program) in
+            facts.taken.iter().filter(|(port, _)| !is_ours && facts.rivals.is_empty() && is_needed(port))
+        {
             problem(
                 "taken",
                 format!("{program} uses port {port}, which Weft needs: take another host, or stop that"),
@@ -190,6 +193,11 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     obstacle.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
 }
 
+/// Stands for the containers' network before it is chosen.
+pub(crate) fn any_network() -> Subnet {
+    Subnet::new([10, 77, 0, 0].into(), 16).unwrap_or(Subnet::ANY)
+}
+
 /// Chooses a network for the containers that no host uses for anything else.
 ///
 /// # Errors
@@ -227,27 +235,6 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
     })
 }
 
-/// Reports that the cluster's existing network differs from the requested one.
-pub(crate) fn other_network(
-    config: &str,
-    network: Option<Subnet>,
-    ipv6: Option<Subnet>,
-    encrypt: bool,
-) -> Option<Finding> {
-    let present = NetworkConfig::parse(config).ok()?;
-    let (present_ipv6, is_encrypted) = (present.ipv6.map(|(ipv6, _)| ipv6), present.backend.is_encrypted());
-    let is_as_wanted = network.is_none_or(|network| network == present.network)
-        && (ipv6.is_none() || ipv6 == present_ipv6)
-        && (is_encrypted || !encrypt);
-    let ipv6 = present_ipv6.map_or("no IPv6".to_owned(), |ipv6| ipv6.to_string());
-    let packets = if is_encrypted { "encrypts packets" } else { "does not encrypt packets" };
-    let text = format!(
-        "the cluster has a network already, with {} and {ipv6}, which {packets}. `cli help overlayd` says how to change it",
-        present.network
-    );
-    (!is_as_wanted).then(|| Finding::problem("network", "every host", text))
-}
-
 /// Reports hosts that cannot encrypt containers' packets.
 pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let without = hosts.iter().filter(|(_, inspected)| !inspected.facts.has_wireguard);
@@ -260,7 +247,7 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let without = hosts
         .iter()
         .filter(|(host, inspected)| !inspected.facts.has_ipv6 || tunnel::lacks_ipv6(host, &inspected.facts));
-    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which --ipv6-network needs: give it both, or add --encrypt, which carries IPv6 in IPv4";
+    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which IPv6 for containers needs: give it both, or use --encrypt, which carries IPv6 in IPv4";
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 
@@ -423,31 +410,6 @@ mod tests {
         assert_eq!(super::network(&[(&one, &a)], None), Ok(network("10.77.0.0/16")));
         let error = super::network(&[(&one, &a)], Some(network("172.17.0.0/16"))).unwrap_err();
         assert!(error.text.starts_with("--network 172.17.0.0/16 overlaps a VPN"), "{error:?}");
-    }
-
-    #[test]
-    fn a_cluster_keeps_its_network() {
-        let network = |text: &str| Some(text.parse::<Subnet>().unwrap());
-        let (own, ipv6) = (network("172.17.0.0/16"), network("fd00:17::/48"));
-        let found = |config: &str, network, ipv6, encrypt| {
-            other_network(config, network, ipv6, encrypt).map(|finding| finding.text)
-        };
-        let config = files::network_config(own.unwrap(), None, None, false);
-        assert_eq!(found(&config, own, None, false), None);
-        for backend in [r#""vxlan""#, r#""vxlan", "Datapath": "kernel""#, r#""vxlan", "GBP": true"#] {
-            let other = config.replace(r#""vxlan", "Datapath": "rust""#, backend);
-            assert!(other != config && found(&other, own, None, false).is_none(), "{other}");
-        }
-        assert_eq!(found("", own, ipv6, true), None, "a new one");
-        for text in [
-            found(&config, None, None, true),
-            found(&config, ipv6, None, false),
-            found(&config, None, ipv6, false),
-        ] {
-            assert!(text.unwrap().contains("172.17.0.0/16 and no IPv6, which does not encrypt packets"));
-        }
-        let config = files::network_config(own.unwrap(), ipv6, None, true);
-        assert_eq!(found(&config, own, ipv6, true), None);
     }
 
     #[test]

@@ -52,14 +52,21 @@ impl Work {
             || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
         // On a former host, Docker may be waiting for the old subnet. It is started once the old files are put aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
-        let mut containers = if restart { docker.containers.clone() } else { Vec::new() };
+        let mut work = Self { configure: configure || settings.is_some(), settings, ..Self::default() };
+        if restart {
+            work.add_restart(docker, subnet_env);
+        }
+        work
+    }
+
+    pub(crate) fn add_restart(&mut self, docker: &Docker, subnet_env: &str) {
+        (self.restart, self.containers) = (true, docker.containers.clone());
         if docker.bridge == dockerd::gateway(subnet_env) {
-            containers
+            self.containers
                 .iter_mut()
                 .filter(|it| it.fate == Fate::NeedsBridge)
                 .for_each(|it| it.fate = Fate::ComesBack);
         }
-        Self { configure: configure || settings.is_some(), restart, settings, containers }
     }
 
     pub(crate) fn stops_containers(&self) -> bool {

@@ -122,6 +122,12 @@ pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> 
     })
 }
 
+/// Whether Docker has started before the overlay got its present MTU.
+pub(crate) fn has_other_mtu(docker: &Docker, subnet_env: &str) -> bool {
+    let wanted = files::variable(subnet_env, "FLANNEL_MTU").and_then(|mtu| mtu.parse::<u16>().ok());
+    docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
+}
+
 /// Why Docker does not get the subnet, or would not start the next time. `is_linked` says whether it has the first drop-in.
 pub(crate) fn obstacle(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
     let Setup::Impossible(why) = Setup::of(docker, subnet_env) else { return None };

@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 /// The checks that find problems, for `--ignore`.
-pub(crate) const NAMES: [&str; 19] = [
+pub(crate) const NAMES: [&str; 20] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
-    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names", "timer",
 ];
 
 /// What a check has found.

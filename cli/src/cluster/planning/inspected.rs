@@ -5,6 +5,7 @@ use std::{net::Ipv4Addr, time::Duration};
 use pki::inspect::{self, Item};
 use time::OffsetDateTime;
 
+use super::ports::TunnelPorts;
 use crate::{
     cluster::protocol::{
         files,
@@ -27,6 +28,7 @@ pub(crate) struct InspectedHost {
     pub(crate) is_former: bool,
     /// The firewall in which its ports are to be opened.
     pub(crate) opens: Option<Firewall>,
+    pub(crate) tunnel_ports: TunnelPorts,
     /// Its public address, as the operator typed it, if the other hosts reach none of its own addresses.
     pub(crate) nat: Option<Ipv4Addr>,
 }
@@ -55,6 +57,14 @@ impl InspectedHost {
         Settings::parse(self.file(settings::FILE)?).ok()
     }
 
+    /// The setting by which containerd or podman gets the subnet, unless the operator has chosen a file, or none.
+    pub(crate) fn cni_setting(&self) -> Option<(&'static str, String)> {
+        let [name, file] = files::CNI_CONF;
+        let is_chosen = files::variable(self.facts.weft.file(files::OVERLAYD_ENV), name).is_some();
+        (self.facts.docker.is_none() && self.facts.has_other_runtime && !is_chosen)
+            .then(|| (name, file.to_owned()))
+    }
+
     pub(crate) fn runs(&self, service: &str) -> bool {
         self.facts.weft.running.iter().any(|running| running == service)
     }
@@ -70,8 +80,13 @@ impl InspectedHost {
         self.is_former = true;
         self.facts.taken.clear();
         self.facts.names.services.clear();
-        let Installed { version, sums, package, has_names, .. } = std::mem::take(&mut self.facts.weft);
-        self.facts.weft = Installed { version, sums, package, has_names, ..Installed::default() };
+        let Installed { version, sums, package, has_names, backup_timer, .. } =
+            std::mem::take(&mut self.facts.weft);
+        // Putting the files aside turns the timer off.
+        let backup_timer =
+            backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
+        self.facts.weft =
+            Installed { version, sums, package, has_names, backup_timer, ..Installed::default() };
     }
 }
 

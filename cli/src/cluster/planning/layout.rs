@@ -9,6 +9,7 @@ use super::{
     credentials::{Credentials, TrustedCas},
     finding::Finding,
     inspected::InspectedHost,
+    network::{Change, Wanted},
     recognize::{Machine, Match, Relation, Survey, is_at, member_on},
     target::Target,
 };
@@ -41,6 +42,8 @@ pub(crate) struct DesiredChange<'a> {
     pub(crate) no_stores: &'a [String],
     /// Whether ports may be opened in their firewalls.
     pub(crate) may_open: bool,
+    /// Only `up` changes the network.
+    pub(crate) network: Option<&'a Wanted>,
     /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
     pub(crate) stops_store: bool,
 }
@@ -74,6 +77,7 @@ pub(crate) struct Layout {
     pub(crate) findings: Vec<Finding>,
     /// The smallest path MTU between two hosts, if it is below the MTU of their interfaces.
     pub(crate) path_mtu: Option<u16>,
+    pub(crate) change: Option<Change>,
 }
 
 impl Layout {
@@ -95,6 +99,7 @@ impl Layout {
             departing: None,
             findings: Vec::new(),
             path_mtu: None,
+            change: None,
         };
         layout.note_keys(&matches);
         if let Some(departure) = desired.departure {

@@ -4,9 +4,9 @@
 //! | question | modules |
 //! |---|---|
 //! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
-//! | what the cluster is to become | [`layout`], [`address`], [`journal`] |
+//! | what the cluster is to become | [`layout`], [`address`], [`network`], [`journal`] |
 //! | what prevents it | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
-//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`] |
+//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`], [`upkeep`] |
 
 pub(super) mod address;
 pub(super) mod checks;
@@ -18,9 +18,11 @@ pub(super) mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
 pub(super) mod names;
+pub(super) mod network;
 pub(super) mod obstacles;
 pub(super) mod plan;
 pub(super) mod ports;
 pub(super) mod recognize;
 pub(super) mod target;
 pub(super) mod tunnel;
+pub(super) mod upkeep;

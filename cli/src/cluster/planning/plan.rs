@@ -2,8 +2,12 @@
 
 use std::fmt::Write as _;
 
+use overlay::{api::config::NetworkConfig, types::Subnet};
+
 use super::{
     docker,
+    dockerd::{self, Setup},
+    finding::Finding,
     inspected::InspectedHost,
     layout::{Layout, Status},
     names::{self, Scope},
@@ -11,9 +15,13 @@ use super::{
     recognize::{Machine, member_on},
     target::{Target, Work},
     tunnel,
+    upkeep::{self, Offer},
 };
 use crate::{
-    cluster::protocol::{files, wire::Docker},
+    cluster::protocol::{
+        files,
+        wire::{Docker, Opening, Port},
+    },
     hosts::{self, Entry, Host, Leaver},
 };
 
@@ -23,6 +31,9 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Features that hosts get by default, although the cluster works without them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OptionalFeatures {
+    pub(crate) backups: bool,
+    /// What the operator has said about metrics.
+    pub(crate) metrics: Option<bool>,
     /// Whether hosts without a member get a node's limited rights.
     pub(crate) limits: bool,
     /// Which hosts get names.
@@ -42,6 +53,90 @@ pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
     for (target, work) in layout.targets.iter_mut().zip(all) {
         target.work = work;
     }
+}
+
+/// Adds what to open in the hosts' firewalls. Without `may_open`, returns the commands instead. `networks` are the containers'.
+pub(crate) fn assign_openings(
+    layout: &mut Layout,
+    networks: &[Subnet],
+    may_open: bool,
+    metrics: bool,
+) -> Vec<Finding> {
+    let added = layout.change.as_ref().and_then(|change| change.added_ipv6);
+    let mut found = Vec::new();
+    for Target { host, machine, work, .. } in
+        layout.targets.iter_mut().filter(|_| layout.status != Status::Stopped)
+    {
+        let Some(firewall) = machine.facts.firewall else { continue };
+        let opened = &machine.facts.opened;
+        let mut more = Vec::from_iter(added.map(Opening::Network));
+        // No probe shows that a running tunnel's port is shut, so follow the config where we have opened an earlier one.
+        if opened.iter().any(|opening| matches!(opening, Opening::Port(Port::Udp(_)))) {
+            more.extend(machine.tunnel_ports.ports.iter().copied().map(Opening::Port));
+        }
+        if metrics || work.upkeep.opens_metrics {
+            more.extend(
+                upkeep::metrics_ports(host, machine).into_iter().map(|port| Opening::Port(Port::Tcp(port))),
+            );
+        }
+        if machine.opens.is_some() {
+            work.open = ports::openings(&ports::of(host, machine), networks);
+        }
+        more.retain(|opening| !opened.contains(opening) && !work.open.contains(opening));
+        if may_open {
+            // The usual ports stay last, because a probe of them shows that all is done.
+            work.open.splice(..0, more);
+        } else if !more.is_empty() {
+            let text = format!(
+                "its firewall may be in the way. Add --open-ports, or run there: {}",
+                ports::opening(firewall, &more)
+            );
+            found.push(Finding::note("ports", &host.name, text));
+        }
+    }
+    found
+}
+
+/// The containers' networks, of which `ipv4` is known.
+pub(crate) fn networks(layout: &Layout, ipv4: Subnet, wanted_ipv6: Option<Subnet>) -> Vec<Subnet> {
+    let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok()?.ipv6);
+    [ipv4].into_iter().chain(stored.map(|(network, _)| network).or(wanted_ipv6)).collect()
+}
+
+/// Restarts Docker where it has, or is about to have, another MTU or other families than the network. Containers work with an old MTU, so they
+/// are stopped for it only if the operator says that they `may_stop`. Returns notes for the hosts that are left out.
+pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_ipv6: bool) -> Vec<Finding> {
+    let is_changing = layout
+        .change
+        .as_ref()
+        .is_some_and(|change| change.concerns_containers && change.wanted != change.stored);
+    let is_resumed = layout.change.as_ref().is_some_and(|change| change.concerns_containers);
+    let mut found = Vec::new();
+    for Target { host, machine, work, .. } in
+        layout.targets.iter_mut().filter(|_| layout.status == Status::Working)
+    {
+        let subnet_env = machine.facts.weft.file(files::SUBNET_ENV);
+        let Some(docker) = machine.facts.docker.as_ref().filter(|it| it.is_running && !work.docker.restart)
+        else {
+            continue;
+        };
+        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || subnet_env.contains("FLANNEL_IPV6_SUBNET"));
+        let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
+        let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_other_mtu(docker, subnet_env);
+        if !is_behind || !matches!(Setup::of(docker, subnet_env), Setup::DropIns(_)) {
+            continue;
+        }
+        if may_stop || docker.containers.is_empty() || lacks_ipv6 && wants_ipv6 {
+            work.docker.add_restart(docker, subnet_env);
+        } else {
+            let lack = if lacks_ipv6 { "get IPv6" } else { "work with their old MTU, and get the new one" };
+            let text = format!(
+                "its containers {lack} when Docker restarts, which stops them: cli cluster up --restart-docker"
+            );
+            found.push(Finding::note("docker", &host.name, text));
+        }
+    }
+    found
 }
 
 fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) -> Vec<&'static str> {
@@ -89,7 +184,7 @@ pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials,
 fn completion_work(
     layout: &Layout,
     target: &Target,
-    OptionalFeatures { limits, scope, to_all }: OptionalFeatures,
+    OptionalFeatures { backups, metrics, limits, scope, to_all }: OptionalFeatures,
 ) -> Work {
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
@@ -117,8 +212,17 @@ fn completion_work(
     };
     let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
     let names = names::Work::new(machine, scope);
+    let is_joining =
+        !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
+    let offer = Offer {
+        backups: backups && (is_offered || !is_member),
+        // A restart must not take the last spare member.
+        compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
+        metrics: metrics.or((is_joining && upkeep::has_metrics(layout)).then_some(true)),
+    };
+    let upkeep = upkeep::Work::new(host, machine, offer);
     Work {
-        open: machine.opens,
+        open: Vec::new(),
         put_aside: machine.is_former,
         install: machine.lacks_programs(),
         certificates: if limit { vec!["overlay"] } else { missing_certificates(target) },
@@ -133,11 +237,13 @@ fn completion_work(
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
             || names.serve
+            || !upkeep.overlayd.is_empty()
             || tunnel::is_to_change(host, &machine.facts),
         list: machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl,
         start_overlayd: !machine.runs("overlayd"),
         docker: docker::Work::new(machine, names.settings),
         names,
+        upkeep,
     }
 }
 
@@ -148,7 +254,7 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
     !has(files::OVERLAYD_ENV, files::ENDPOINTS)
         || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
         // The settings may have been written by a command that was interrupted before the restart.
-        || machine.facts.weft.endpoints.as_ref().is_some_and(|used| *used != endpoints)
+        || machine.facts.weft.in_force.get(files::ENDPOINTS).is_some_and(|used| *used != endpoints)
 }
 
 /// Whether a host without Docker still lacks the CNI list for containerd or podman. The operator may have chosen another file, or none.
@@ -169,7 +275,8 @@ pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) 
 pub(crate) fn is_empty(layout: &Layout) -> bool {
     let is_complete =
         layout.is_recorded() && layout.roster.leaving.is_empty() && layout.store.network.is_some();
-    layout.targets.iter().all(|target| target.work.is_done())
+    layout.change.is_none()
+        && layout.targets.iter().all(|target| target.work.is_done())
         && (is_complete || layout.status == Status::Stopped)
 }
 
@@ -211,7 +318,7 @@ fn summary(
     if parts.is_empty() && !work.certificates.is_empty() {
         parts.push("new certificates".to_owned());
     }
-    if parts.is_empty() && (work.settings || work.docker.configure) {
+    if parts.is_empty() && (work.settings && work.upkeep.overlayd.is_empty() || work.docker.configure) {
         parts.push("new settings".to_owned());
     }
     parts.join("; ")
@@ -256,11 +363,15 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
         text += "  keep the list of hosts in the store from now on\n";
     }
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
-    for target @ Target { host: Host { name, .. }, .. } in &layout.targets {
-        if let Some(before) = target.renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
+    for Target { host: Host { name, .. }, renamed_from, .. } in &layout.targets {
+        if let Some(before) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
             let _ = writeln!(text, "  {before} is called {name} from now on");
         }
-        let summary = summary(layout, target, network);
+    }
+    let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));
+    let upkeep =
+        layout.targets.iter().map(|it| (it.host.name.as_str(), it.work.upkeep.in_words(!it.work.new_member)));
+    for (name, summary) in summaries.chain(upkeep) {
         match groups.iter_mut().find(|(other, _)| *other == summary) {
             _ if summary.is_empty() => {}
             Some((_, names)) => names.push(name),
@@ -276,11 +387,12 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
     for Target { host, machine, .. } in &layout.targets {
         text += &tunnel::in_words(host, &machine.facts);
     }
-    for Target { host, work, .. } in &layout.targets {
-        if let Some(firewall) = work.open {
-            let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, ports::of(host)));
+    for Target { host, machine, work, .. } in layout.targets.iter().filter(|it| !it.work.open.is_empty()) {
+        if let Some(firewall) = machine.facts.firewall {
+            let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, &work.open));
         }
     }
+    text.extend(layout.change.as_ref().map(super::network::Change::in_words));
     for Target { host, work, .. } in &layout.targets {
         text += &work.docker.in_words(&host.name);
     }

@@ -18,11 +18,30 @@ const SAFE_MTU: u16 = 1280;
 
 /// The store's client and peer ports, and the overlay's port.
 pub(crate) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
-pub(crate) const OVERLAY: Port = Port::Udp(8472);
+pub(crate) const OVERLAY: Port = Port::Udp(USUAL_TUNNEL);
+/// The port of a new network's tunnel.
+pub(crate) const USUAL_TUNNEL: u16 = 8472;
+pub(crate) const STORE_METRICS: u16 = 2381;
+pub(crate) const OVERLAYD_METRICS: u16 = 2382;
+pub(crate) const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
+
+/// The ports that the network config gives the tunnel.
+#[derive(Debug, Clone)]
+pub(crate) struct TunnelPorts {
+    pub(crate) ports: Vec<Port>,
+    /// Whether the host's overlayd runs, and is about to use one that it does not use yet.
+    pub(crate) is_new: bool,
+}
+
+impl Default for TunnelPorts {
+    fn default() -> Self {
+        Self { ports: vec![OVERLAY], is_new: false }
+    }
+}
 
 /// The ports at which others must reach a host.
-pub(crate) fn of(host: &Host) -> &'static [Port] {
-    if host.is_store { &ALL } else { &[OVERLAY] }
+pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {
+    [if host.is_store { &ALL[..2] } else { &[] }, &machine.tunnel_ports.ports].concat()
 }
 
 /// The result of one host's probe of another host's port.
@@ -63,7 +82,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
         let them = if ports.len() == 1 { "it" } else { "them" };
         let open = match inspected.facts.firewall.filter(|_| inspected.opens.is_none()) {
             Some(firewall) => {
-                let command = opening(firewall, &ports, &[]);
+                let command = opening(firewall, &openings(&ports, &[]));
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
             }
             None => {
@@ -141,22 +160,24 @@ pub(crate) fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> V
 }
 
 /// The same as one line for the operator.
-fn opening(firewall: Firewall, ports: &[Port], networks: &[Subnet]) -> String {
-    let commands = openings(ports, networks).into_iter().flat_map(|it| commands(firewall, it, true));
+pub(crate) fn opening(firewall: Firewall, openings: &[Opening]) -> String {
+    let commands = openings.iter().flat_map(|it| commands(firewall, *it, true));
     commands.collect::<Vec<_>>().join(" && ")
 }
 
 /// Describes [`openings`] for the plan.
-pub(crate) fn opening_in_words(firewall: Firewall, ports: &[Port]) -> String {
-    let ports = list(ports);
-    match firewall {
-        Firewall::Ufw => format!("open {ports} in ufw, for everybody"),
-        Firewall::Firewalld => {
-            format!(
-                "open {ports} in firewalld, for everybody, and put the containers' addresses into the zone trusted"
-            )
-        }
-    }
+pub(crate) fn opening_in_words(firewall: Firewall, openings: &[Opening]) -> String {
+    let port = |opening: &Opening| if let Opening::Port(port) = opening { Some(*port) } else { None };
+    let ports: Vec<Port> = openings.iter().filter_map(port).collect();
+    let (name, network) = match firewall {
+        Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
+        Firewall::Firewalld => (
+            "firewalld",
+            (ports.len() < openings.len()).then_some("put the containers' addresses into the zone trusted"),
+        ),
+    };
+    let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for everybody", list(&ports)));
+    ports.as_deref().into_iter().chain(network).collect::<Vec<_>>().join(", and ")
 }
 
 fn list(ports: &[Port]) -> String {
@@ -236,7 +257,7 @@ mod tests {
     fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
         let network = Subnet::new([172, 17, 0, 0].into(), 16);
         assert_eq!(
-            opening(Firewall::Firewalld, &[Port::Udp(8472)], network.as_slice()),
+            opening(Firewall::Firewalld, &openings(&[Port::Udp(8472)], network.as_slice())),
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
              firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --add-port=8472/udp"
         );

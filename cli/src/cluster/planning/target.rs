@@ -2,9 +2,9 @@
 
 use pki::identity::HostId;
 
-use super::{credentials::Credentials, docker, inspected::InspectedHost, names};
+use super::{credentials::Credentials, docker, inspected::InspectedHost, names, upkeep};
 use crate::{
-    cluster::protocol::wire::Firewall,
+    cluster::protocol::wire::Opening,
     hosts::{Entry, Host},
 };
 
@@ -45,8 +45,8 @@ impl Target {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "a list of things, each of which is done or not")]
 pub(crate) struct Work {
-    /// Open the cluster's ports in this firewall.
-    pub(crate) open: Option<Firewall>,
+    /// Open these in the host's firewall.
+    pub(crate) open: Vec<Opening>,
     /// Put aside the files from an earlier cluster.
     pub(crate) put_aside: bool,
     /// Install the programs, units and users.
@@ -70,9 +70,14 @@ pub(crate) struct Work {
     pub(crate) start_overlayd: bool,
     pub(crate) docker: docker::Work,
     pub(crate) names: names::Work,
+    pub(crate) upkeep: upkeep::Work,
 }
 
 impl Work {
+    pub(crate) fn restarts_overlayd(&self) -> bool {
+        self.start_overlayd || self.settings || self.limit || self.revoke_old_keys
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         *self == Self::default()
     }

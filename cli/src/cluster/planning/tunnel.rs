@@ -46,7 +46,7 @@ pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)
 
 /// overlayd's settings with the host's new address, where they have its old one.
 pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> String {
-    let names = [IFACE, PUBLIC_IP]
+    let names = [IFACE, PUBLIC_IP, files::HEALTH_IP]
         .into_iter()
         .filter(|name| files::variable(settings, name) == Some(&old.to_string()));
     files::with_variables(settings, "", &names.map(|name| (name, new.to_string())).collect::<Vec<_>>())

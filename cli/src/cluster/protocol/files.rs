@@ -2,7 +2,11 @@
 //!
 //! The units and other system files are the package's, so hosts with and without the package are alike.
 
-use std::{io, net::Ipv4Addr, path::Path};
+use std::{
+    io,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+};
 
 use aws_lc_rs::digest;
 use overlay::{
@@ -10,6 +14,9 @@ use overlay::{
     types::{Subnet, TypeError},
 };
 
+use time::OffsetDateTime;
+
+use super::wire::Service;
 use crate::hosts::Host;
 pub(crate) use crate::hosts::client_url;
 
@@ -24,6 +31,8 @@ pub(crate) const DATA: &str = "/var/lib/weft/store";
 pub(crate) const HOSTS: &str = crate::hosts::FILE;
 /// The journal of an unfinished restore.
 pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
+/// Where a backup is kept while it is restored.
+pub(crate) const RESTORE: &str = "/var/lib/weft/restore.db";
 pub(crate) const STORE_ENV: &str = "/etc/weft/store.env";
 pub(crate) const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
 pub(crate) const CLI_ENV: &str = "/etc/profile.d/weft-cli.sh";
@@ -35,13 +44,28 @@ pub(crate) const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 pub(crate) const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub(crate) const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
 
+/// overlayd's copy of the network config that it has started with.
+pub(crate) const CONFIG_IN_USE: &str = "/var/lib/weft/overlay/overlayd.config.json";
+/// The directory with the alerts and the dashboard.
+pub(crate) const MONITORING: &str = "/usr/share/weft/monitoring";
+pub(crate) const BACKUP_TIMER: &str = "weft-backup.timer";
+
+pub(crate) const COMPACTION: &str = "ETCD_AUTO_COMPACTION_RETENTION";
+pub(crate) const METRICS_URLS: &str = "ETCD_LISTEN_METRICS_URLS";
+pub(crate) const HEALTH_IP: &str = "FLANNELD_HEALTHZ_IP";
+pub(crate) const HEALTH_PORT: &str = "FLANNELD_HEALTHZ_PORT";
+/// The settings that are also read from the running services.
+pub(crate) const WATCHED: [(Service, &[&str]); 2] = [
+    (Service::Store, &[COMPACTION, METRICS_URLS]),
+    (Service::Overlayd, &[ENDPOINTS, HEALTH_IP, HEALTH_PORT]),
+];
 /// The setting by which overlayd finds the store.
 pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 /// The certificates of a host with a member.
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
-pub(crate) const INSPECTED: [&str; 14] = [
+pub(crate) const INSPECTED: [&str; 15] = [
     crate::on_host::network::settings::FILE,
     HOSTS,
     JOURNAL,
@@ -54,6 +78,7 @@ pub(crate) const INSPECTED: [&str; 14] = [
     "/etc/weft/ssl/admin.pem",
     "/etc/weft/ssl/overlay.pem",
     SUBNET_ENV,
+    CONFIG_IN_USE,
     "/etc/systemd/system/docker.service.d/weft.conf",
     CNI_CONF[1],
 ];
@@ -65,6 +90,13 @@ pub(crate) const SYSTEMD_OF_UNITS: u32 = 245;
 pub(crate) fn sha256(path: &Path) -> io::Result<String> {
     let sum = digest::digest(&digest::SHA256, &std::fs::read(path)?);
     Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
+}
+
+pub(crate) fn settings_of(service: Service) -> &'static str {
+    match service {
+        Service::Store => STORE_ENV,
+        Service::Overlayd => OVERLAYD_ENV,
+    }
 }
 
 /// Where the certificate of this name is, and its key.
@@ -109,6 +141,22 @@ pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
             "/usr/lib/systemd/system/weft-drain.service",
             include_str!("../../../../packaging/weft-drain.service"),
         ),
+        (
+            "/usr/lib/systemd/system/weft-backup.service",
+            include_str!("../../../../packaging/weft-backup.service"),
+        ),
+        (
+            "/usr/lib/systemd/system/weft-backup.timer",
+            include_str!("../../../../packaging/weft-backup.timer"),
+        ),
+        (
+            "/usr/share/weft/monitoring/weft-alerts.yml",
+            include_str!("../../../../packaging/monitoring/weft-alerts.yml"),
+        ),
+        (
+            "/usr/share/weft/monitoring/weft-dashboard.json",
+            include_str!("../../../../packaging/monitoring/weft-dashboard.json"),
+        ),
         ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
         ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
         (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),
@@ -121,28 +169,17 @@ pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
     if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
-/// A shell script that creates the installation's users, directories and links.
-pub(crate) fn complete_installation(systemd: u32) -> &'static str {
-    if systemd < SYSTEMD_OF_UNITS {
-        "set -e
-        id weft-store >/dev/null 2>&1 ||
-            useradd --system --user-group --no-create-home --shell /sbin/nologin weft-store
-        install -d -m 0750 -g weft-store /etc/weft/ssl
-        [ -e /usr/bin/cli ] || ln -sf weft-cli /usr/bin/cli
-        ! command -v restorecon >/dev/null || restorecon -R /usr/bin/store /usr/bin/overlayd /etc/weft
-        systemctl daemon-reload"
-    } else {
-        "set -e
-        systemd-sysusers weft.conf
-        systemd-tmpfiles --create weft.conf
-        [ -e /usr/bin/cli ] || ln -sf weft-cli /usr/bin/cli
-        ! command -v restorecon >/dev/null || restorecon -R /usr/bin/store /usr/bin/overlayd /etc/weft
-        systemctl daemon-reload"
-    }
+/// The name of a backup that is saved now.
+pub(crate) fn backup_name(now: OffsetDateTime) -> PathBuf {
+    let (hour, minute, second) = now.to_hms();
+    format!("weft-{}-{hour:02}{minute:02}{second:02}.db", now.date()).into()
 }
 
 /// The key with the network's configuration.
 pub(crate) const CONFIG_KEY: &str = "/coreos.com/network/config";
+
+/// The key with the network as it was before a change that is not finished.
+pub(crate) const BEFORE_KEY: &str = "/weft/network-before";
 
 /// Parses the containers' IPv4 network.
 pub(crate) fn ipv4_network(text: &str) -> Result<Subnet, String> {
@@ -187,11 +224,6 @@ pub(crate) fn network_config(
     )
 }
 
-/// A shell command that prints a service's own last log line. systemd's messages about the service give no reason.
-pub(crate) fn last_log_line(service: &str) -> String {
-    format!("journalctl _SYSTEMD_UNIT={service}.service --lines=1 --quiet --output=cat --no-pager")
-}
-
 /// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
 pub(crate) fn store_settings(
     host: &Host,
@@ -208,6 +240,11 @@ pub(crate) fn store_settings(
         ("ETCD_INITIAL_CLUSTER", cluster.to_owned()),
         ("ETCD_INITIAL_CLUSTER_STATE", if is_new { "new" } else { "existing" }.to_owned()),
     ]
+}
+
+/// The settings by which a member refuses the certificates in [`CRL`].
+pub(crate) fn crl_settings() -> [(&'static str, String); 2] {
+    ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].map(|name| (name, CRL.to_owned()))
 }
 
 /// Where members reach each other.

@@ -17,7 +17,9 @@ pub(crate) struct StoreState {
     pub(crate) members: Vec<Member>,
     /// The network's configuration.
     pub(crate) network: Option<String>,
-    /// Whether that is a v2 key. Nodes with limited rights can use only the v3 API.
+    /// The network before a change that is not finished, as JSON.
+    pub(crate) network_before: Option<String>,
+    /// Whether the configuration is a v2 key. Nodes with limited rights can use only the v3 API.
     pub(crate) is_network_v2: bool,
 }
 
@@ -60,6 +62,15 @@ pub(crate) enum StoreChange {
     /// Writes the network's configuration, unless there is one.
     Network {
         config: String,
+    },
+    /// Replaces it, unless it is neither of these.
+    ReplaceNetwork {
+        from: String,
+        to: String,
+    },
+    /// Notes the network before a change, unless there is such a note. `None` deletes it.
+    NetworkBefore {
+        json: Option<String>,
     },
     /// Adds a member, unless one has this URL.
     AddMember {

@@ -11,6 +11,40 @@ use super::{checked, store_wire::StoreChange};
 /// The first line that `cli host serve` prints. Output of the login shell may come before it.
 pub(crate) const READY: &str = "weft-host 1";
 
+/// The timeout for one step on a host. It allows for an installation on a slow disk.
+pub(crate) const STEP: Duration = Duration::from_secs(120);
+/// The timeout for saving or restoring a backup.
+pub(crate) const BACKUP_STEP: Duration = Duration::from_secs(1800);
+
+/// One of Weft's services on a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Service {
+    Store,
+    Overlayd,
+}
+
+impl Service {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Overlayd => "overlayd",
+        }
+    }
+}
+
+/// A report that a host can produce for the operator.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Diagnosis {
+    /// What `cli health` says.
+    Health { is_json: bool },
+    /// What `cli ping-mesh` says.
+    Mesh { is_json: bool },
+    /// The last log line of the host's member.
+    StoreLog,
+}
+
 /// A request to a host. The type of its answer is in parentheses.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -19,20 +53,38 @@ pub(crate) enum Request {
     Inspect,
     /// Replaces a file by the `size` bytes that follow (nothing).
     Write { path: PathBuf, mode: u32, size: u64 },
-    /// Installs the running `cli` at this path (nothing).
-    InstallCli { path: PathBuf },
+    /// Deletes a file, if it is there (nothing).
+    Delete { path: String },
+    /// Makes users and directories, installs the running `cli`, and compares the programs with these checksums (nothing).
+    CompleteInstallation { systemd: u32, sums: Vec<String> },
+    /// Enables and restarts a service. With a limit, waits until it is ready (nothing).
+    Restart { service: Service, limit_s: Option<u64> },
+    /// Keeps the member and its backups from starting at the next boot (nothing).
+    DisableMember,
+    /// Turns the daily backups on, and saves one if it is due (`Said`: why that has failed).
+    StartBackups,
+    /// Stops the member, and renames its data directory (`Said`: the new name).
+    PutDataAside,
+    /// Restores the backup that was written before, as the data of this single member (nothing).
+    StageBackup { name: String, url: String, token: String, bump: i64 },
+    /// Moves that data into the place of the member's (nothing).
+    UseBackup,
+    /// Stops the services, removes the network, and renames data, settings and certificates (`Missing`).
+    PutAllAside,
+    /// Reports on the cluster (`Output`).
+    Diagnose { endpoints: Vec<String>, what: Diagnosis },
     /// Makes a private key unless there is one, and a signing request for it (PEM).
     Key { path: PathBuf },
     /// Opens the host's firewall permanently (nothing).
     OpenPorts { firewall: Firewall, openings: Vec<Opening> },
     /// Takes that back, except for what was open before (`Missing`).
     ClosePorts,
-    /// Removes what overlayd has left in the kernel (nothing).
-    ClearNetwork,
     /// Prints a line on the host's terminal, for a file of `pack` (nothing).
     Tell { text: String },
-    /// Runs a program (`Output`).
-    Run { command: Vec<String>, limit_s: u64 },
+    /// Has the member refuse what an earlier release has revoked on this host, for a file of `pack` (nothing).
+    KeepRevocations,
+    /// Waits until a majority of the members answers, for a file of `pack` (nothing).
+    WaitForStore { endpoints: Vec<String> },
     /// Listens on those of these ports that are free, until the next such request (the free ports).
     Answer { ports: Vec<Port> },
     /// Probes each of these ports (`Vec<Reached>`).
@@ -49,10 +101,8 @@ pub(crate) enum Request {
     },
     /// Starts these services, and waits until names and the network `weft` work (`Working`).
     StartNames { services: Vec<String> },
-    /// Sets up names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
+    /// Sets up CNI, names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
     SetUpNames,
-    /// Removes the network `weft` with its services, and gives Docker its own network back (`Missing`).
-    ReleaseDocker,
     /// Has names prefer other hosts' containers, and waits for clients' caches (nothing).
     WithdrawNames,
     /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
@@ -61,20 +111,28 @@ pub(crate) enum Request {
     ChangeStore { endpoints: Vec<String>, change: StoreChange },
     /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a majority confirmed them).
     SaveBackup { endpoints: Vec<String> },
-    /// The next part of that file (base64, which is empty at the end).
+    /// Saves the store's keys in a new file that stays on the host (`Said`: its path).
+    KeepBackup { endpoints: Vec<String> },
+    /// Opens a backup on the host, or else its newest daily one (`Said`: its path).
+    OpenBackup { path: Option<PathBuf> },
+    /// The next part of the backup that was saved or opened (base64, which is empty at the end).
     ReadBackup,
 }
 
 impl Request {
     /// The timeout for the answer.
     pub(crate) fn limit(&self) -> Duration {
-        Duration::from_secs(match self {
-            Self::Run { limit_s, .. } => limit_s + 30,
+        match self {
+            Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP,
             // Containers stop, and Docker starts twice.
-            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::ReleaseDocker => 900,
-            Self::SaveBackup { .. } => 1800,
-            _ => 120,
-        })
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP,
+            Self::SaveBackup { .. }
+            | Self::KeepBackup { .. }
+            | Self::StageBackup { .. }
+            | Self::StartBackups => BACKUP_STEP + STEP,
+            Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => 2 * STEP,
+            _ => STEP,
+        }
     }
 }
 
@@ -152,6 +210,9 @@ pub(crate) struct Facts {
     /// Whether there is `iptables` or `nft`.
     pub(crate) has_packet_filter: bool,
     pub(crate) firewall: Option<Firewall>,
+    /// What `--open-ports` has opened in it.
+    #[serde(default)]
+    pub(crate) opened: Vec<Opening>,
     /// Our programs whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub(crate) mislabeled: Vec<String>,
@@ -212,6 +273,10 @@ pub(crate) struct Names {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
+/// A line of text, if there is something to say.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>);
+
 /// A line for each thing that a step has left undone, such as a container that has not come back.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Missing(#[serde(deserialize_with = "checked::lines")] pub(crate) Vec<String>);
@@ -254,6 +319,7 @@ pub(crate) enum Opening {
 /// Docker on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(crate) struct Docker {
     pub(crate) is_running: bool,
     /// Whether it has ended with an error, also if systemd tries again.
@@ -273,6 +339,10 @@ pub(crate) struct Docker {
     pub(crate) bridge_len: Option<u8>,
     /// Whether dockerd was started with that address as the DNS server of containers.
     pub(crate) asks_overlayd: bool,
+    /// The MTU that dockerd was started with.
+    pub(crate) mtu: Option<u16>,
+    /// Whether it was started with an IPv6 subnet.
+    pub(crate) has_ipv6: bool,
     /// Networks of macvlan and ipvlan, whose containers cannot reach the host.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) networks_without_host: Vec<String>,
@@ -349,8 +419,11 @@ pub(crate) struct Installed {
     /// The running services whose program file has been replaced since they started.
     #[serde(deserialize_with = "checked::words")]
     pub(crate) outdated: Vec<String>,
-    /// The endpoints that the running overlayd was started with.
-    pub(crate) endpoints: Option<String>,
+    /// Some of the settings that the running services were started with.
+    pub(crate) in_force: BTreeMap<String, String>,
+    /// What `systemctl is-enabled` says of the timer for backups. `None` with a release that has none.
+    #[serde(default, deserialize_with = "checked::optional_word")]
+    pub(crate) backup_timer: Option<String>,
 }
 
 impl Installed {

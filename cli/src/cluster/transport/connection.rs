@@ -3,7 +3,7 @@
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout},
@@ -12,10 +12,7 @@ use tokio::{
 
 use crate::{
     cluster::protocol::wire::{Answer, Request},
-    common::{
-        output::{last_line, to_line},
-        run::Output,
-    },
+    common::output::to_line,
 };
 
 /// The longest answer, in bytes.
@@ -59,13 +56,7 @@ impl Connection {
                 file.write_all(line.as_bytes())?;
                 file.write_all(contents)?;
                 // Pretend that the request succeeded.
-                let done = match request {
-                    Request::Run { .. } => {
-                        serde_json::to_value(Output { code: Some(0), ..Output::default() })?
-                    }
-                    _ => serde_json::Value::Null,
-                };
-                return Ok(serde_json::from_value(done)?);
+                return Ok(serde_json::from_value(serde_json::Value::Null)?);
             }
         };
         let answer = async {
@@ -76,6 +67,9 @@ impl Connection {
         let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
         match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
             Answer::Done(value) => Ok(value),
+            Answer::Failed(why) if why.starts_with("unknown variant") => {
+                bail!("the `cli` of --programs is of another release than this one: run that one")
+            }
             Answer::Failed(why) => Err(anyhow!(why)),
         }
     }
@@ -90,25 +84,6 @@ impl Connection {
     pub(crate) async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
         let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
         self.write(path, mode, &contents).await
-    }
-
-    /// Runs a program of the host.
-    pub(crate) async fn run<S: AsRef<str> + Serialize>(
-        &mut self,
-        command: &[S],
-        limit: Duration,
-    ) -> Result<Output> {
-        let command = command.iter().map(|word| word.as_ref().to_owned()).collect();
-        self.ask(Request::Run { command, limit_s: limit.as_secs() }).await
-    }
-
-    /// Runs a shell script of the host, which must succeed. Returns what it prints.
-    pub(crate) async fn shell(&mut self, script: &str, limit: Duration) -> Result<String> {
-        let output = self.run(&["/bin/sh", "-c", script], limit).await?;
-        if output.code != Some(0) {
-            bail!("{}", last_line(&(output.stderr + &output.stdout)));
-        }
-        Ok(output.stdout)
     }
 }
 

@@ -18,12 +18,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
-use time::OffsetDateTime;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::{
     connection::Connection,
-    operations::{Executor, STEP},
+    operations::Executor,
     probes,
     programs::Programs,
     ssh::{Login, LoginError, Ssh},
@@ -32,11 +31,10 @@ use crate::{
     cluster::{
         planning::{inspected::InspectedHost, ports::ProbeResult},
         protocol::{
-            files,
             store_wire::{StoreChange, StoreState},
-            wire::{Facts, Port, Reached, Request, Target},
+            wire::{Diagnosis, Facts, Port, Reached, Request, Said, Target},
         },
-        remote::{BackupSummary, Diagnosis, Operation, Remote},
+        remote::{BackupSummary, Operation, Remote},
         screen::Screen,
     },
     common::run::Output,
@@ -98,14 +96,16 @@ fn unix_ms() -> i64 {
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Runs the host's `cli` with its `admin.pem`.
-async fn cli(to: &mut Connection, endpoints: &[String], arguments: &[&str]) -> Result<Output> {
-    let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
-    let mut command = vec!["/usr/bin/env"];
-    command.extend(settings.iter().map(String::as_str));
-    command.push(files::CLI);
-    command.extend(arguments);
-    to.run(&command, STEP).await
+/// Copies the backup that a host has saved or opened.
+async fn download(from: &mut Connection, file: &Path) -> Result<()> {
+    let mut out = File::options().write(true).truncate(true).open(file)?;
+    loop {
+        let chunk: String = from.ask(Request::ReadBackup).await?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        out.write_all(&BASE64_STANDARD.decode(chunk)?).context("cannot write the backup on this machine")?;
+    }
 }
 
 /// Reads what `store status` prints.
@@ -207,29 +207,21 @@ impl Remote for OverSsh<'_> {
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         let to = &mut self.login(&through.ssh).await?.connection;
-        // Only Debian has this directory by default.
-        to.shell("install -d /var/backups", STEP).await?;
-        let now = OffsetDateTime::from(SystemTime::now());
-        let (hour, minute, second) = now.to_hms();
-        // The name is unique: a command holds the host's lock, and takes longer than a second.
-        let file = format!("/var/backups/weft-{}-{hour:02}{minute:02}{second:02}.db", now.date());
-        let saved = cli(to, endpoints, &["backup", "save", &file]).await?;
-        ensure!(saved.code == Some(0), "the store's keys cannot be saved: {}", saved.stderr.trim());
-        Ok(file)
+        let saved = to.ask(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let Said(file) = saved.context("the store's keys cannot be saved")?;
+        Ok(file.unwrap_or_default())
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
         let to = &mut self.login(&through.ssh).await?.connection;
         let is_current: bool = to.ask(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
-        let mut out = File::options().write(true).truncate(true).open(file)?;
-        loop {
-            let chunk: String = to.ask(Request::ReadBackup).await?;
-            if chunk.is_empty() {
-                return Ok(is_current);
-            }
-            out.write_all(&BASE64_STANDARD.decode(chunk)?)
-                .context("cannot write the backup on this machine")?;
-        }
+        download(to, file).await.map(|()| is_current)
+    }
+
+    async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
+        let from = &mut self.login(&from.ssh).await?.connection;
+        let Said(path) = from.ask(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+        download(from, file).await.map(|()| path.unwrap_or_default())
     }
 
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
@@ -254,14 +246,13 @@ impl Remote for OverSsh<'_> {
         &self,
         through: &InspectedHost,
         endpoints: &[String],
-        what: Diagnosis<'_>,
+        what: Diagnosis,
     ) -> Result<Output> {
-        let to = &mut self.login(&through.ssh).await?.connection;
-        match what {
-            Diagnosis::Health(format) => cli(to, endpoints, &["health", "-o", format]).await,
-            Diagnosis::Mesh(format) => cli(to, endpoints, &["ping-mesh", "-o", format]).await,
-            Diagnosis::StoreLog => to.run(&["/bin/sh", "-c", &files::last_log_line("store")], STEP).await,
-        }
+        self.login(&through.ssh)
+            .await?
+            .connection
+            .ask(Request::Diagnose { endpoints: endpoints.to_vec(), what })
+            .await
     }
 
     async fn pause(&self) {

@@ -27,16 +27,15 @@ pub(crate) async fn test_ports(
     mut hosts: Vec<(&Host, &InspectedHost, &mut Connection)>,
 ) -> Result<Vec<ProbeResult>> {
     // If overlayd runs everywhere, the services and `ping-mesh` show any blocked port.
-    let works =
-        |inspected: &InspectedHost| inspected.facts.weft.running.iter().any(|service| service == "overlayd");
+    let works = |inspected: &InspectedHost| inspected.runs("overlayd") && !inspected.tunnel_ports.is_new;
     if hosts.iter().all(|(_, inspected, _)| works(inspected)) {
         return Ok(Vec::new());
     }
-    let answering = join_all(hosts.iter_mut().map(async |(host, _, connection)| {
-        let free: Vec<Port> = connection.ask(Request::Answer { ports: ports::of(host).to_vec() }).await?;
+    let answering = join_all(hosts.iter_mut().map(async |(host, machine, connection)| {
+        let free: Vec<Port> = connection.ask(Request::Answer { ports: ports::of(host, machine) }).await?;
         // If a TCP port is not free, the running store answers there.
         let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
-        anyhow::Ok(ports::of(host).iter().copied().filter(answers).collect())
+        anyhow::Ok(ports::of(host, machine).into_iter().filter(answers).collect())
     }));
     let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
     let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();

@@ -3,9 +3,10 @@
 //! The list of members comes from the given endpoints. All members are asked concurrently, each for its own `/health`, at one advertised
 //! client URL after the other. [`report`] interprets and prints the answers. Further sections follow: [`overlay`] checks the network's
 //! keys, [`ask`] collects reports from the hosts with leases, and [`nodes`] and [`encryption`] evaluate those. [`certificates`],
-//! [`clocks`], [`disks`] and [`containers`] check what their names say.
+//! [`clocks`], [`disks`], [`backups`] and [`containers`] check what their names say.
 
 mod ask;
+mod backups;
 mod certificates;
 mod clocks;
 mod disks;
@@ -44,6 +45,7 @@ use self::{
 use crate::{
     common::{exit::Exit, output::OutputFormat},
     connect::{self, StoreArgs},
+    data::rotation::Newest,
     diagnose::{
         containers,
         host_names::HostNames,
@@ -51,6 +53,7 @@ use crate::{
         picture::Picture,
         problem::{Code, Problems},
     },
+    hosts::NETWORK_PREFIX,
 };
 
 /// Shows whether the store works, and what the hosts report
@@ -68,7 +71,7 @@ reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certific
 change the exit code without --strict; `cli help problems` explains their codes. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
 pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    #[arg(long, value_name = "KEY", default_value = NETWORK_PREFIX)]
     prefix: String,
     /// Exit with 1 after any problem, also if something could not be checked
     #[arg(long)]
@@ -125,7 +128,7 @@ pub(crate) async fn run(
     let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
         // A store may be used without an overlay, but then nobody names one.
         let is_expected =
-            args.strict && (is_managed() || args.prefix.trim_end_matches('/') != "/coreos.com/network");
+            args.strict && (is_managed() || args.prefix.trim_end_matches('/') != NETWORK_PREFIX);
         read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, limit).await
     } else {
         (Keys::V2(client.clone()), args.prefix.clone(), None)
@@ -170,6 +173,10 @@ pub(crate) async fn run(
         certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
         clocks: clocks::judge(compared),
         disks: disks::judge(checks.iter().filter_map(disk).collect()),
+        backups: Newest::read(&store)
+            .await
+            .ok()
+            .and_then(|it| backups::judge(it, !listed.is_empty(), OffsetDateTime::now_utc())),
     };
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
@@ -227,12 +234,13 @@ impl HealthArgs {
 }
 
 fn print_extras(out: &mut dyn Write, extras: &Extras) -> io::Result<()> {
-    let Extras { overlay, nodes, containers, certificates, clocks, disks } = extras;
+    let Extras { overlay, nodes, containers, certificates, clocks, disks, backups } = extras;
     overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
     nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
     containers.iter().try_for_each(|containers| containers.print(out))?;
     certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
     clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+    backups.iter().try_for_each(|backups| backups.print_text(out))?;
     disks.iter().try_for_each(|disks| disks::print_text(out, disks))
 }
 

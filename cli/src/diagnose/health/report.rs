@@ -13,6 +13,7 @@ use serde::Serialize;
 use store_client::Alarm;
 
 use super::{
+    backups::Backups,
     certificates::{self, Certificates},
     clocks::Clocks,
     disks::Disks,
@@ -29,6 +30,7 @@ use crate::{
     diagnose::{
         containers::findings::Findings,
         problem::{Code, Problems, findings},
+        section::several,
     },
 };
 
@@ -47,16 +49,19 @@ pub(super) struct Extras {
     pub(super) clocks: Option<Clocks>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disks: Option<Disks>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) backups: Option<Backups>,
 }
 
 impl Extras {
     pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
-        let Self { overlay, nodes, containers, certificates, clocks, disks } = self;
+        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
         let others = [
             containers.as_ref().map(|it| &it.problems),
             certificates.as_ref().map(|it| &it.problems),
             clocks.as_ref().map(|it| &it.problems),
             disks.as_ref().map(|it| &it.problems),
+            backups.as_ref().map(|it| &it.problems),
         ];
         overlay
             .iter()
@@ -66,17 +71,22 @@ impl Extras {
     }
 }
 
+fn code(status: &MemberHealth) -> Option<Code> {
+    match status {
+        MemberHealth::Healthy(_) => None,
+        MemberHealth::Unhealthy(_) => Some(Code::MemberUnhealthy),
+        MemberHealth::Unreachable => Some(Code::MemberUnreachable),
+    }
+}
+
 /// What is wrong with the members. The text has etcdctl's lines for that.
 pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
     let mut problems = Problems::default();
-    problems.add_each(checks.iter().filter_map(|check| {
-        let code = if check.status == MemberHealth::Unreachable {
-            Code::MemberUnreachable
-        } else {
-            Code::MemberUnhealthy
-        };
-        Some((check.name(), code, member_json(check).reason?))
-    }));
+    problems.add_each(
+        checks
+            .iter()
+            .filter_map(|check| Some((check.name(), code(&check.status)?, member_json(check).reason?))),
+    );
     for alarm in alarms(checks) {
         problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
     }
@@ -176,7 +186,7 @@ fn healthy_count(checks: &[MemberCheck]) -> usize {
     checks.iter().filter(|check| matches!(check.status, MemberHealth::Healthy(_))).count()
 }
 
-/// Prints etcdctl's lines, `with_names` of the members at their ends, then the alarms and the verdict.
+/// Prints etcdctl's lines, then the alarms and the verdict. `with_names` adds the members' names and the problems' codes.
 pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
     for MemberCheck { member, status, failures, .. } in checks {
         let id = &member.id;
@@ -208,9 +218,19 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             }
         }
     }
+    for wanted in [Code::MemberUnhealthy, Code::MemberUnreachable].into_iter().filter(|_| with_names) {
+        let names: Vec<String> = checks
+            .iter()
+            .filter(|it| code(&it.status) == Some(wanted) && !it.was_not_asked())
+            .map(MemberCheck::name)
+            .collect();
+        if !names.is_empty() {
+            writeln!(out, "  [{wanted}] {}: {}", several(names.iter().map(String::as_str)), wanted.cure())?;
+        }
+    }
     for alarm in alarms(checks) {
-        writeln!(out, "{alarm}")?;
-        writeln!(out, "  {}", advice(&alarm))?;
+        let code = if with_names { format!("[{}] ", Code::Alarm) } else { String::new() };
+        writeln!(out, "{alarm}\n  {code}{}", advice(&alarm))?;
     }
     let (healthy, total) = (healthy_count(checks), checks.len());
     if healthy > 0 && healthy < total {

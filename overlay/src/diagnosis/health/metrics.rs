@@ -86,6 +86,12 @@ pub(crate) fn render(
     text
 }
 
+/// The end of the certificate that overlayd shows to the store.
+pub(crate) fn add_certificate(text: &mut String, expiry_s: Option<i64>) {
+    let help = "When the certificate for the store expires, Unix time.";
+    add(text, "certificate_expiry_timestamp_seconds", help, expiry_s.map(|end| ("", end)));
+}
+
 /// Every code that was found, with its number.
 pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
     let sample = |code: &Code| {

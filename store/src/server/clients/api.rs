@@ -42,6 +42,8 @@ pub struct ApiContext {
     pub identities: Arc<Identities>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
+    /// The files with the certificates for clients and for members, each with that of its CAs.
+    pub certificates: Arc<[[Option<PathBuf>; 2]; 2]>,
     /// Whether no member may be removed when too few of the others are connected.
     pub strict_reconfig: bool,
     /// The most members that may wait to be promoted; any number if `None`.

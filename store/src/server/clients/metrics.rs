@@ -1,16 +1,22 @@
 //! `/metrics`: what is [counted](crate::server::metrics), and what is known elsewhere and read when Prometheus asks.
 
 use std::fmt::{Display, Write};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use etcd_proto::etcdserverpb::RangeRequest;
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 
 use super::api::{ApiContext, ETCD_VERSION};
+use crate::client::pem;
 use crate::membership::Member;
 use crate::server::clock::unix_seconds;
 use crate::server::metrics::Metrics;
 use crate::server::shared::SharedState;
 use crate::server::shared::stats::PeerStats;
+
+/// The key in which `cli backup rotate` notes its newest backup. The value begins with the time.
+const NEWEST_BACKUP: &str = "/weft/backup";
 
 /// The text for Prometheus.
 pub(super) fn page(api: &ApiContext) -> String {
@@ -24,6 +30,7 @@ pub(super) fn page(api: &ApiContext) -> String {
         let help = "Bytes that the v3 keyspace may take.";
         add(text, "etcd_server_quota_backend_bytes", help, [("", quota)]);
     }
+    upkeep(text, api);
     keyspaces(text, shared);
     watches(text, shared);
     peers(text, shared.member_id, &api.peers.stats());
@@ -87,6 +94,38 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
     let version = version.rsplit_once('.').map(|(shown, _)| format!("{{cluster_version=\"{shown}\"}}"));
     let help = "The version of etcd whose API all members serve.";
     add(text, "etcd_cluster_version", help, version.map(|labels| (labels, 1)));
+}
+
+/// What needs an operator before it fails: the disk, certificates and backups.
+fn upkeep(text: &mut String, api: &ApiContext) {
+    let shared = api.handle.shared();
+    let free = *shared.disk.free.lock();
+    add(text, "weft_store_disk_free_bytes", "Free space on this member's disk.", free.map(|free| ("", free)));
+    let mut ends = Vec::new();
+    for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
+        let of = |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
+        // A chain ends with its first link, and a list of CAs with its last entry.
+        ends.extend(of(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
+        ends.extend(of(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));
+    }
+    add(
+        text,
+        "weft_store_certificate_expiry_timestamp_seconds",
+        "When each certificate expires, Unix time.",
+        ends,
+    );
+    let request = RangeRequest { key: NEWEST_BACKUP.into(), ..RangeRequest::default() };
+    let (alarms, selected) = {
+        let machine = shared.machine.read();
+        (machine.alarms.iter().count(), machine.keyspace.select(&request))
+    };
+    add(text, "weft_store_alarms", "Alarms of all members.", [("", alarms)]);
+    let found =
+        selected.ok().and_then(|it| it.load(&request).ok()).and_then(|found| found.kvs.into_iter().next());
+    let saved_s =
+        found.and_then(|it| std::str::from_utf8(&it.value).ok()?.split(' ').next()?.parse::<u64>().ok());
+    let help = "When `cli backup rotate` saved the newest backup, Unix time; 0 if never.";
+    add(text, "weft_store_backup_timestamp_seconds", help, [("", saved_s.unwrap_or_default())]);
 }
 
 fn keyspaces(text: &mut String, shared: &SharedState) {

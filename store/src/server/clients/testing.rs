@@ -40,6 +40,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         peers: Arc::new(PeerTable::new(1)),
         admission: Arc::new(Admission::new(16)),
         peer_certificate: None,
+        certificates: Arc::default(),
         strict_reconfig: true,
         max_learners: None,
         v3,

@@ -22,6 +22,8 @@ pub struct DiskStatus {
     takes_deletes: AtomicBool,
     /// A write of the log waits for free space.
     write_waits: AtomicBool,
+    /// The free bytes at the last measurement.
+    pub free: Mutex<Option<u64>>,
     stopping: Mutex<bool>,
     stopped: Condvar,
 }

@@ -286,6 +286,9 @@ fn new_api(
         admission,
         identities: Arc::new(identities),
         peer_certificate: config.peer_tls.cert.clone(),
+        certificates: Arc::new(
+            [&config.client_tls, &config.peer_tls].map(|tls| [tls.cert.clone(), tls.trusted_ca.clone()]),
+        ),
         strict_reconfig: config.strict_reconfig,
         max_learners: config.max_learners,
         v3: V3Limits {

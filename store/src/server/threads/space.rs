@@ -92,6 +92,7 @@ impl Space {
     /// Measures the free space, and raises or ends the alarm.
     pub fn measure(&mut self) {
         let Some((free, dir)) = self.least() else { return };
+        *self.status.free.lock() = Some(free);
         self.status.allow_deletes(free >= ENOUGH_FOR_DELETES && !self.status.write_waits());
         match (self.level.low, self.level.after(free, self.held).low) {
             (false, true) => self.raise(free, &dir),

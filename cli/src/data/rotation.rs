@@ -1,0 +1,170 @@
+//! `cli backup rotate`: keeps a bounded number of backups in a directory, and notes the newest one in the store.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use etcd_proto::etcdserverpb::PutRequest;
+use nix::{
+    fcntl::{Flock, FlockArg},
+    sys::statvfs::statvfs,
+};
+use serde::Serialize;
+use store_client::v3::Client;
+use time::{
+    OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
+};
+
+use super::{backup, member, store::run_store};
+use crate::common::{output::last_line, replace::create_private};
+
+/// Where `weft-backup.service` keeps its backups.
+pub(crate) const FOLDER: &str = "/var/backups/weft";
+/// The key with the [`Newest`] backup. Members read it for `/metrics`.
+const KEY: &str = "/weft/backup";
+/// Only files with such names are ever deleted. The time is UTC.
+const NAME: &[BorrowedFormatItem<'_>] =
+    format_description!("store-[year]-[month]-[day]-[hour][minute][second].db");
+const PART: &str = ".store.db.part";
+/// The bytes that stay free. A larger store gets its own size, which it needs to rewrite its files.
+const RESERVE: u64 = 512 << 20;
+/// Reading all keys of a backup takes its size in memory. Beyond this, only its checksum is compared.
+const READ_WHOLE: u64 = 256 << 20;
+
+/// The newest backup of any host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Newest {
+    /// Seconds since 1970.
+    pub(crate) saved_s: i64,
+    /// `HOST:FILE`, as `cli cluster restore` takes it.
+    pub(crate) place: String,
+}
+
+impl Newest {
+    pub(crate) async fn read(store: &Client) -> Result<Option<Self>> {
+        let answer = tokio::time::timeout(member::QUESTION, store.range(member::range(KEY, true))).await??;
+        Ok(answer.kvs.first().and_then(|found| {
+            let (saved_s, place) = std::str::from_utf8(&found.value).ok()?.split_once(' ')?;
+            Some(Self { saved_s: saved_s.parse().ok()?, place: place.to_owned() })
+        }))
+    }
+}
+
+/// A backup in the directory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Saved {
+    unix_s: i64,
+    pub(crate) path: PathBuf,
+    bytes: u64,
+}
+
+/// The backups in a directory, the oldest first.
+pub(crate) fn list(folder: &Path) -> Result<Vec<Saved>> {
+    let saved = |entry: fs::DirEntry| {
+        let unix_s =
+            PrimitiveDateTime::parse(entry.file_name().to_str()?, NAME).ok()?.assume_utc().unix_timestamp();
+        let bytes = entry.metadata().ok().filter(fs::Metadata::is_file)?.len();
+        Some(Saved { unix_s, path: entry.path(), bytes })
+    };
+    let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
+    let mut all: Vec<Saved> = entries.flatten().filter_map(saved).collect();
+    all.sort();
+    Ok(all)
+}
+
+/// How many of the oldest backups must go before one of `size` bytes fits. `None` if it never does: the newest one always stays.
+fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
+    let needed = size.saturating_add(size.max(RESERVE));
+    let mut oldest = saved.iter().take(saved.len().saturating_sub(1));
+    let mut count = 0;
+    while free < needed {
+        free = free.saturating_add(oldest.next()?.bytes);
+        count += 1;
+    }
+    Some(count)
+}
+
+fn delete(old: &[Saved]) -> Result<()> {
+    old.iter().try_for_each(|it| fs::remove_file(&it.path).with_context(|| it.path.display().to_string()))
+}
+
+/// Returns a line that says what was done.
+pub(super) async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client) -> Result<String> {
+    let name = || folder.display().to_string();
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(name)?;
+    let folder = &folder.canonicalize().with_context(name)?;
+    let lock = Flock::lock(File::open(folder).with_context(name)?, FlockArg::LockExclusiveNonblock);
+    let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` works in {}", name()))?;
+    // An outdated member's keys must not push good backups out.
+    let (store, _) =
+        member::first_answer(all, false).await.context("no majority of the store's members answers")?;
+
+    let now = OffsetDateTime::now_utc();
+    let mut saved = list(folder)?;
+    // Those of a clock that was ahead go first, and do not count as new.
+    saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
+    let is_new = |it: &&Saved| {
+        u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
+    };
+    let (newest, done) = if let Some(newest) = saved.last().filter(is_new) {
+        (newest.clone(), format!("{} is new enough", newest.path.display()))
+    } else {
+        let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
+        let bytes = save(&store, &part, &mut saved).await.inspect_err(|_| drop(fs::remove_file(&part)))?;
+        fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;
+        delete(&saved[..(saved.len() + 1).saturating_sub(keep)])?;
+        let done = format!("Saved {bytes} bytes in {}", path.display());
+        (Saved { unix_s: now.unix_timestamp(), path, bytes }, done)
+    };
+    // Also without a new backup, because a restore takes this key back.
+    let noted = Newest::read(&store).await?;
+    if noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s)) {
+        let value =
+            format!("{} {}:{}", newest.unix_s, overlay::api::sysctl::hostname(), newest.path.display());
+        let put = store.put(PutRequest { key: KEY.into(), value: value.into(), ..PutRequest::default() });
+        put.await.with_context(|| format!("{done}, but the store does not take the note in {KEY}"))?;
+    }
+    Ok(done)
+}
+
+/// Saves and checks a backup in `part`. Deletes the oldest of `saved` if it needs their space.
+async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64> {
+    let file = create_private(part).with_context(|| part.display().to_string())?;
+    let make_room = |size: u64| {
+        let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
+        let count = in_the_way(saved, free, size).with_context(|| {
+            let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
+            format!("a backup of {size} MiB must leave {reserve} MiB for the store, and {free} MiB are free: make room on this disk")
+        })?;
+        delete(&saved.drain(..count).collect::<Vec<_>>())
+    };
+    let bytes = backup::receive(file, store, store.v2(), make_room).await?;
+    if bytes <= READ_WHOLE {
+        let read = run_store(&["status".into(), "--".into(), part.into()], Stdio::piped())?;
+        ensure!(
+            read.status.success(),
+            "the backup cannot be read: {}",
+            last_line(&String::from_utf8_lossy(&read.stderr))
+        );
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_backups_make_room_but_never_the_newest() {
+        let saved = [0, 1, 2].map(|unix_s| Saved { unix_s, path: PathBuf::new(), bytes: 100 });
+        let gone = [100, 99, 0].map(|more| in_the_way(&saved, RESERVE + more, 100));
+        assert_eq!(gone, [Some(0), Some(1), Some(1)]);
+        assert_eq!([100, 101].map(|less| in_the_way(&saved, RESERVE - less, 100)), [Some(2), None]);
+        assert_eq!(in_the_way(&[], 3 * RESERVE, 2 * RESERVE), None, "a large store needs its size");
+    }
+}

@@ -1,0 +1,44 @@
+//! `cli backup rotate`, against a real member.
+
+use std::fs;
+
+use crate::support::{SingleEtcd, cli, run};
+
+#[test]
+fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
+    let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
+    let cli = |args: &[&str]| run(&cli(), &store, &[args, &["--endpoints", "{}"]].concat());
+    let names = || {
+        let entries = fs::read_dir(folder.path()).unwrap();
+        let mut names: Vec<String> =
+            entries.map(|it| it.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    };
+    // The last but one is of a clock that was wrong.
+    let old = [
+        "store-2020-01-01-000000.db",
+        "store-2020-01-02-000000.db",
+        "store-2999-01-01-000000.db",
+        "store-mine.db",
+    ];
+    for name in old {
+        fs::write(folder.path().join(name), "").unwrap();
+    }
+    let rotate = ["backup", "rotate", "--keep=2", "--min-age=23h", folder.path().to_str().unwrap()];
+    let first = cli(&rotate);
+    assert!(first.code == 0 && first.stdout.starts_with("Saved "), "{first:?}");
+    let kept = names();
+    assert!(kept.len() == 3 && kept[0] == old[1] && kept[2] == old[3], "{kept:?}");
+
+    // As after a restore.
+    cli(&["kv", "put", "/weft/backup", "1000 web1:/old.db"]);
+    let health = cli(&["health", "--strict"]);
+    assert!(health.code == 1 && health.stdout.contains("[backup-old]"), "{health:?}");
+    assert!(cli(&rotate).stdout.ends_with(" is new enough\n") && names() == kept);
+    let health = cli(&["health"]).stdout;
+    assert!(
+        health.contains("backups: the newest is ") && health.contains(&format!("{}), no problems", kept[1])),
+        "{health}"
+    );
+}

@@ -1,0 +1,77 @@
+# Alerts for the jobs that `cli cluster up --metrics` prints. With several clusters in one Prometheus, give all targets a label `cluster`.
+groups:
+  - name: weft
+    rules:
+      - alert: WeftNoMajority
+        expr: >-
+          sum by (cluster) (etcd_server_has_leader{job="weft-store"} or 0 * up{job="weft-store"})
+          <= count by (cluster) (up{job="weft-store"}) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No majority of the store's members is seen to have a leader.
+          description: Containers stay connected, but the store takes no writes. Run `cli cluster check`.
+      - alert: WeftMemberDown
+        expr: (etcd_server_has_leader{job="weft-store"} or 0 * up{job="weft-store"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The member at {{ $labels.instance }} does not answer, or has no leader.
+          description: Run `cli cluster check`. If the host is lost, run `cli cluster replace`.
+      - alert: WeftDiskLow
+        expr: weft_store_disk_free_bytes < 2 ^ 30
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The member at {{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space.
+          description: Backups stop below 512 MiB, and writes below 32 MiB. See `cli help disk`.
+      - alert: WeftAlarm
+        expr: max by (cluster) (weft_store_alarms) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The store has raised an alarm.
+          description: Run `cli health`, which says what to do.
+      - alert: WeftCertificateExpires
+        expr: >-
+          (weft_store_certificate_expiry_timestamp_seconds or overlayd_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate at {{ $labels.instance }} expires within 30 days.
+          description: Run `cli cluster renew`.
+      - alert: WeftBackupOld
+        expr: time() - max by (cluster) (weft_store_backup_timestamp_seconds) > 50 * 3600
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: The store has no daily backup from the last two days.
+          description: Read `journalctl -u weft-backup` on a member's host.
+      - alert: WeftOverlaydDown
+        expr: (overlayd_ready{job="weft-overlayd"} or 0 * up{job="weft-overlayd"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: overlayd at {{ $labels.instance }} does not answer, or is not ready.
+          description: The host does not follow changes of the others. Read `journalctl -u overlayd` there.
+      - alert: WeftNamesFail
+        expr: overlayd_problems{code=~"names-.*"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Containers' names fail at {{ $labels.instance }} ({{ $labels.code }}).
+          description: Run `cli health`, which says what to do.
+      - alert: WeftProblem
+        expr: overlayd_problems{severity="error", code!~"names-.*"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The host at {{ $labels.instance }} has the problem {{ $labels.code }}.
+          description: Run `cli health`. `cli help problems` explains the code.
+      - alert: WeftShortcutOff
+        expr: overlayd_shortcut_on == 0
+        for: 2h
+        labels: {severity: info}
+        annotations:
+          summary: Packets at {{ $labels.instance }} do not take the shortcut.
+          description: Run `cli overlay datapath` there, which says why.

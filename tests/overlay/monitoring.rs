@@ -1,0 +1,148 @@
+//! The shipped alerts and dashboard, in a real Prometheus that scrapes real members and daemons.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay::api::containers::{List, Writer};
+use serde_json::Value;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command;
+use weft_tests::fabric::{Fabric, HOSTS, tcp_exchange};
+use weft_tests::nodes::{CONFIG_KEY, Overlay};
+use weft_tests::process::Process;
+use weft_tests::volume::Volume;
+use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::{pki, programs};
+
+const ALERTS: &str = include_str!("../../packaging/monitoring/weft-alerts.yml");
+const DASHBOARD: &str = include_str!("../../packaging/monitoring/weft-dashboard.json");
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
+const CERTIFICATES: &str = "--hosts 192.168.31.63,192.168.31.65,192.168.31.66 --out . --key-algo ecdsa";
+
+struct Prometheus<'f> {
+    fabric: &'f Fabric,
+    _process: Process,
+    /// The alerts that have been seen to fire.
+    fired: BTreeSet<&'static str>,
+}
+
+impl<'f> Prometheus<'f> {
+    /// Its alerts fire at once.
+    fn start(fabric: &'f Fabric, dir: &Path) -> Result<Self> {
+        let rules: Vec<&str> = ALERTS.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
+        std::fs::write(dir.join("alerts.yml"), rules.join("\n"))?;
+        let job = |name: &str, hosts: usize, port: u16| {
+            let target = |host| format!("{{targets: ['{host}:{port}'], labels: {{host: '{host}'}}}}");
+            let targets: Vec<String> = HOSTS[..hosts].iter().map(target).collect();
+            format!("{{job_name: weft-{name}, static_configs: [{}]}}", targets.join(", "))
+        };
+        let (store, overlayd) = (job("store", 3, 2381), job("overlayd", 2, 2382));
+        let settings = format!(
+            "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [alerts.yml]\nscrape_configs: [{store}, {overlayd}]"
+        );
+        std::fs::write(dir.join("prometheus.yml"), settings)?;
+        let mut prometheus = fabric.outside.command(programs::tool("prometheus")?)?;
+        let flags = [
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=data",
+            "--web.listen-address=127.0.0.1:9090",
+        ];
+        prometheus.current_dir(dir).args(flags);
+        let process = Process::spawn("prometheus", prometheus, &dir.join("prometheus.log"))?;
+        Ok(Self { fabric, _process: process, fired: BTreeSet::new() })
+    }
+
+    fn query(&self, query: &str) -> Result<Vec<Value>> {
+        let mut promtool = self.fabric.outside.command(programs::tool("promtool")?)?;
+        let said =
+            command::run(promtool.args(["query", "instant", "-o", "json", "http://127.0.0.1:9090", query]))?;
+        serde_json::from_str(said.ok()?).with_context(|| said.to_string())
+    }
+
+    /// The alert is silent before its fault, and fires after it.
+    fn fires(&mut self, alert: &'static str, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+        let firing = || self.query(&format!("ALERTS{{alertname='{alert}', alertstate='firing'}}"));
+        wait_for(&format!("silence of {alert}"), PATIENCE, || {
+            ensure!(firing()?.is_empty());
+            Ok(())
+        })?;
+        fault()?;
+        wait_for(alert, PATIENCE, || firing()?.pop().context("it is silent"))?;
+        self.fired.insert(alert);
+        Ok(())
+    }
+}
+
+#[test]
+fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
+    let (fabric, dir, volume) = (Fabric::tutorial()?, tempfile::tempdir()?, Volume::with_mib(1400)?);
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    pki::init(dir.path(), CERTIFICATES)?;
+    let mut store = Cluster::on_fabric(&fabric, Server::Weft, dir.path())?;
+    store.members[2].set_flag("data-dir", &volume.path().join("data").display().to_string())?;
+    for (member, host) in store.members.iter_mut().zip(HOSTS) {
+        member.push_flag(&format!("--listen-metrics-urls=http://{host}:2381"));
+    }
+    store.start()?;
+    let cli = |args: &[&str]| {
+        let mut cli = fabric.hosts[0].ns.command(programs::ours("cli")?)?;
+        command::run(cli.args(args))?.ok().map(drop)
+    };
+    cli(&["kv", "put", CONFIG_KEY, CONFIG])?;
+    cli(&["backup", "rotate", &file("backups")])?;
+    let mut list = Writer::new(Path::new(&file("list.json")))?;
+    list.write(&List::default())?;
+    let flags = [
+        format!("-etcd-endpoints=https://{}:2379", HOSTS[0]),
+        format!("-etcd-cafile={}", file("ca.pem")),
+        format!("-etcd-certfile={}", file("overlay.pem")),
+        format!("-etcd-keyfile={}", file("overlay-key.pem")),
+        format!("-containers-file={}", file("list.json")),
+    ];
+    let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    flags.extend(["-healthz-port=2382", "-names", "-names-upstream=192.168.31.1"]);
+    let mut overlay = Overlay::with_store(&fabric, store)?;
+    let mut nodes = [overlay.node(0, &flags)?, overlay.node(1, &flags)?];
+    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let mut prometheus = Prometheus::start(&fabric, dir.path())?;
+
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    for panel in dashboard["panels"].as_array().context("no panels")? {
+        let query = panel["targets"][0]["expr"].as_str().context("no query")?;
+        let query = query.replace("$cluster", ".*").replace("$__rate_interval", "1m");
+        wait_for(&query, PATIENCE, || {
+            tcp_exchange(&boxes[0].ns, &boxes[1].ns, boxes[1].address)?;
+            cli(&["kv", "put", "key", "value"])?;
+            let found = prometheus.query(&query)?;
+            ensure!(!found.is_empty() && found.iter().all(|sample| sample["value"][1] != "NaN"), "{found:?}");
+            Ok(())
+        })?;
+    }
+    wait_for("a sound cluster without alerts", PATIENCE, || {
+        let (up, firing) = (prometheus.query("up == 1")?, prometheus.query("ALERTS")?);
+        ensure!(up.len() == 5 && firing.is_empty(), "{up:?} {firing:?}");
+        Ok(())
+    })?;
+
+    let socket = overlay.file(&format!("{}/overlayd.sock", HOSTS[0])).display().to_string();
+    prometheus
+        .fires("WeftShortcutOff", || cli(&["overlay", "datapath", "--socket", &socket, "--pause", "10m"]))?;
+    prometheus.fires("WeftBackupOld", || cli(&["kv", "put", "/weft/backup", "1700000000 web1:/old.db"]))?;
+    prometheus.fires("WeftProblem", || fabric.hosts[1].ns.sysctl("net/ipv4/ip_forward", "0"))?;
+    prometheus.fires("WeftNamesFail", || {
+        drop(list);
+        std::fs::remove_file(file("list.json")).or(Ok(()))
+    })?;
+    prometheus.fires("WeftOverlaydDown", || nodes[1].kill9())?;
+    prometheus.fires("WeftDiskLow", || volume.fill(900 << 20))?;
+    prometheus.fires("WeftAlarm", || volume.clear().and_then(|()| volume.fill(8 << 20)))?;
+    let soon = format!("{CERTIFICATES} --reuse-ca --force --expiry 243h");
+    prometheus.fires("WeftCertificateExpires", || pki::init(dir.path(), &soon))?;
+    prometheus.fires("WeftMemberDown", || overlay.store.members[2].kill9())?;
+    prometheus.fires("WeftNoMajority", || overlay.store.members[1].kill9())?;
+    let all: BTreeSet<&str> =
+        ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    ensure!(prometheus.fired == all, "no fault for {:?}", all.difference(&prometheus.fired));
+    Ok(())
+}
