@@ -1,7 +1,7 @@
 # overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/kubernetes.md.
 #
-# The objects have the names of flannel's, so applying this file replaces flannel node by node.
-# Set Network to the cluster's pod network first.
+# For a cluster without a pod network. Set Network to the pods' range first. To replace flannel, use `cli kube install`, which keeps its
+# settings. That command and the chart in packaging/chart take their objects from this file.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -31,15 +31,16 @@ metadata: {name: flannel, namespace: kube-flannel}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: {name: flannel}
+# Not flannel's name: its role may have rights that flanneld or a policy controller still need.
+metadata: {name: weft}
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: {name: flannel}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: flannel}
+metadata: {name: weft}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
 - {kind: ServiceAccount, name: flannel, namespace: kube-flannel}
 ---
@@ -58,7 +59,7 @@ spec:
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations:
-      - {operator: Exists, effect: NoSchedule}
+      - {operator: Exists}
       initContainers:
       - name: install-cni-plugin
         image: localhost/weft:0.2.0

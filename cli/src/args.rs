@@ -35,6 +35,7 @@ pub(crate) enum Command {
     Containers(containers::ContainersArgs),
     Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
+    Kube(crate::kube::KubeCommandArgs),
     #[command(hide = true)]
     Host(cluster::host::HostArgs),
     #[command(hide = true)]

@@ -3,6 +3,7 @@
 //! | folder | job |
 //! |---|---|
 //! | [`cluster`] | `cli cluster`: installs and maintains a cluster over SSH |
+//! | [`kube`] | `cli kube`: installs the overlay in Kubernetes |
 //! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `drain`, `overlay datapath` |
 //! | [`etcdctl`] | the commands of etcdctl, for the v2 and the v3 API |
 //! | [`data`] | `backup`, `migrate`, `store` |
@@ -23,6 +24,7 @@ mod diagnose;
 mod etcdctl;
 mod help;
 mod hosts;
+mod kube;
 mod manual;
 mod network_config;
 mod on_host;
@@ -184,6 +186,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         )?)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
         Command::Cluster(args) => with_runtime(false, cluster::run(&args))??,
+        Command::Kube(args) => return Ok(with_runtime(false, kube::run(&args))??.into()),
         Command::Host(args) => with_runtime(false, cluster::host::run(&args))??,
         Command::WatchContainers(args) => match with_runtime(false, watch_containers::run(&args))?? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,

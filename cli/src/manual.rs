@@ -3,13 +3,14 @@
 use std::ffi::OsString;
 
 /// No topic has the name of a command, whose help `cli help` prints too.
-const PAGES: [(&str, &str); 14] = [
+const PAGES: [(&str, &str); 15] = [
     ("application", include_str!("../../docs/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
     ("compose", include_str!("../../docs/compose.md")),
     ("consistency", include_str!("../../docs/consistency.md")),
     ("disk", include_str!("../../docs/disk.md")),
     ("install", include_str!("../../docs/install/README.md")),
+    ("kubernetes", include_str!("../../docs/kubernetes.md")),
     ("monitoring", include_str!("../../docs/monitoring.md")),
     ("moving", include_str!("../../docs/install/moving.md")),
     ("names", include_str!("../../docs/names.md")),

@@ -39,7 +39,7 @@ pub mod host {
 
 pub mod kube {
     pub use crate::leases::kube::{
-        Access, AccessError, ApiError, Client, Families, Node, escape, network_config,
+        Access, AccessError, ApiError, Client, Families, Node, Search, documents, escape, network_config,
     };
 }
 

@@ -13,6 +13,7 @@ mod firewall;
 mod health;
 mod kube;
 mod kube_diagnosis;
+mod kube_install;
 mod leases;
 mod mesh;
 mod mesh_backends;

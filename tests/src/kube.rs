@@ -1,4 +1,4 @@
-//! A real kube-apiserver on our store, without kubelet and controllers: Nodes are made by hand. overlayd runs as in the pod of flannel's stock
+//! A real kube-apiserver on our store, without kubelets: Nodes are made by hand. overlayd runs as in the pod of flannel's stock
 //! manifest, with its role, capabilities and mounts.
 //!
 //! ```text
@@ -87,6 +87,18 @@ impl<'f> ApiServer<'f> {
         })?;
         self.running = Some(process);
         Ok(())
+    }
+
+    /// Starts kube-controller-manager with this one controller.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn start_controller(&self, name: &str) -> Result<Process> {
+        let program = prepared::directory("kubernetes")?.join("bin/kube-controller-manager");
+        let mut command = self.fabric.outside.command(program)?;
+        command.args(["--leader-elect=false", "--secure-port=0", "--controllers", name, "--kubeconfig"]);
+        command.arg(self.admin_kubeconfig()?);
+        Process::spawn("kube-controller-manager", command, &self.file("controller.log"))
     }
 
     /// The running server.

@@ -62,6 +62,8 @@ impl Namespace {
     pub fn command(&self, program: impl Into<PathBuf>) -> Result<Command> {
         let mut command = Command::new(programs::tool("nsenter")?);
         command.arg(format!("--net={}", self.path().display())).arg("--").arg(program.into());
+        // No proxy is reached from here.
+        command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
         Ok(command)
     }
 

@@ -25,7 +25,7 @@ mod model;
 mod planning;
 mod protocol;
 mod remote;
-mod screen;
+pub(crate) mod screen;
 mod transport;
 
 use anyhow::Result;

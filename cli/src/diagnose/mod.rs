@@ -9,4 +9,4 @@ pub(crate) mod kube;
 mod picture;
 pub(crate) mod ping_mesh;
 mod problem;
-mod section;
+pub(crate) mod section;

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper::header::{HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use store_client::pem;
@@ -18,7 +17,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::{CloudError, variable};
-use crate::host::system::http_client::{Failure, connect, innermost, send_http1};
+use crate::host::system::http_client::{Failure, connect, host_and_port, innermost, send_http1};
 
 const ANSWER: Duration = Duration::from_secs(30);
 const ANSWER_BYTES: usize = 32 << 20;
@@ -109,30 +108,8 @@ impl Endpoint {
         let uri = request.uri().clone();
         let (host, port) = host_and_port(&uri);
         let proxy = (!self.is_metadata).then(|| Matcher::from_env().intercept(&uri)).flatten();
-        let Some(proxy) = proxy else { return exchange(connect(host, port).await?, request).await };
-        if proxy.uri().scheme_str() != Some("http") {
-            return Err(
-                "only proxies with http:// are supported: correct HTTPS_PROXY, or add the server to NO_PROXY"
-                    .into(),
-            );
-        }
-        let mut tunnel = Request::connect(format!("{}:{port}", uri.host().unwrap_or_default()));
-        if let Some(login) = proxy.basic_auth() {
-            tunnel = tunnel.header(PROXY_AUTHORIZATION, login);
-        }
-        let (host, port) = host_and_port(proxy.uri());
-        let stream = connect(host, port).await.map_err(|error| format!("the proxy {host}: {error}"))?;
-        let answer = send_http1(stream, tunnel.body(Full::default())?).await?;
-        if !answer.status().is_success() {
-            return Err(format!("the proxy {host} answers {}", answer.status()).into());
-        }
-        exchange(TokioIo::new(hyper::upgrade::on(answer).await?), request).await
+        exchange(connect(host, port, proxy.as_ref()).await?, request).await
     }
-}
-
-fn host_and_port(uri: &Uri) -> (&str, u16) {
-    let usual = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(usual))
 }
 
 async fn exchange(

@@ -12,6 +12,7 @@ use std::{
 };
 
 use flags::url::{HostPort, without_zone};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
@@ -34,6 +35,8 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Who watches only hears of a host's death by silence: the first probe comes after this time, and the connection ends with the last.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
+/// How long one address of a name is tried alone.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// Time between two tries at a Unix socket whose queue is full.
 const QUEUE_PAUSE: Duration = Duration::from_millis(10);
 /// A proxy looks up the host's name and connects to it within this time, as Go's client has it.
@@ -291,20 +294,36 @@ async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, String>
     let found = timeout_at(by, lookup_host((endpoint.host.as_str(), endpoint.port))).await;
     let addresses: Vec<SocketAddr> =
         found.map_err(|_| failed("i/o timeout"))?.map_err(|error| failed(&error.to_string()))?.collect();
-    let mut last = failed("no address");
-    for address in addresses {
-        match timeout_at(by, TcpStream::connect(address)).await {
-            Ok(Ok(tcp)) => return Ok(tcp),
-            Ok(Err(e)) => last = format!("dial tcp {address}: connect: {}", go_words(&e)),
-            Err(_) => {
-                return Err(format!(
-                    "dial tcp {}: i/o timeout",
-                    HostPort::new(&endpoint.host, endpoint.port)
-                ));
-            }
+    let late = |_| format!("dial tcp {}: i/o timeout", HostPort::new(&endpoint.host, endpoint.port));
+    timeout_at(by, connect_any(addresses)).await.map_err(late)?.map_err(|refusal| match refusal {
+        Some((address, error)) => format!("dial tcp {address}: connect: {}", go_words(&error)),
+        None => failed("no address"),
+    })
+}
+
+/// Connects to the first of a name's addresses that answers. Each is tried a moment after the one before, or as soon as one has refused, so a
+/// silent host holds up no other (RFC 8305 section 5).
+///
+/// # Errors
+/// The last address that has refused, and why; `None` if there is no address.
+pub async fn connect_any(
+    addresses: impl IntoIterator<Item = SocketAddr>,
+) -> Result<TcpStream, Option<(SocketAddr, io::Error)>> {
+    let (mut waiting, mut running, mut last) = (Vec::from_iter(addresses), FuturesUnordered::new(), None);
+    waiting.reverse();
+    loop {
+        if let Some(address) = waiting.pop() {
+            running.push(async move { (address, TcpStream::connect(address).await) });
+        }
+        tokio::select! {
+            ended = running.next() => match ended {
+                Some((_, Ok(tcp))) => return Ok(tcp),
+                Some((address, Err(error))) => last = Some((address, error)),
+                None => return Err(last),
+            },
+            () = sleep(HEAD_START), if !waiting.is_empty() => {}
         }
     }
-    Err(last)
 }
 
 async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, String> {

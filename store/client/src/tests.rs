@@ -471,3 +471,16 @@ async fn members_and_health_and_version_are_read() {
     assert_eq!(client.raw_get(&format!("{}/x?y=1", server.url)).await, Ok((404, b"body".to_vec())));
     assert_eq!(server.requests().last().unwrap(), "GET /x?y=1");
 }
+
+#[tokio::test]
+async fn a_silent_address_holds_up_no_other() {
+    // A listener whose queue is full answers nobody.
+    let silent = tokio::net::TcpSocket::new_v4().unwrap();
+    silent.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let silent = silent.listen(0).unwrap();
+    let _queued = tokio::net::TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+    let good = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addresses = [&silent, &good].map(|listener| listener.local_addr().unwrap());
+    assert_eq!(crate::connect_any(addresses).await.unwrap().peer_addr().unwrap(), addresses[1]);
+    assert!(crate::connect_any([]).await.unwrap_err().is_none());
+}

@@ -4,7 +4,7 @@
 use nix::sys::stat::{Mode, umask};
 
 /// The beginnings of the variables that change what our programs, etcd's or a shell do or print.
-const REMOVED: [&str; 19] = [
+const REMOVED: [&str; 21] = [
     "ETCD_",
     "ETCDCTL_",
     "FLANNELD_",
@@ -18,6 +18,8 @@ const REMOVED: [&str; 19] = [
     "WEFT_PASSWORD",
     "WEFT_USERNAME",
     "KUBECONFIG",
+    "HELM_",
+    "KUBERNETES_",
     "NOTIFY_SOCKET",
     "RUST_LOG",
     "CLICOLOR",

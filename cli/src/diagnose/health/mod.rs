@@ -64,11 +64,11 @@ Examples:
   cli health --endpoints https://192.168.31.63:2379,https://192.168.31.65:2379 --ca-file ca.pem
   cli health -o json
   cli health --strict
-  cli health --kubeconfig ~/.kube/config
+  cli health --kube
 
 Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
 reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
-change the exit code without --strict; `cli help problems` explains their codes. With --kubeconfig, healthy means that every Node has reported, and that no Node has a problem")]
+change the exit code without --strict; `cli help problems` explains their codes. With --kube, healthy means that every Node has reported, and that no Node has a problem")]
 pub(crate) struct HealthArgs {
     /// Key under which overlayd keeps its network in the store
     #[arg(long, value_name = "KEY", default_value = NETWORK_PREFIX)]

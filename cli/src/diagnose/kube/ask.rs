@@ -43,7 +43,8 @@ pub(crate) async fn ask(
     let request =
         NodeRequest { id: id.clone(), probes: probes.and_then(|probes| serde_json::to_value(probes).ok()) };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
-    api.in_time(api.client.annotate(carrier, &annotation(serde_json::to_string(&request).ok()))).await?;
+    let (asking, done) = (annotation(serde_json::to_string(&request).ok()), annotation(None));
+    api.in_time(true, || api.client.annotate(carrier, &asking)).await?;
     let asked = Asked {
         api,
         id,
@@ -57,7 +58,7 @@ pub(crate) async fn ask(
         .collect();
     let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
     // If it stays, each overlayd only answers it once more when it starts.
-    let _ = api.in_time(api.client.annotate(carrier, &annotation(None))).await;
+    let _ = api.in_time(true, || api.client.annotate(carrier, &done)).await;
     fetched
 }
 

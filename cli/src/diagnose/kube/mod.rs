@@ -3,10 +3,12 @@
 //! | file | job |
 //! |---|---|
 //! | this one | the options; reads the Nodes and the network config |
+//! | [`api`] | finds the API server as kubectl does, and repeats requests |
 //! | [`nodes`] | which Nodes are in the network, and why the others are not |
 //! | [`ask`] | asks the Nodes' overlayd, as [`overlay::api::mailbox`] describes |
 //! | [`pods`] | why pods get no network |
 
+mod api;
 pub(crate) mod ask;
 pub(crate) mod nodes;
 pub(crate) mod pods;
@@ -16,10 +18,11 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use overlay::api::{
     config::Prefix,
-    kube::{self, Access, AccessError, ApiError, Client},
+    kube::{self, AccessError, ApiError},
 };
 use serde_json::Value;
 
+pub(crate) use self::api::Api;
 use self::nodes::{ListedNode, Members};
 use super::picture::Picture;
 use crate::common::{exit::Exit, output::quoted};
@@ -31,21 +34,33 @@ const NAMESPACES: [&str; 2] = ["kube-flannel", "kube-system"];
 /// How to reach Kubernetes.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Kubernetes options")]
+#[group(id = "kubernetes", conflicts_with_all = ["endpoints", "prefix"])]
 pub(crate) struct KubeArgs {
-    /// Ask this Kubernetes cluster instead of the store, where overlayd runs with -kube-subnet-mgr
-    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, conflicts_with_all = ["endpoints", "prefix"])]
+    /// Ask Kubernetes instead of the store, where overlayd runs with -kube-subnet-mgr. The other options here imply it
+    #[arg(long)]
+    kube: bool,
+    /// How to reach the cluster [default: KUBECONFIG, or ~/.kube/config]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     kubeconfig: Option<PathBuf>,
+    /// The kubeconfig's context [default: its current one]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
     /// File with the network config [default: net-conf.json in the config map kube-flannel-cfg]
-    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, requires = "kubeconfig")]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     net_config_path: Option<PathBuf>,
     /// overlayd's option of this name [default: flannel.alpha.coreos.com]
-    #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse, requires = "kubeconfig")]
+    #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     kube_annotation_prefix: Option<Prefix>,
 }
 
 impl KubeArgs {
     pub(crate) fn is_given(&self) -> bool {
-        self.kubeconfig.is_some()
+        let Self { kube, kubeconfig, context, net_config_path, kube_annotation_prefix } = self;
+        *kube
+            || kubeconfig.is_some()
+            || context.is_some()
+            || net_config_path.is_some()
+            || kube_annotation_prefix.is_some()
     }
 }
 
@@ -54,17 +69,16 @@ impl KubeArgs {
 pub(crate) enum KubeError {
     #[error(transparent)]
     Access(#[from] AccessError),
+    #[error("there is no kubeconfig at {0}: name one with --kubeconfig or KUBECONFIG")]
+    NoKubeconfig(String),
     #[error("--net-config-path {}: {source}", path.display())]
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error(
-        "the Kubernetes API at {server} has not answered within {limit:?}; raise --total-timeout to wait longer"
-    )]
+    #[error("the Kubernetes API at {server} has not answered within {limit:?}")]
     Slow { server: String, limit: Duration },
     #[error(
-        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json in {}: apply the DaemonSet, or name overlayd's network config with --net-config-path",
-        NAMESPACES.join(" or ")
+        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or name overlayd's network config with --net-config-path"
     )]
     NoConfig,
     #[error("{0}, or name overlayd's network config with --net-config-path")]
@@ -76,7 +90,7 @@ pub(crate) enum KubeError {
 impl KubeError {
     pub(crate) fn exit(&self) -> Exit {
         match self {
-            Self::Access(_) | Self::File { .. } => Exit::Usage,
+            Self::Access(_) | Self::NoKubeconfig(_) | Self::File { .. } => Exit::Usage,
             Self::Api(_) | Self::Slow { .. } | Self::NoConfig | Self::ConfigRefused(_) | Self::Config(_) => {
                 Exit::Failure
             }
@@ -84,60 +98,23 @@ impl KubeError {
     }
 }
 
-/// The API server, and how long each request to it may take.
-pub(crate) struct Api {
-    pub(crate) client: Client,
-    limit: Duration,
-}
-
-impl Api {
-    async fn in_time<T>(&self, request: impl Future<Output = Result<T, ApiError>>) -> Result<T, KubeError> {
-        let slow = |_| KubeError::Slow { server: self.client.server().to_owned(), limit: self.limit };
-        Ok(tokio::time::timeout(self.limit, request).await.map_err(slow)??)
-    }
-
-    /// What `read` keeps of all objects of a kind that `selector` selects.
-    async fn list<T>(
-        &self,
-        kind: &str,
-        selector: &str,
-        read: impl Fn(&Value) -> Option<T>,
-    ) -> Result<Vec<T>, KubeError> {
-        let (mut all, mut next) = (Vec::new(), String::new());
-        loop {
-            let (selector, page) = (kube::escape(selector), kube::escape(&next));
-            let path = format!("/api/v1/{kind}?limit=500&fieldSelector={selector}&continue={page}");
-            let page: Value = self.in_time(self.client.get(&path)).await?;
-            let items = page["items"]
-                .as_array()
-                .ok_or_else(|| ApiError::Unreadable(format!("it is no list of {kind}")))?;
-            all.extend(items.iter().filter_map(&read));
-            next = text(&page["metadata"]["continue"]);
-            if next.is_empty() {
-                return Ok(all);
+async fn network_config(api: &Api) -> Result<String, KubeError> {
+    let file = |map: &Value| map["data"]["net-conf.json"].as_str().map(str::to_owned);
+    for namespace in NAMESPACES {
+        match api.find(&format!("/api/v1/namespaces/{namespace}/configmaps/{CONFIG_MAP}")).await {
+            Ok(Some(map)) => return file(&map).ok_or(KubeError::NoConfig),
+            Ok(None) => {}
+            Err(KubeError::Api(error)) if error.code() == Some(403) => {
+                return Err(KubeError::ConfigRefused(error));
             }
+            Err(error) => return Err(error),
         }
     }
-
-    async fn network_config(&self) -> Result<String, KubeError> {
-        for namespace in NAMESPACES {
-            let path = format!("/api/v1/namespaces/{namespace}/configmaps/{CONFIG_MAP}");
-            match self.in_time(self.client.get::<Value>(&path)).await {
-                Ok(map) => {
-                    return map["data"]["net-conf.json"]
-                        .as_str()
-                        .map(str::to_owned)
-                        .ok_or(KubeError::NoConfig);
-                }
-                Err(KubeError::Api(error)) if error.code() == Some(404) => {}
-                Err(KubeError::Api(error)) if error.code() == Some(403) => {
-                    return Err(KubeError::ConfigRefused(error));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Err(KubeError::NoConfig)
-    }
+    // A chart puts it anywhere, but looking there takes more rights.
+    let anywhere = api
+        .list("/api/v1/configmaps", &[("fieldSelector", &format!("metadata.name={CONFIG_MAP}"))], file)
+        .await;
+    anywhere.unwrap_or_default().pop().ok_or(KubeError::NoConfig)
 }
 
 /// A string of an object; empty if there is none.
@@ -146,7 +123,7 @@ fn text(value: &Value) -> String {
 }
 
 /// The condition of this type in the status of a Node or a pod; `null` if there is none.
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     conditions.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
 }
@@ -162,15 +139,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Each request may take `limit`.
     pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
-        let api = Api { client: Client::new(Access::find(args.kubeconfig.as_deref(), None, None)?)?, limit };
+        let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit).await?;
         let written = match &args.net_config_path {
             Some(path) => std::fs::read_to_string(path)
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
-            None => api.network_config().await?,
+            None => network_config(&api).await?,
         };
         let (config, config_text) =
             kube::network_config(&written).map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
-        let nodes = api.list("nodes", "", ListedNode::read).await?;
+        let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
         let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
         Ok(Self { api, picture: Picture::of_kubernetes(config, config_text, &members), nodes, members })
     }

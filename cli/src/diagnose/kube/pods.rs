@@ -23,7 +23,8 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
         let pod_uid = text(&event["involvedObject"]["uid"]);
         Some(Failure { pod_uid, time: text(&event["lastTimestamp"]), message: text(&event["message"]) })
     };
-    let mut failures = api.list("events", "reason=FailedCreatePodSandBox", read).await?;
+    let mut failures =
+        api.list("/api/v1/events", &[("fieldSelector", "reason=FailedCreatePodSandBox")], read).await?;
     if failures.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -34,8 +35,11 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
         let waits = failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
         waits.then(|| (uid, text(&pod["spec"]["nodeName"])))
     };
-    let nodes: BTreeMap<String, String> =
-        api.list("pods", "status.phase=Pending", read).await?.into_iter().collect();
+    let nodes: BTreeMap<String, String> = api
+        .list("/api/v1/pods", &[("fieldSelector", "status.phase=Pending")], read)
+        .await?
+        .into_iter()
+        .collect();
     failures.sort_by(|a, b| a.time.cmp(&b.time));
     Ok(failures
         .iter()

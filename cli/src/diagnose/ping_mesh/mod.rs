@@ -67,7 +67,7 @@ Examples:
   cli ping-mesh --count 20 --interval-ms 50 -o json
   cli ping-mesh --watch 10
   cli ping-mesh --sample
-  cli ping-mesh --kubeconfig ~/.kube/config
+  cli ping-mesh --kube
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
 the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
@@ -125,7 +125,7 @@ enum MeshError {
     #[error(transparent)]
     Kube(#[from] KubeError),
     #[error(
-        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kubeconfig` says why a Node is not"
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
     )]
     FewNodes { inside: usize, all: usize },
 }

@@ -361,6 +361,15 @@ fn refused(name: &str, source: io::Error) -> TapError {
     }
 }
 
+/// Checks that this process may ask for devices. Makes none.
+///
+/// # Errors
+/// Why it may not.
+pub fn usable() -> Result<(), String> {
+    let opened = File::options().read(true).write(true).open(DEVICE_FILE);
+    opened.map(drop).map_err(|error| format!("{DEVICE_FILE}: {error}"))
+}
+
 /// Makes a TUN device, which carries IP packets and no frames, and goes with the file. `%d` in its name stands for a number. Returns the name as
 /// well.
 ///

@@ -24,6 +24,7 @@ use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
 use crate::config::network::vxlan::{VxlanConfig, device_name};
+use crate::datapath::kernel::tap;
 use crate::datapath::kernel::tunnel::Tunnel;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
@@ -159,7 +160,17 @@ async fn choose(
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => Some(KernelVxlan::programs(place).await),
+        DatapathChoice::Rust => match (KernelVxlan::programs(place).await, tap::usable()) {
+            // As in a pod with the rights of flannel's manifest.
+            (Err(why), Err(error)) if place.netlink.has_vxlan().await? => {
+                let text = format!(
+                    "the data path is kernel, although rust was asked for: {why}. Nor can overlayd carry the packets itself: {error}"
+                );
+                log_lasting(Code::SlowPath, &text);
+                None
+            }
+            (programs, _) => Some(programs),
+        },
         // Check before changing the device, which may be the previous run's.
         DatapathChoice::Auto if place.netlink.has_vxlan().await? => None,
         DatapathChoice::Auto => {

@@ -3,14 +3,16 @@
 use std::error::Error;
 use std::time::Duration;
 
+use flags::url::HostPort;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{HOST, HeaderValue};
+use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
 use hyper::{Request, Response, Uri};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 /// How long connecting may take.
@@ -18,11 +20,107 @@ pub(crate) const CONNECT: Duration = Duration::from_secs(10);
 
 pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
-pub(crate) async fn connect(host: &str, port: u16) -> Result<TcpStream, Failure> {
-    let connecting = timeout(CONNECT, TcpStream::connect((host, port)));
-    let tcp = connecting.await.map_err(|_| "connecting has timed out")??;
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Connects to a server, through `proxy` if there is one.
+pub(crate) async fn connect(
+    host: &str,
+    port: u16,
+    proxy: Option<&Intercept>,
+) -> Result<Box<dyn Stream>, Failure> {
+    let opening = async {
+        let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
+        let name = host_and_port(proxy.uri()).0;
+        through(proxy, host, port)
+            .await
+            .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
+    };
+    let late = if proxy.is_some() {
+        "connecting through the proxy has timed out"
+    } else {
+        "connecting has timed out"
+    };
+    timeout(CONNECT, Box::pin(opening)).await.map_err(|_| late)?
+}
+
+pub(crate) fn host_and_port(uri: &Uri) -> (&str, u16) {
+    let usual = match uri.scheme_str() {
+        Some("https") => 443,
+        Some("socks5" | "socks5h") => 1080,
+        _ => 80,
+    };
+    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(usual))
+}
+
+async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
+    let tcp = store_client::connect_any(lookup_host((host, port)).await?).await;
+    let tcp =
+        tcp.map_err(|last| last.map_or(Failure::from("the name has no address"), |(_, error)| error.into()))?;
     tcp.set_nodelay(true)?;
+    // A watch over HTTP/1.1 cannot tell a dead server otherwise.
+    let keepalive = socket2::TcpKeepalive::new().with_time(CONNECT).with_interval(CONNECT).with_retries(2);
+    socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
     Ok(tcp)
+}
+
+async fn through(proxy: &Intercept, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
+    let (proxy_host, proxy_port) = host_and_port(proxy.uri());
+    match proxy.uri().scheme_str() {
+        Some("http") => {
+            let mut tunnel = Request::connect(HostPort::new(host, port).to_string());
+            if let Some(login) = proxy.basic_auth() {
+                tunnel = tunnel.header(PROXY_AUTHORIZATION, login);
+            }
+            let answer =
+                send_http1(dial(proxy_host, proxy_port).await?, tunnel.body(Full::default())?).await?;
+            if !answer.status().is_success() {
+                return Err(format!("it answers {}", answer.status()).into());
+            }
+            Ok(Box::new(TokioIo::new(hyper::upgrade::on(answer).await?)))
+        }
+        Some("socks5" | "socks5h") => {
+            let mut tcp = dial(proxy_host, proxy_port).await?;
+            socks(&mut tcp, proxy.raw_auth(), host, port).await?;
+            Ok(Box::new(tcp))
+        }
+        _ => {
+            Err("only http:// and socks5:// are supported: correct its URL, or add the server to NO_PROXY"
+                .into())
+        }
+    }
+}
+
+/// RFC 1928, and RFC 1929 for the login. The proxy looks up the name, as with Go's client.
+async fn socks(
+    tcp: &mut TcpStream,
+    login: Option<(&str, &str)>,
+    host: &str,
+    port: u16,
+) -> Result<(), Failure> {
+    let counted = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
+    let mut answer = [0; 2];
+    tcp.write_all(if login.is_some() { &[5, 2, 0, 2] } else { &[5, 1, 0] }).await?;
+    tcp.read_exact(&mut answer).await?;
+    if let ([5, 2], Some((name, password))) = (answer, login) {
+        tcp.write_all(&[vec![1], counted(name)?, counted(password)?].concat()).await?;
+        tcp.read_exact(&mut answer).await?;
+    }
+    if answer[1] != 0 {
+        return Err("it refuses the login, or does not speak SOCKS 5".into());
+    }
+    tcp.write_all(&[vec![5, 1, 0, 3], counted(host)?, port.to_be_bytes().to_vec()].concat()).await?;
+    // The proxy's own address and port follow. This has their first byte, which is the length of a name.
+    let mut head = [0; 5];
+    tcp.read_exact(&mut head).await?;
+    let rest = match head {
+        [5, 0, _, 1, _] => 3,
+        [5, 0, _, 4, _] => 15,
+        [5, 0, _, 3, len] => usize::from(len),
+        [_, code, ..] => return Err(format!("it does not reach the server (SOCKS error {code})").into()),
+    };
+    tcp.read_exact(&mut vec![0; rest + 2]).await?;
+    Ok(())
 }
 
 /// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
@@ -48,4 +146,35 @@ pub(crate) fn innermost(mut error: &(dyn Error + 'static)) -> String {
         error = source;
     }
     error.to_string()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use hyper_util::client::proxy::matcher::Matcher;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socks_proxy_gets_the_login_and_the_name() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("socks5://me:pw@{}", listener.local_addr().unwrap());
+        let proxy = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://api")).unwrap();
+        let serve = async {
+            let (mut tcp, _) = listener.accept().await.unwrap();
+            for (asked, answer) in [
+                (&b"\x05\x02\0\x02"[..], &b"\x05\x02"[..]),
+                (b"\x01\x02me\x02pw", b"\x01\0"),
+                (b"\x05\x01\0\x03\x03api\x01\xbb", b"\x05\0\0\x01\0\0\0\0\0\0!"),
+            ] {
+                let mut read = vec![0; asked.len()];
+                tcp.read_exact(&mut read).await.unwrap();
+                assert_eq!(read, asked);
+                tcp.write_all(answer).await.unwrap();
+            }
+        };
+        let (stream, ()) = tokio::join!(connect("api", 443, Some(&proxy)), serve);
+        assert_eq!(stream.unwrap().read_u8().await.unwrap(), b'!');
+    }
 }

@@ -168,6 +168,14 @@ pub fn overwrite(node: &Node, prefix: &Prefix, family: Family) -> Option<(String
     Some((prefix.key(name), prefix.address(node, name, family).ok()??))
 }
 
+/// The address at which a Node's daemon says that it is, unless the user has it announce another.
+pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Option<IpAddr> {
+    prefix
+        .address(node, names(family).public_ip, family)
+        .ok()?
+        .filter(|_| overwrite(node, prefix, family).is_none())
+}
+
 /// What is wrong with the annotations that the user has written. These count as absent.
 pub(crate) fn mistakes(node: &Node, prefix: &Prefix) -> Vec<String> {
     let of_family = |family| {

@@ -8,14 +8,16 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
-use hyper::{Method, Request};
+use hyper::{Method, Request, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::access::{Access, AccessError};
+use super::access::{Access, AccessError, Login};
 use super::connection;
+use super::login::Granted;
 use super::node::{Node, NodeEvent, Page, WatchLine, message};
 use crate::host::system::http_client::innermost;
 
@@ -63,7 +65,11 @@ impl ApiError {
 
 /// A client of one API server. It keeps no connection.
 #[derive(Debug, Clone)]
-pub struct Client(Arc<Access>);
+pub struct Client {
+    access: Arc<Access>,
+    /// What the login program has printed last.
+    granted: Arc<Mutex<Option<Granted>>>,
+}
 
 impl Client {
     /// Checks the certificates and the token. Opens no connection.
@@ -71,14 +77,32 @@ impl Client {
     /// # Errors
     /// When one cannot be read or used.
     pub fn new(access: Access) -> Result<Self, AccessError> {
-        connection::tls(&access)?;
-        authorization(&access)?;
-        Ok(Self(Arc::new(access)))
+        connection::tls(&access, &access.login)?;
+        authorization(&access.login)?;
+        Ok(Self { access: Arc::new(access), granted: Arc::default() })
     }
 
     /// The server's URL.
     pub fn server(&self) -> &str {
-        &self.0.server.url
+        &self.access.server.url
+    }
+
+    /// Runs the kubeconfig's login program, if it has one. Requests do so too, but in less time than a user may need.
+    ///
+    /// # Errors
+    /// When that fails.
+    pub async fn log_in(&self) -> Result<(), AccessError> {
+        self.login().await.map(drop)
+    }
+
+    async fn login(&self) -> Result<Login, AccessError> {
+        let Some(program) = &self.access.program else { return Ok(self.access.login.clone()) };
+        let mut last = self.granted.lock().await;
+        let granted = match last.take().filter(Granted::is_valid) {
+            Some(granted) => granted,
+            None => program.run().await?,
+        };
+        Ok(last.insert(granted).login.clone())
     }
 
     /// Any request, with the type and the text of its body if it has one. Returns the body of the answer.
@@ -197,19 +221,26 @@ impl Client {
             .uri(format!("{}{path}", self.server()))
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
-        if let Some(authorization) = authorization(&self.0)? {
+        let login = self.login().await?;
+        if let Some(authorization) = authorization(&login)? {
             request = request.header(AUTHORIZATION, authorization);
+        }
+        for (name, value) in &self.access.acting_as {
+            request = request.header(*name, value);
         }
         if let Some((content_type, _)) = &body {
             request = request.header(CONTENT_TYPE, *content_type);
         }
         let body = Full::new(Bytes::from(body.map(|(_, text)| text).unwrap_or_default()));
         let request = request.body(body).map_err(|error| self.unreachable(&error))?;
-        let tls = connection::tls(&self.0)?;
-        let sent = Box::pin(connection::send(&self.0, tls, request)).await;
+        let tls = connection::tls(&self.access, &login)?;
+        let sent = Box::pin(connection::send(&self.access, tls, request)).await;
         let (head, body) = sent.map_err(|error| self.unreachable(&*error))?.into_parts();
         if head.status.is_success() {
             return Ok(body);
+        }
+        if head.status == StatusCode::UNAUTHORIZED {
+            self.granted.lock().await.take();
         }
         let body = self.read(body).await?;
         let as_it_is = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
@@ -238,8 +269,8 @@ impl Client {
 }
 
 /// The header with the token as it is now: the kubelet replaces a pod's within the hour.
-fn authorization(access: &Access) -> Result<Option<HeaderValue>, AccessError> {
-    let Some(token) = &access.token else { return Ok(None) };
+fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
+    let Some(token) = &login.token else { return Ok(None) };
     let text = [b"Bearer ".as_slice(), token.read()?.trim_ascii()].concat();
     let mut value = HeaderValue::from_bytes(&text).map_err(|_| token.wrong("a token is one line of text"))?;
     value.set_sensitive(true);

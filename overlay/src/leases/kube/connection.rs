@@ -8,14 +8,21 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http2;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme,
+};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use store_client::trust::{self, CertificateRole};
 use store_client::{AnyCertificate, pem};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::access::{Access, AccessError, Credential};
+use super::access::{Access, AccessError, Credential, Login};
 use crate::host::system::http_client::{CONNECT, Failure, connect, send_http1};
 
 /// After this much silence the server is pinged, and it has as long to answer. A watch cannot tell a dead server otherwise.
@@ -23,25 +30,23 @@ const PING: Duration = Duration::from_secs(10);
 const HTTP2: &[u8] = b"h2";
 
 /// What TLS needs, as the files are now; `None` for a server without TLS.
-pub(super) fn tls(access: &Access) -> Result<Option<ClientConfig>, AccessError> {
+pub(super) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>, AccessError> {
     if !access.server.is_tls {
         return Ok(None);
     }
     let builder = ClientConfig::builder_with_provider(pem::provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| AccessError(format!("TLS cannot be set up: {error}")))?;
-    let builder = if access.is_unverified {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate::new()))
+    let verifier: Arc<dyn ServerCertVerifier> = if access.is_unverified {
+        Arc::new(AnyCertificate::new())
     } else {
-        builder.with_root_certificates(roots(access.ca.as_ref())?)
+        Arc::new(Trust::of(access.ca.as_ref())?)
     };
-    let mut config = match &access.identity {
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+    let mut config = match &login.identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
-            let private = PrivateKeyDer::from_pem_slice(&key.read()?);
-            let private = private.map_err(|_| key.wrong("no usable private key"))?;
-            let config = builder.with_client_auth_cert(certificates(certificate)?, private);
-            config.map_err(|error| certificate.wrong(format_args!("cannot be used with its key: {error}")))?
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity(certificate, key)?)))
         }
     };
     config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
@@ -53,19 +58,87 @@ fn certificates(credential: &Credential) -> Result<Vec<CertificateDer<'static>>,
     found.ok().filter(|found| !found.is_empty()).ok_or_else(|| credential.wrong("no certificate in PEM"))
 }
 
-fn roots(ca: Option<&Credential>) -> Result<RootCertStore, AccessError> {
-    let Some(ca) = ca else {
-        return pem::system_roots().map_err(|why| {
-            AccessError(format!(
-                "no certificate-authority is given, and the system's CAs cannot be used: {why}"
-            ))
-        });
-    };
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(ca)? {
-        roots.add(certificate).map_err(|error| ca.wrong(format_args!("not usable as a CA: {error}")))?;
+fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, AccessError> {
+    let private = PrivateKeyDer::from_pem_slice(&key.read()?).ok();
+    let private = private.and_then(|private| pem::provider().key_provider.load_private_key(private).ok());
+    let both = CertifiedKey::new(
+        certificates(certificate)?,
+        private.ok_or_else(|| key.wrong("no usable private key"))?,
+    );
+    // Any other error means that webpki cannot read it, as one of X.509 version 1. The API server can.
+    if both.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(certificate.wrong("cannot be used with its key: it is for another"));
     }
-    Ok(roots)
+    Ok(both)
+}
+
+/// Trusts what Go does: a server whose certificate one of these has signed, or is one of these.
+#[derive(Debug)]
+struct Trust {
+    roots: RootCertStore,
+    pinned: Vec<CertificateDer<'static>>,
+    signatures: AnyCertificate,
+}
+
+impl Trust {
+    fn of(ca: Option<&Credential>) -> Result<Self, AccessError> {
+        let signatures = AnyCertificate::new();
+        let Some(ca) = ca else {
+            let roots = pem::system_roots().map_err(|why| {
+                AccessError(format!(
+                    "no certificate-authority is given, and the system's CAs cannot be used: {why}"
+                ))
+            })?;
+            return Ok(Self { roots, pinned: Vec::new(), signatures });
+        };
+        let (mut roots, pinned) = (RootCertStore::empty(), certificates(ca)?);
+        for certificate in pinned.clone() {
+            roots.add(certificate).map_err(|error| ca.wrong(format_args!("not usable as a CA: {error}")))?;
+        }
+        Ok(Self { roots, pinned, signatures })
+    }
+}
+
+impl ServerCertVerifier for Trust {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        match trust::verify(certificate, intermediates, &self.roots, &[], now, &[CertificateRole::Server]) {
+            // Its times and purposes are checked before its issuer is looked for.
+            Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))
+                if self.pinned.contains(certificate) => {}
+            outcome => outcome?,
+        }
+        verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.signatures.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.signatures.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.signatures.supported_verify_schemes()
+    }
 }
 
 /// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
@@ -76,10 +149,7 @@ pub(super) async fn send(
 ) -> Result<Response<Incoming>, Failure> {
     let address = &access.server.address;
     let port = address.port().unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let tcp = connect(address.host(), port).await?;
-    // For HTTP/1.1, which has no ping.
-    let keepalive = socket2::TcpKeepalive::new().with_time(PING).with_interval(PING).with_retries(2);
-    socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
+    let tcp = connect(address.host(), port, access.proxy.as_ref()).await?;
     let Some(tls) = tls else { return send_http1(tcp, request).await };
     let name = access.server_name.as_deref().unwrap_or(flags::url::without_zone(address.host()));
     let handshake = TlsConnector::from(Arc::new(tls)).connect(ServerName::try_from(name.to_owned())?, tcp);

@@ -5,6 +5,8 @@
 //! | file | job |
 //! |---|---|
 //! | `access` | where the API server is and how to log in, from a kubeconfig or a pod's service account |
+//! | `kubeconfig` | reads and merges kubeconfig files |
+//! | `login` | runs a kubeconfig's `exec` program |
 //! | `connection` | one HTTP request, with TLS |
 //! | `client` | get, list, watch and patch |
 //! | `node` | what is read of a Node and of a watch's lines |
@@ -13,21 +15,24 @@
 //! | [`table`] | which changes of Nodes are changes of leases |
 //! | [`own_node`] | what this host's Node needs |
 //!
-//! Only `connection` and `client` do I/O, and `access` reads files.
+//! Only `login`, `connection` and `client` do I/O, and `access` reads files.
 
 mod access;
 pub(crate) mod annotations;
 mod client;
 mod connection;
+mod kubeconfig;
+mod login;
 mod network;
 mod node;
 pub(crate) mod own_node;
 pub(super) mod table;
 
-pub use self::access::{Access, AccessError};
+pub use self::access::{Access, AccessError, Search};
 pub use self::annotations::Families;
 pub(crate) use self::client::NodeWatch;
 pub use self::client::{ApiError, Client, escape};
+pub use self::kubeconfig::documents;
 pub use self::network::network_config;
 pub use self::node::{Node, NodeEvent, WatchLine};
 

@@ -1,6 +1,7 @@
-//! What is read of a Node, of a list of Nodes and of the lines of a watch. A Node is mostly `status`, which is passed over.
+//! What is read of a Node, of a list of Nodes and of the lines of a watch. A Node is mostly `status`, nearly all of which is passed over.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::Deserialize;
 use time::OffsetDateTime;
@@ -21,6 +22,9 @@ pub struct Node {
     pub annotations: BTreeMap<String, String>,
     /// `spec.podCIDRs`, or else `spec.podCIDR`.
     pub pod_cidrs: Vec<String>,
+    pub internal_ips: Vec<IpAddr>,
+    /// Whether its kubelet has stopped reporting.
+    pub is_silent: bool,
 }
 
 impl Node {
@@ -32,16 +36,19 @@ impl Node {
         };
         self.pod_cidrs.iter().filter_map(read).find(|subnet| subnet.family() == family)
     }
+
+    pub(crate) fn internal_ip(&self, family: Family) -> Option<IpAddr> {
+        self.internal_ips.iter().copied().find(|address| Family::of(*address) == family)
+    }
 }
 
-/// A Node, a bookmark or a `Status`, as the API server writes them.
+/// A Node or a bookmark, as the API server writes them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Object {
     metadata: Metadata,
     spec: Spec,
-    code: u16,
-    message: String,
+    status: Status,
 }
 
 #[derive(Default, Deserialize)]
@@ -66,8 +73,36 @@ struct Spec {
     pod_cidrs: Option<Vec<String>>,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    addresses: Option<Vec<Typed>>,
+    conditions: Option<Vec<Typed>>,
+}
+
+/// An address or a condition.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Typed {
+    r#type: String,
+    #[serde(alias = "address", alias = "status")]
+    value: String,
+}
+
+fn values(list: Option<Vec<Typed>>, kind: &str) -> impl Iterator<Item = String> {
+    list.into_iter().flatten().filter(move |it| it.r#type == kind).map(|it| it.value)
+}
+
+/// A refusal. Its `status` is a word, unlike a Node's.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Refusal {
+    code: u16,
+    message: String,
+}
+
 impl From<Object> for Node {
-    fn from(Object { metadata, spec, .. }: Object) -> Self {
+    fn from(Object { metadata, spec, status }: Object) -> Self {
         let created =
             metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
         let only = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
@@ -78,6 +113,8 @@ impl From<Object> for Node {
             created_s: created.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or_default(),
             annotations: metadata.annotations.unwrap_or_default(),
             pod_cidrs: spec.pod_cidrs.filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from_iter(only)),
+            internal_ips: values(status.addresses, "InternalIP").filter_map(|it| it.parse().ok()).collect(),
+            is_silent: values(status.conditions, "Ready").any(|status| status == "Unknown"),
         }
     }
 }
@@ -91,7 +128,7 @@ pub(super) struct Page {
 
 /// The words of a refusal, if `body` is a `Status`.
 pub(super) fn message(body: &[u8]) -> Option<String> {
-    serde_json::from_slice::<Object>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
+    serde_json::from_slice::<Refusal>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,14 +154,23 @@ impl WatchLine {
     /// What is wrong with the line.
     pub fn parse(line: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Line {
+        struct Line<T> {
             r#type: String,
-            object: Object,
+            object: T,
         }
-        let Line { r#type, object } = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+        let Line { r#type, object } = match serde_json::from_slice::<Line<Object>>(line) {
+            Ok(read) if read.r#type != "ERROR" => read,
+            read => {
+                return match serde_json::from_slice::<Line<Refusal>>(line) {
+                    Ok(Line { r#type, object: Refusal { code, message } }) if r#type == "ERROR" => {
+                        Ok(Self::Error { code, message })
+                    }
+                    other => Err(read.err().or(other.err()).map(|it| it.to_string()).unwrap_or_default()),
+                };
+            }
+        };
         let version = object.metadata.resource_version.clone();
         let event = match r#type.as_str() {
-            "ERROR" => return Ok(Self::Error { code: object.code, message: object.message }),
             _ if version.is_empty() => return Err("an event has no resourceVersion".to_owned()),
             "ADDED" | "MODIFIED" => NodeEvent::Put(object.into()),
             "DELETED" => NodeEvent::Deleted(object.into()),

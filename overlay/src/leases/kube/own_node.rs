@@ -13,6 +13,10 @@ use crate::host::underlay::networks::{Reached, ReachedBy};
 use crate::types::{Family, Subnet, Vni};
 use crate::wire::lease::{LeaseName, LeaseValue};
 
+/// The annotation of a Node that has left the address in it for its `InternalIP`, because other Nodes have that address too. It tells those
+/// that start later, which would find no Node that still announces it.
+pub(crate) const SHARED_ADDRESS: &str = "weft/shared-address";
+
 /// Why this host has no subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoSubnet {
@@ -55,6 +59,8 @@ pub(crate) struct OwnNode {
     pub network: Subnet,
     /// That of IPv6 beside it.
     pub ipv6: Option<Subnet>,
+    /// Whether no flag says which address to use, so that it is the default route's.
+    pub guesses_address: bool,
 }
 
 /// What a running daemon stands on.
@@ -98,9 +104,29 @@ impl OwnNode {
         Ok(LeaseName::of(inside(self.network)?, self.ipv6.map(inside).transpose()?))
     }
 
-    /// What the user has given `node` in place of `-public-ip` and `-public-ipv6`.
+    /// What `node` has in place of `-public-ip` and `-public-ipv6`.
     pub(crate) fn public_ips(&self, node: &Node) -> [Option<IpAddr>; 2] {
-        Family::ALL.map(|family| annotations::node_public_ip(node, &self.prefix, family))
+        let has_left = self.guesses_address && node.annotations.contains_key(SHARED_ADDRESS);
+        Family::ALL.map(|family| {
+            let internal = node.internal_ip(family).filter(|_| has_left);
+            annotations::node_public_ip(node, &self.prefix, family).or(internal)
+        })
+    }
+
+    /// Whether `other` is another Node with this host's `address`. That of a dead Node may have passed to this host for good.
+    pub(crate) fn is_twin(&self, other: &Node, address: IpAddr) -> bool {
+        let announced = annotations::own_address(other, &self.prefix, Family::of(address));
+        let left = other.annotations.get(SHARED_ADDRESS).and_then(|text| text.parse().ok());
+        other.name != self.name && (left == Some(address) || announced == Some(address) && !other.is_silent)
+    }
+
+    /// The `InternalIP` for which `node` can leave a shared `address`, unless the user has chosen that.
+    pub(crate) fn instead_of(&self, node: &Node, address: IpAddr) -> Option<IpAddr> {
+        let family = Family::of(address);
+        let is_chosen = !self.guesses_address
+            || self.public_ips(node) != [None; 2]
+            || annotations::overwrite(node, &self.prefix, family).is_some();
+        node.internal_ip(family).filter(|internal| *internal != address && !is_chosen)
     }
 
     /// What `node` needs so that it says what is `announced`.
@@ -121,7 +147,7 @@ impl OwnNode {
             ));
         }
         if self.public_ips(node) != announced.public_ips {
-            return Need::Restart(format!("the Node {} has another node-public-ip now", self.name));
+            return Need::Restart(format!("the Node {} has another public address now", self.name));
         }
         let wanted = annotations::of_lease(&announced.value, announced.vni, node, &self.prefix);
         let differing = wanted.into_iter().filter(|(key, value)| node.annotations.get(key) != Some(value));

@@ -4,8 +4,11 @@ use std::path::Path;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::access::Credential;
-use super::own_node::{Announced, Need, NoSubnet, OwnNode, left_by_flanneld, network_available};
+use super::access::{Credential, Server, proxy_for};
+use super::kubeconfig::Kubeconfig;
+use super::own_node::{
+    Announced, Need, NoSubnet, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_available,
+};
 use super::table::NodeTable;
 use super::*;
 use crate::config::Prefix;
@@ -161,14 +164,14 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
     assert_eq!(access.server.url, "https://10.0.0.1:6443");
     assert_eq!(access.ca.as_ref().unwrap().read().unwrap(), b"ca");
     let files = (Credential::File("/etc/k/me.pem".into()), Credential::File("/keys/me.pem".into()));
-    assert_eq!(access.identity, Some(files));
-    assert!(access.token.is_some() && !format!("{access:?}").contains("secret"));
+    assert_eq!(access.login.identity, Some(files));
+    assert!(access.login.token.is_some() && !format!("{access:?}").contains("secret"));
     assert_eq!(read(KUBECONFIG, Some("[fd99::1]:443")).unwrap().server.url, "https://[fd99::1]:443");
-    assert_eq!(read(KUBECONFIG, Some("http://10.0.0.2:8001")).unwrap().token, None);
+    assert_eq!(read(KUBECONFIG, Some("http://10.0.0.2:8001")).unwrap().login.token, None);
     for (old, new, why) in [
         ("current-context: b", "", "no current-context"),
         ("current-context: b", "current-context: a", "no cluster with the name \"none\""),
-        ("token: secret", "exec: {command: aws}", "exec is not supported"),
+        ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is neither"),
         ("client-key: /keys/me.pem", "", "both a client-certificate and a client-key"),
         ("Y2E=", "secret!", "certificate-authority-data is no base64"),
         ("https://", "https://me:secret@", "neither a login nor a query"),
@@ -182,16 +185,72 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
 }
 
 #[test]
+fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
+    let mut config = Kubeconfig::default();
+    let first = "{users: [{name: u, user: {tokenFile: t, as: me}}], contexts: [{name: a, context: {cluster: c, user: u}}]}";
+    let wide: Vec<u8> =
+        "\u{feff}".encode_utf16().chain(first.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+    for (bytes, directory) in [(&b""[..], "/empty"), (&wide, "/first"), (KUBECONFIG.as_bytes(), "/second")] {
+        config.add(bytes, Path::new(directory)).unwrap();
+    }
+    for context in [None, Some("a")] {
+        let access = config.access(context, None).unwrap();
+        assert_eq!(
+            (access.login.token, access.login.identity),
+            (Some(Credential::File("/first/t".into())), None)
+        );
+        assert_eq!(access.acting_as, [("Impersonate-User", "me".to_owned())]);
+    }
+    assert!(config.access(Some("z"), None).unwrap_err().contains("no context with the name \"z\""));
+}
+
+#[test]
+fn the_variables_name_a_proxy_for_other_hosts() {
+    let env = |name: &str| match name {
+        "https_proxy" => Some("http://proxy:3128".to_owned()),
+        "NO_PROXY" => Some("10.96.0.0/12,.inside".to_owned()),
+        _ => None,
+    };
+    let has_one = |server: &str| proxy_for(&Server::parse(server).unwrap(), &env).is_some();
+    assert!(["10.0.0.1", "api.example:6443"].into_iter().all(has_one));
+    assert!(!["10.96.0.1", "api.inside", "localhost:6443", "127.0.0.1", "[::1]"].into_iter().any(has_one));
+}
+
+#[test]
+fn a_node_leaves_only_a_guessed_address_that_a_living_node_shares() {
+    let network = "10.244.0.0/16".parse().unwrap();
+    let own =
+        OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
+    let (shared, internal) = (vxlan().public_ip, "192.168.56.2".parse().unwrap());
+    let mut mine = Node { internal_ips: vec![internal], ..announce(node("a", &[]), &vxlan()) };
+    let twin = Node { name: "b".into(), ..mine.clone() };
+    assert!(own.is_twin(&twin, shared) && !own.is_twin(&mine, shared));
+    assert!(!own.is_twin(&Node { is_silent: true, ..twin }, shared));
+    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([None; 2], Some(internal)));
+    assert_eq!(own.instead_of(&mine, internal), None);
+
+    mine.annotations = [(SHARED_ADDRESS.to_owned(), shared.to_string())].into();
+    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([Some(internal), None], None));
+    assert!(own.is_twin(&Node { name: "b".into(), ..mine.clone() }, shared));
+    let with_flags = OwnNode { guesses_address: false, ..own };
+    assert_eq!((with_flags.public_ips(&mine), with_flags.instead_of(&mine, shared)), ([None; 2], None));
+}
+
+#[test]
 fn a_pod_logs_in_with_its_service_account() {
     let url = in_cluster_url(&|name| Some(if name.ends_with("HOST") { "fd00::1" } else { "443" }.to_owned()));
-    let access = Access::find(None, None, url.as_deref()).unwrap();
+    let pod = Search { in_cluster: url, ..Search::default() };
+    let access = Access::find(&pod).unwrap();
     assert_eq!(access.server.url, "https://[fd00::1]:443");
     assert_eq!(
-        access.token,
+        access.login.token,
         Some(Credential::File("/var/run/secrets/kubernetes.io/serviceaccount/token".into()))
     );
-    assert_eq!(Access::find(None, Some("http://10.0.0.2:8001"), url.as_deref()).unwrap().token, None);
-    assert!(Access::find(None, None, None).unwrap_err().to_string().contains("KUBERNETES_SERVICE_HOST"));
+    assert_eq!(
+        Access::find(&Search { url: Some("http://10.0.0.2:8001".into()), ..pod }).unwrap().login.token,
+        None
+    );
+    assert!(Access::find(&Search::default()).unwrap_err().to_string().contains("KUBERNETES_SERVICE_HOST"));
 }
 
 #[test]
@@ -205,7 +264,8 @@ fn the_network_config_does_not_size_subnets() {
 #[test]
 fn the_own_node_gets_what_it_needs() {
     let network = "10.244.0.0/16".parse().unwrap();
-    let own = OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None };
+    let own =
+        OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
     let name = LeaseName::of("10.244.0.0/24".parse().unwrap(), None);
     let announced = Announced { name, value: vxlan(), vni: Vni::DEFAULT, public_ips: [None; 2] };
     let need = |node: &Node| own.need(Some(node), &announced);

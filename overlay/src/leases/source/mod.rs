@@ -35,7 +35,7 @@ use crate::wire::lease::LeaseName;
 /// When its files cannot be used.
 pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError> {
     Ok(match &config.kube {
-        Some(options) => Box::new(kube::Kubernetes::open(options)?),
+        Some(options) => Box::new(kube::Kubernetes::open(config, options)?),
         None => Box::new(store::Store::open(config)?),
     })
 }

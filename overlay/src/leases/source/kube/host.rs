@@ -28,6 +28,12 @@ pub(super) async fn lan_of_foreign(
     }
 }
 
+/// Whether an interface of this host has `address`.
+pub(super) async fn has_address(netlink: &Netlink, address: IpAddr) -> bool {
+    let host = netlink.of(Family::of(address)).host_state(None, None).await;
+    host.is_ok_and(|host| host.interfaces.iter().any(|interface| interface.addresses.contains(&address)))
+}
+
 /// Removes flanneld's routes to Nodes that were deleted while it did not watch. `pod_cidrs` are those of all Nodes.
 pub(super) async fn remove_dead_routes(netlink: &Netlink, network: Subnet, pod_cidrs: &BTreeSet<Subnet>) {
     let netlink = netlink.of(network.family());

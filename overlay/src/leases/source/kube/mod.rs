@@ -16,7 +16,8 @@ mod peers;
 mod retry;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -36,7 +37,7 @@ use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
 use crate::host::system::mutex::lock;
 use crate::leases::kube::own_node::{Announced, Need, OwnNode, foreign_address};
-use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, annotations};
+use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, Search, annotations};
 use crate::leases::lease::KeeperSettings;
 use crate::leases::registry::{Keys, Update};
 use crate::problem::{Code, log_only};
@@ -57,12 +58,13 @@ pub(super) struct Kubernetes {
     /// That config, as it is saved for the next start.
     network_text: String,
     name: OnceCell<String>,
+    guesses_address: bool,
     /// The addresses from the annotations, which override the flags in this run.
     public_ips: Mutex<PublicIps>,
 }
 
 impl Kubernetes {
-    pub(super) fn open(options: &KubeOptions) -> Result<Self, SourceError> {
+    pub(super) fn open(config: &Config, options: &KubeOptions) -> Result<Self, SourceError> {
         let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
         let wrong = |why: String| SourceError::NetConf { path: net_config.clone(), why };
         // A ConfigMap's files are links.
@@ -72,10 +74,17 @@ impl Kubernetes {
         for unknown in unknown_keys(&text) {
             log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
-        let client =
-            Client::new(Access::find(kubeconfig.as_deref(), api_url.as_deref(), in_cluster.as_deref())?)?;
-        let (name, public_ips) = (OnceCell::new(), Mutex::default());
-        Ok(Self { client, options: options.clone(), network, network_text, name, public_ips })
+        let search = Search {
+            files: Vec::from_iter(kubeconfig.clone()),
+            context: None,
+            url: api_url.clone(),
+            in_cluster: in_cluster.clone(),
+        };
+        let client = Client::new(Access::find(&search)?)?;
+        let guesses_address =
+            config.interface.is_empty() && config.public_ip.or(config.public_ipv6).is_none();
+        let (options, name, public_ips) = (options.clone(), OnceCell::new(), Mutex::default());
+        Ok(Self { client, options, network, network_text, name, guesses_address, public_ips })
     }
 
     /// Asks for this host's Node.
@@ -89,7 +98,8 @@ impl Kubernetes {
         let name = self.name.get_or_try_init(find).await?.clone();
         let node = self.client.node(&name).await?;
         let (network, ipv6) = (self.network.network, self.network.ipv6.map(|(network, _)| network));
-        Ok((OwnNode { name, prefix: self.options.prefix.clone(), network, ipv6 }, node))
+        let (prefix, guesses_address) = (self.options.prefix.clone(), self.guesses_address);
+        Ok((OwnNode { name, prefix, network, ipv6, guesses_address }, node))
     }
 
     /// Waits until the API server answers, and the Node has no `node-public-ip` that the other Nodes would send to in vain. Until then they
@@ -140,7 +150,7 @@ impl LeaseSource for Kubernetes {
             }
             let [ipv4, ipv6] = *lock(&self.public_ips);
             for address in [ipv4, ipv6].into_iter().flatten() {
-                info!("the Node's annotation node-public-ip gives this host the public address {address}");
+                info!("the Node's annotations give this host the public address {address}");
             }
             let mut config = config.clone();
             (config.public_ip, config.public_ipv6) = (ipv4.or(config.public_ip), ipv6.or(config.public_ipv6));
@@ -174,6 +184,8 @@ impl LeaseSource for Kubernetes {
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
                 on_annotations,
+                address: OnceLock::new(),
+                has_twin: AtomicBool::new(false),
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
@@ -200,7 +212,7 @@ fn follow_public_ips(
         return Ok(());
     }
     kept::save_public_ips(config, public_ips);
-    Err(SourceError::Reassigned(format!("the Node {} has another node-public-ip now", node.name)))
+    Err(SourceError::Reassigned(format!("the Node {} has another public address now", node.name)))
 }
 
 /// flanneld exits on this.
@@ -232,6 +244,9 @@ struct Cluster {
     status: watch::Sender<Status>,
     /// Receives the requests of `cli`, which may be written on any Node.
     on_annotations: OnAnnotations,
+    /// This host's public address, and whether another Node was seen with it.
+    address: OnceLock<IpAddr>,
+    has_twin: AtomicBool,
 }
 
 /// The leases of all Nodes.
@@ -336,6 +351,7 @@ impl Leases for Nodes {
         Box::pin(async move {
             let (node, name) = self.assigned(config, claim.previous).await?;
             follow_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
+            self.cluster.address.get_or_init(|| claim.public_ip);
             let listed = self.cluster.list(&mut Retry::default()).await;
             if matches!(self.network.backend.routing(), Routing::OneLan | Routing::DirectInLan) {
                 for network in self.network.networks() {

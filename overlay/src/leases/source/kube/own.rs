@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
@@ -15,9 +16,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Cluster;
-use super::host::lan_of_foreign;
+use super::host::{has_address, lan_of_foreign};
 use super::retry::Retry;
-use crate::leases::kube::own_node::{Announced, Need, foreign_address, network_available};
+use crate::leases::kube::own_node::{Announced, Need, SHARED_ADDRESS, foreign_address, network_available};
 use crate::leases::kube::{ApiError, Node, annotations};
 use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{Held, Loss};
@@ -102,6 +103,22 @@ impl Cluster {
         }
     }
 
+    /// Takes the Node's `InternalIP` if another Node has this host's `address`, as virtual machines behind the same kind of NAT do. The
+    /// annotation comes back through the watch, and restarts the daemon.
+    async fn leave_shared_address(&self, node: &Node, address: IpAddr) -> Result<(), ApiError> {
+        let internal = self.own.instead_of(node, address).filter(|_| self.has_twin.load(Ordering::Relaxed));
+        if let Some(internal) = internal
+            && has_address(&self.netlink, internal).await
+        {
+            log_warn(&format!(
+                "another Node has the address {address} too: taking the InternalIP {internal}"
+            ));
+            let annotation = [(SHARED_ADDRESS.to_owned(), Some(address.to_string()))];
+            self.client.annotate(&node.name, &annotation.into()).await?;
+        }
+        Ok(())
+    }
+
     /// Repairs the Node, which the watch has reported as `node`.
     async fn tend(
         &self,
@@ -118,6 +135,7 @@ impl Cluster {
         let Some(node) = node.filter(|_| matches!(need, Need::Nothing | Need::Patch(_))) else {
             return Ok(need);
         };
+        self.leave_shared_address(&node, announced.value.public_ip).await?;
         let ignored = annotations::mistakes(&node, &self.own.prefix).into_iter();
         let mut wrong: Vec<String> =
             ignored.map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)).collect();

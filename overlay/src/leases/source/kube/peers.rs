@@ -11,6 +11,7 @@
 //! The routes stay as they are until a list is complete.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -53,7 +54,7 @@ impl Cluster {
             let each = |node: Node| {
                 pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
                 table.insert(&node);
-                (self.on_annotations)(&node.annotations);
+                self.notice(&node);
                 if node.name == self.own.name {
                     own = Some(node);
                 }
@@ -131,7 +132,7 @@ impl Cluster {
                 NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),
                 NodeEvent::Bookmark => continue,
             };
-            (self.on_annotations)(&node.annotations);
+            self.notice(&node);
             if node.name == self.own.name {
                 self.node.send_replace(is_there.then_some(node));
             }
@@ -139,6 +140,16 @@ impl Cluster {
                 // `follow` notices that the receiver is gone.
                 let _ = updates.send(Update::One(change, 0)).await;
             }
+        }
+    }
+
+    /// Looks at any Node for requests of `cli`, and for this host's address.
+    fn notice(&self, node: &Node) {
+        (self.on_annotations)(&node.annotations);
+        let is_twin = self.address.get().is_some_and(|address| self.own.is_twin(node, *address));
+        if is_twin && !self.has_twin.swap(true, Ordering::Relaxed) {
+            // Wakes `keep`.
+            self.node.send_modify(|_| {});
         }
     }
 

@@ -1,0 +1,154 @@
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::{
+    edit::State,
+    found::{self, KubeNode, Manager},
+    fresh,
+    rollout::{Progress, groups, progress},
+};
+
+fn set(name: &str, containers: &Value) -> Value {
+    let plugin = json!({"name": "install-cni-plugin", "image": "flannel-cni-plugin:1", "command": ["cp"]});
+    let own = json!({"name": "own", "image": "flannel:1", "command": ["ethtool"]});
+    let spec = json!({"initContainers": [plugin, own], "containers": containers});
+    json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"template": {"spec": spec}}})
+}
+
+fn flanneld(args: &[&str]) -> Value {
+    json!({"name": "kube-flannel", "image": "flannel:1", "command": ["/usr/bin/flanneld"], "args": args})
+}
+
+proptest! {
+    /// Whatever `install` has done, how often, and whatever the user has set between.
+    #[test]
+    fn uninstall_leaves_flannel_with_the_users_changes(steps in prop::collection::vec(0u8..6, 0..10)) {
+        let mut stored = set("a", &json!([{"name": "policies"}, flanneld(&[])]));
+        let mut expected = stored["spec"]["template"].clone();
+        for (number, step) in [0].into_iter().chain(steps).enumerate() {
+            let mut state = State::of(&stored);
+            match step {
+                0 => state.set_image(1, &format!("registry/own:{number}")),
+                1 => state.set_datapath(1, "rust"),
+                2 => state.set_datapath(1, "kernel"),
+                3 | 4 => state.allow_shortcut(1),
+                _ => for template in [&mut state.template, &mut expected] {
+                    template["spec"]["containers"][1]["args"] = json!([format!("--iface=eth{number}")]);
+                },
+            }
+            prop_assert_eq!(&state.template["spec"]["initContainers"][1]["image"], "flannel:1");
+            stored = state.written_to(&stored, None);
+        }
+        let mut state = State::of(&stored);
+        state.undo(1);
+        prop_assert_eq!(&state.template, &expected);
+        prop_assert_eq!(&state.written_to(&stored, None)["metadata"]["annotations"], &json!({}));
+    }
+}
+
+#[test]
+fn what_cannot_be_replaced_is_named() {
+    let flannel = |name| set(name, &json!([flanneld(&[])]));
+    let mut idle = flannel("arm");
+    idle["status"] = json!({"observedGeneration": 1, "desiredNumberScheduled": 0});
+    let k3s = |line: &str| KubeNode { k3s: Some(line.split(' ').map(Into::into).collect()), ..announced() };
+    let verdict = |sets: &[Value], nodes: &[KubeNode], chosen| match found::daemon_set(sets, nodes, chosen) {
+        Ok(found) => found.map_or("none".to_owned(), found::full_name),
+        Err(error) => error.to_string(),
+    };
+    for (sets, nodes, says) in [
+        (vec![idle, flannel("a"), flannel("a-windows")], vec![announced()], "n/a"),
+        (vec![flannel("a"), flannel("b")], vec![], "several DaemonSets run flannel: n/a, n/b"),
+        (vec![set("canal", &json!([{"name": "calico-node"}, flanneld(&[])]))], vec![], "n/canal is Canal"),
+        (vec![set("c", &json!([{"name": "cilium-agent"}]))], vec![], "the pod network is Cilium"),
+        (vec![], vec![announced()], "it has announced a."),
+        (vec![], vec![k3s("server")], "--flannel-backend=none"),
+        (vec![], vec![k3s("server --flannel-backend none"), k3s("agent")], "none"),
+    ] {
+        let said = verdict(&sets, &nodes, None);
+        assert!(if says.len() < 5 { said == says } else { said.contains(says) }, "{said}");
+    }
+    assert_eq!(verdict(&[flannel("a"), flannel("b")], &[], Some("n/b")), "n/b");
+}
+
+fn announced() -> KubeNode {
+    KubeNode { name: "a".into(), is_linux: true, is_announced: true, ..KubeNode::default() }
+}
+
+#[test]
+fn flags_are_checked_without_what_only_the_kubelet_knows() {
+    let check = |args| found::settings(&flanneld(args)).map(drop).map_err(|error| format!("{error:#}"));
+    assert!(check(&["--kube-subnet-mgr", "--public-ip=$(HOST_IP)", "--healthz-port", "$(PORT)"]).is_ok());
+    assert!(check(&["--no-such-flag"]).unwrap_err().contains("no-such-flag"));
+    assert!(
+        found::settings(&json!({"command": ["sh", "-c", "flanneld"]}))
+            .map(drop)
+            .unwrap_err()
+            .to_string()
+            .contains("\"sh\"")
+    );
+}
+
+#[test]
+fn a_controller_counts_before_helm_and_gets_the_images_as_values() {
+    let mut set = set("a", &json!([flanneld(&[])]));
+    set["metadata"]["annotations"] =
+        json!({"meta.helm.sh/release-name": "r", "meta.helm.sh/release-namespace": "n"});
+    assert_eq!(Manager::of(&set), Manager::Helm { namespace: "n".into(), release: "r".into() });
+    set["metadata"]["labels"] = json!({"helm.toolkit.fluxcd.io/name": "r"});
+    assert_eq!(Manager::of(&set), Manager::Controller("Flux".into()));
+    for (image, repository, tag) in [("r:5000/w", "r:5000/w", "latest"), ("w@sha256:ab", "w@sha256", "ab")] {
+        let mut state = State::of(&set);
+        state.set_image(0, image);
+        let values = found::helm_values(&set, &state.template);
+        assert_eq!(
+            values[4..],
+            [
+                format!("flannel.flannel_cni.image.repository={repository}"),
+                format!("flannel.flannel_cni.image.tag={tag}")
+            ]
+        );
+    }
+}
+
+#[test]
+fn the_pods_range_must_hold_every_node() {
+    let manager =
+        json!({"spec": {"containers": [{"command": ["manager", "--cluster-cidr=10.9.0.1/16,fd00::/56"]}]}});
+    let (networks, _) = fresh::pod_range(&[manager], &Value::Null, &[]).unwrap();
+    let with = |cidrs: &[&str]| {
+        [KubeNode { pod_cidrs: cidrs.iter().map(|it| (*it).into()).collect(), ..announced() }]
+    };
+    fresh::check_pod_cidrs(&networks, &with(&["10.9.1.0/24", "fd00::/64"])).unwrap();
+    for (cidrs, why) in [(&["10.9.1.0/24"][..], "nothing inside fd00::/56"), (&[], "--allocate-node-cidrs")] {
+        assert!(fresh::check_pod_cidrs(&networks, &with(cidrs)).unwrap_err().to_string().contains(why));
+    }
+    let config = fresh::objects("i", &networks[1..], "rust").unwrap()[1]["data"]["net-conf.json"].to_string();
+    assert!(config.contains("EnableIPv4") && config.contains("fd00::/56"), "{config}");
+}
+
+#[test]
+fn groups_grow_to_a_tenth_of_the_nodes() {
+    let first = |nodes| groups(nodes).take(8).collect::<Vec<_>>();
+    assert_eq!(
+        [first(9), first(50), first(5000)],
+        [[1; 8], [1, 2, 4, 5, 5, 5, 5, 5], [1, 2, 4, 8, 16, 32, 50, 50]]
+    );
+}
+
+#[test]
+fn only_the_daemon_and_its_installers_can_fail_a_pod() {
+    let crashed = json!({"terminated": {"exitCode": 1, "reason": "Error"}});
+    let daemon = |restarts: u8| json!({"name": "d", "ready": true, "restartCount": restarts, "lastState": if restarts == 0 { &Value::Null } else { &crashed }});
+    let pod = |containers: Value| json!({"status": {"containerStatuses": containers}});
+    assert_eq!(
+        progress(&pod(json!([{"name": "policies", "state": crashed}, daemon(0)])), "d", true),
+        Progress::Ready
+    );
+    assert_eq!(progress(&pod(json!([daemon(1)])), "d", false), Progress::Ready);
+    assert!(
+        matches!(progress(&pod(json!([daemon(1)])), "d", true), Progress::Failed(_, why) if why.contains("code 1"))
+    );
+    let installer = json!({"status": {"initContainerStatuses": [{"name": "i", "state": crashed}]}});
+    assert!(matches!(progress(&installer, "d", true), Progress::Failed(name, _) if name == "i"));
+}

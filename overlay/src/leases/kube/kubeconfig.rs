@@ -1,0 +1,176 @@
+//! Reads kubeconfig files and merges them, as kubectl does. Pure. No error shows a secret.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use hyper_util::client::proxy::matcher::Matcher;
+use serde_json::Value;
+use yaml_rust2::parser::{Event, Parser};
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::access::{Access, Credential, Login, Server};
+use super::login::Program;
+
+/// How deep a document may nest. The YAML loader recurses.
+const DEPTH: usize = 32;
+
+/// Files, each with the directory to which its paths are relative.
+#[derive(Default)]
+pub(super) struct Kubeconfig(Vec<(Value, PathBuf)>);
+
+impl Kubeconfig {
+    /// Adds a file, in YAML or JSON. What earlier ones have stays.
+    pub(super) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<(), String> {
+        let first = documents(&decode(bytes)?)?.into_iter().next();
+        self.0.push((first.unwrap_or_default(), directory.to_owned()));
+        Ok(())
+    }
+
+    /// What `context` or else the current one says, with the server at `url` if that is given.
+    pub(super) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access, String> {
+        let current = context
+            .or_else(|| self.0.iter().find_map(|(config, _)| string(config, "current-context")))
+            .ok_or("it has no current-context: choose one with `kubectl config use-context`")?;
+        let (context, _) = self.entry("context", current)?;
+        let (cluster, directory) = self.entry("cluster", string(context, "cluster").unwrap_or_default())?;
+        let server = Server::parse(url.or(string(cluster, "server")).ok_or("its cluster has no server")?)?;
+        let proxy = string(cluster, "proxy-url").map(|proxy| {
+            let found =
+                server.url.parse().ok().and_then(|url| Matcher::builder().all(proxy).build().intercept(&url));
+            found.ok_or("its proxy-url is neither http://HOST:PORT nor socks5://HOST:PORT")
+        });
+        let mut access = Access {
+            proxy: proxy.transpose()?,
+            ca: pem(cluster, "certificate-authority", directory)?,
+            server_name: string(cluster, "tls-server-name").map(str::to_owned),
+            is_unverified: cluster["insecure-skip-tls-verify"] == true,
+            ..Access::at(server)
+        };
+        let Some(user) = string(context, "user") else { return Ok(access) };
+        let (user, directory) = self.entry("user", user)?;
+        let login = login(user, directory)?;
+        // As kubectl, which sends none in the clear.
+        if access.server.is_tls {
+            if login == Login::default() && user["exec"].is_object() {
+                access.program = Some(Program::read(&user["exec"], directory, told_of(cluster))?);
+            }
+            access.login = login;
+        }
+        let groups =
+            user["as-groups"].as_array().into_iter().flatten().map(|it| ("Impersonate-Group", it.as_str()));
+        let acting_as =
+            [("Impersonate-User", string(user, "as")), ("Impersonate-Uid", string(user, "as-uid"))];
+        access.acting_as = acting_as
+            .into_iter()
+            .chain(groups)
+            .filter_map(|(name, it)| Some((name, it?.to_owned())))
+            .collect();
+        Ok(access)
+    }
+
+    /// The context, cluster or user of this name.
+    fn entry(&self, kind: &str, name: &str) -> Result<(&Value, &Path), String> {
+        let found = self.0.iter().find_map(|(config, directory)| {
+            let entry = config[format!("{kind}s")].as_array()?.iter().find(|entry| entry["name"] == name)?;
+            Some((&entry[kind], directory.as_path()))
+        });
+        found.ok_or_else(|| format!("it has no {kind} with the name {name:?}"))
+    }
+}
+
+fn login(user: &Value, directory: &Path) -> Result<Login, String> {
+    let identity = match (pem(user, "client-certificate", directory)?, pem(user, "client-key", directory)?) {
+        (Some(certificate), Some(key)) => Some((certificate, key)),
+        (None, None) => None,
+        _ => return Err("its user needs both a client-certificate and a client-key".to_owned()),
+    };
+    let provider = &user["auth-provider"];
+    let inline = string(user, "token").or(string(&provider["config"], "id-token"));
+    let inline = inline.map(|token| Credential::Inline("token".to_owned(), token.into()));
+    let token = string(user, "tokenFile").map(|file| Credential::File(directory.join(file))).or(inline);
+    let login = Login { identity, token };
+    if login == Login::default() && (provider.is_object() || string(user, "username").is_some()) {
+        return Err("its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec".to_owned());
+    }
+    Ok(login)
+}
+
+/// What a login program may ask to know of the cluster.
+fn told_of(cluster: &Value) -> Value {
+    let fields =
+        ["server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url"];
+    let mut told: Value =
+        fields.into_iter().filter_map(|field| Some((field, cluster.get(field)?.clone()))).collect();
+    let mut extensions = cluster["extensions"].as_array().into_iter().flatten();
+    if let Some(own) = extensions.find(|it| it["name"] == "client.authentication.k8s.io/exec") {
+        told["config"] = own["extension"].clone();
+    }
+    told
+}
+
+/// PowerShell writes UTF-16.
+fn decode(bytes: &[u8]) -> Result<String, &'static str> {
+    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(&rest.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect::<Vec<_>>()).ok()
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    text.ok_or("it is no text in UTF-8 or UTF-16")
+}
+
+/// The documents of a YAML text. Aliases are refused, because a few lines of them can fill the memory.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn documents(text: &str) -> Result<Vec<Value>, String> {
+    let invalid =
+        |error: yaml_rust2::ScanError| format!("it is no valid YAML, see line {}", error.marker().line());
+    let (mut parser, mut depth) = (Parser::new_from_str(text), 0_usize);
+    loop {
+        match parser.next_token().map_err(invalid)?.0 {
+            Event::StreamEnd => break,
+            Event::Alias(_) => {
+                return Err("it has YAML aliases: use what `kubectl config view --raw` prints".to_owned());
+            }
+            Event::SequenceStart(..) | Event::MappingStart(..) if depth == DEPTH => {
+                return Err(format!("it is nested more than {DEPTH} deep"));
+            }
+            Event::SequenceStart(..) | Event::MappingStart(..) => depth += 1,
+            Event::SequenceEnd | Event::MappingEnd => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    Ok(YamlLoader::load_from_str(text).map_err(invalid)?.into_iter().map(as_json).collect())
+}
+
+fn as_json(yaml: Yaml) -> Value {
+    match yaml {
+        Yaml::String(text) | Yaml::Real(text) => text.into(),
+        Yaml::Integer(number) => number.into(),
+        Yaml::Boolean(is_true) => is_true.into(),
+        Yaml::Array(list) => list.into_iter().map(as_json).collect(),
+        Yaml::Hash(map) => {
+            map.into_iter().filter_map(|(key, value)| Some((key.into_string()?, as_json(value)))).collect()
+        }
+        Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
+    }
+}
+
+pub(super) fn string<'a>(map: &'a Value, field: &str) -> Option<&'a str> {
+    map[field].as_str().filter(|text| !text.is_empty())
+}
+
+/// What `FIELD-data` holds, or else the file that `FIELD` names.
+fn pem(map: &Value, field: &str, directory: &Path) -> Result<Option<Credential>, String> {
+    let inline = format!("{field}-data");
+    let Some(text) = string(map, &inline) else {
+        return Ok(string(map, field).map(|file| Credential::File(directory.join(file))));
+    };
+    let text: String = text.split_ascii_whitespace().collect();
+    let bytes = BASE64_STANDARD.decode(text).map_err(|_| format!("its {inline} is no base64"))?;
+    Ok(Some(Credential::Inline(inline, bytes)))
+}

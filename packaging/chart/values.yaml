@@ -1,0 +1,14 @@
+image: localhost/weft:0.2.0
+imagePullSecrets: []
+
+# The pods' range: --cluster-cidr of kube-controller-manager. One of the two may be empty.
+network: 10.244.0.0/16
+ipv6Network: ""
+
+# Backend of net-conf.json. See docs/overlay.md.
+backend:
+  Type: vxlan
+  Datapath: rust
+
+# More flags for overlayd, such as --iface=eth1.
+args: []

@@ -1,0 +1,334 @@
+//! `cli kube` and the chart, against a real API server.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::kube::{ADMIN_TOKEN, ApiServer};
+use weft_tests::kubelet::Kubelets;
+use weft_tests::process::Process;
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::{prepared, programs};
+
+const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/chart");
+
+/// How flannel was installed.
+#[derive(Clone, Copy, PartialEq)]
+enum Shape {
+    /// The manifest until 0.20: in `kube-system`, and without the right to get a Node.
+    Early,
+    /// The released manifest since 0.21, whose selector has two labels.
+    Release,
+    /// The chart, with its flags in `command`, and the policy controller.
+    Chart,
+}
+
+fn daemon_set(namespace: &str) -> String {
+    format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/kube-flannel-ds")
+}
+
+/// Adds flannel's ConfigMap and DaemonSet, and returns that.
+fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: Shape, config: &str) -> Result<Value> {
+    let map = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": config}});
+    api.request("POST", &format!("/api/v1/namespaces/{namespace}/configmaps"), &map)?;
+    let installer = |name, image, program| json!({"name": name, "image": image, "command": [program]});
+    let own_name = json!({"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}});
+    let mut daemon = json!({
+        "name": "kube-flannel", "image": "flannel:1", "command": ["/opt/bin/flanneld"], "args": ["--ip-masq", "--kube-subnet-mgr"],
+        "env": [own_name], "securityContext": {"capabilities": {"add": ["NET_ADMIN", "NET_RAW"]}},
+        "volumeMounts": [{"name": "flannel-cfg", "mountPath": "/etc/kube-flannel/"}],
+    });
+    let (mut labels, mut annotations, mut beside) = (json!({"app": "flannel"}), json!({}), None);
+    match shape {
+        Shape::Early => daemon["resources"] = json!({"limits": {"cpu": "100m", "memory": "50Mi"}}),
+        Shape::Release => labels["k8s-app"] = "flannel".into(),
+        Shape::Chart => {
+            (daemon["command"], daemon["args"]) =
+                (json!(["/opt/bin/flanneld", "--kube-subnet-mgr", "--iface=eth1"]), Value::Null);
+            annotations =
+                json!({"meta.helm.sh/release-name": "flannel", "meta.helm.sh/release-namespace": namespace});
+            beside = Some(installer("kube-network-policies", "policies:1", "/bin/netpol"));
+        }
+    }
+    let copier = if shape == Shape::Chart { "/opt/bin/install-conf" } else { "cp" };
+    let spec = json!({
+        "hostNetwork": true, "serviceAccountName": "flannel", "tolerations": [{"operator": "Exists"}],
+        "initContainers": [installer("install-cni-plugin", "flannel-cni-plugin:1", "cp"), installer("install-cni", "flannel:1", copier)],
+        "containers": std::iter::once(daemon).chain(beside).collect::<Value>(),
+        "volumes": [{"name": "flannel-cfg", "configMap": {"name": "kube-flannel-cfg"}}],
+    });
+    let set = json!({
+        "metadata": {"name": "kube-flannel-ds", "annotations": annotations},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}},
+    });
+    api.request("POST", &format!("/apis/apps/v1/namespaces/{namespace}/daemonsets"), &set)
+}
+
+fn cli(fabric: &Fabric, api: &ApiServer<'_>, words: &str) -> Result<Command> {
+    let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+    cli.args(words.split(' ')).env("KUBECONFIG", api.admin_kubeconfig()?);
+    Ok(cli)
+}
+
+fn says(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
+    out.exits(code)?;
+    ensure!(
+        texts.iter().all(|text| out.stdout.contains(text) || out.stderr.contains(text)),
+        "not {texts:?}: {out}"
+    );
+    Ok(out)
+}
+
+#[test]
+fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let api = ApiServer::new(&fabric)?;
+    let run =
+        |words: &str, code, texts: &[&str]| says(command::run(&mut cli(&fabric, &api, words)?)?, code, texts);
+    let get = |path: &str| api.request("GET", path, &Value::Null);
+    let (role, install) =
+        (get(&format!("{RBAC}/clusterroles/flannel"))?, "kube install --image weft:1 --no-wait");
+    for (namespace, shape, told) in [
+        ("kube-system", Shape::Early, "add the ClusterRole weft"),
+        ("kube-flannel", Shape::Release, "kube-flannel: image flannel:1 -> weft:1"),
+        (
+            "kube-flannel",
+            Shape::Chart,
+            "helm upgrade flannel CHART -n kube-flannel --reuse-values --set-string flannel.image.repository=weft,",
+        ),
+    ] {
+        let (before, set) = (add_flannel(&api, namespace, shape, NET_CONF)?, daemon_set(namespace));
+        run(install, 3, &["network 10.244.0.0/16 over vxlan", "Add --yes"])?;
+        let printed: Value = serde_json::from_str(&run(&format!("{install} --dry-run"), 0, &[])?.stdout)?;
+        ensure!(get(&set)? == before, "it was changed");
+        run(&format!("{install} --yes"), 0, &[told])?;
+        let wanted = before["spec"]
+            .to_string()
+            .replace("flannel:1", "weft:1")
+            .replace("flannel-cni-plugin:1", "weft:1");
+        let printed = printed["items"].as_array().and_then(|all| all.last()).context("no objects")?;
+        ensure!([&get(&set)?, printed].iter().all(|it| it["spec"].to_string() == wanted), "{}", get(&set)?);
+        run(install, 0, &["nothing to do"])?;
+        run(
+            "kube install --image weft:2 --datapath rust --no-wait --yes",
+            0,
+            &["weft:1 -> weft:2", "CAP_BPF"],
+        )?;
+        run("kube uninstall --no-wait --yes", 0, &[])?;
+        ensure!(get(&set)?["spec"] == before["spec"], "{}", get(&set)?);
+        api.request("PATCH", &set, &json!({"metadata": {"labels": {"argocd.argoproj.io/instance": "net"}}}))?;
+        run(&format!("{install} --yes"), 3, &["Argo CD would undo", "flannel.image.tag=1"])?;
+        api.request("DELETE", &set, &Value::Null)?;
+        api.request(
+            "DELETE",
+            &format!("/api/v1/namespaces/{namespace}/configmaps/kube-flannel-cfg"),
+            &Value::Null,
+        )?;
+    }
+
+    api.add_node("a", HOSTS[0], &["10.9.0.0/24"])?;
+    run(install, 3, &["as --network"])?;
+    let kubeadm = json!({"metadata": {"name": "kubeadm-config"}, "data": {"ClusterConfiguration": "networking:\n  podSubnet: 10.9.0.0/16\n"}});
+    api.request("POST", "/api/v1/namespaces/kube-system/configmaps", &kubeadm)?;
+    run(&format!("{install} --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
+    run("kube uninstall --yes", 3, &["none to bring back"])?;
+    ensure!(get(&format!("{RBAC}/clusterroles/flannel"))? == role, "flannel's role was changed");
+    the_chart_makes_the_same(&fabric, &api)?;
+    every_kubeconfig_works(&fabric, &api)
+}
+
+/// After `cli kube install` has made the objects.
+fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
+    let helm = |words: &str| {
+        let mut helm = fabric.outside.command(prepared::directory("kubernetes")?.join("bin/helm"))?;
+        helm.args(words.split(' '))
+            .arg(CHART)
+            .env("KUBECONFIG", api.admin_kubeconfig()?)
+            .env("HOME", api.file("helm"));
+        command::run(&mut helm)?.ok().map(drop)
+    };
+    let made = |namespace: &str| {
+        let map = api.request(
+            "GET",
+            &format!("/api/v1/namespaces/{namespace}/configmaps/kube-flannel-cfg"),
+            &Value::Null,
+        )?;
+        let set = api.request(
+            "DELETE",
+            &format!("{}?propagationPolicy=Orphan", daemon_set(namespace)),
+            &Value::Null,
+        )?;
+        anyhow::Ok([map["data"].clone(), set["spec"]["template"]["spec"].clone()])
+    };
+    for kind in ["clusterroles", "clusterrolebindings"] {
+        api.request("DELETE", &format!("{RBAC}/{kind}/weft"), &Value::Null)?;
+    }
+    helm("lint")?;
+    helm("install -n net --create-namespace --set image=weft:1,network=10.9.0.0/16 weft")?;
+    let (ours, charts) = (made("kube-flannel")?, made("net")?);
+    ensure!(ours == charts && ours[1].is_object(), "{ours:?}\n{charts:?}");
+    Ok(())
+}
+
+fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
+    let script = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout old.key -subj /O=system:masters/CN=a | \
+                  openssl x509 -req -CA ssl/ca.pem -CAkey ssl/ca-key.pem -out old.pem";
+    command::run(Command::new("sh").args(["-ec", script]).current_dir(api.file("")))?.ok()?;
+    fs::write(api.file("proxy.conf"), "Port 3128\nListen 127.0.0.1\nBasicAuth me made-up\n")?;
+    let mut proxy = fabric.outside.command(programs::tool("tinyproxy")?)?;
+    proxy.args(["-d", "-c"]).arg(api.file("proxy.conf"));
+    let mut proxy = Process::spawn("tinyproxy", proxy, &api.file("proxy.log"))?;
+    proxy.wait_for_log("Accepting connections", PATIENCE)?;
+    let (token, ca) = (json!({"token": ADMIN_TOKEN}), json!({"certificate-authority": "ssl/ca.pem"}));
+    let exec = |command: &str| json!({"exec": {"command": command, "args": [json!({"status": token}).to_string()], "installHint": "get it"}});
+    let through = |url: &str| json!({"certificate-authority": "ssl/ca.pem", "proxy-url": url});
+    let works = "1 Node";
+    for (mut cluster, user, code, told) in [
+        (ca.clone(), json!({"client-certificate": "old.pem", "client-key": "old.key"}), 3, works),
+        (ca.clone(), exec("echo"), 3, works),
+        (ca.clone(), exec("no-such-login"), 2, "get it"),
+        (ca.clone(), json!({"token": ADMIN_TOKEN, "as": "nobody"}), 3, "\"nobody\" cannot list"),
+        (json!({"certificate-authority": "ssl/server.pem"}), token.clone(), 3, works),
+        (json!({"certificate-authority": "ssl/admin.pem"}), token.clone(), 3, "UnknownIssuer"),
+        (
+            json!({"certificate-authority": "ssl/server.pem", "tls-server-name": "other"}),
+            token.clone(),
+            3,
+            "not valid for name",
+        ),
+        (through("http://me:made-up@127.0.0.1:3128"), token.clone(), 3, works),
+        (through("http://127.0.0.1:3128"), token.clone(), 3, "the proxy 127.0.0.1: it answers 407"),
+    ] {
+        cluster["server"] = format!("https://{ROUTER}:6443").into();
+        let config = json!({
+            "clusters": [{"name": "c", "cluster": cluster}], "users": [{"name": "u", "user": user}],
+            "contexts": [{"name": "other", "context": {"cluster": "c", "user": "u"}}],
+        });
+        fs::write(api.file("second"), config.to_string())?;
+        let files = std::env::join_paths([api.file("none"), api.admin_kubeconfig()?, api.file("second")])?;
+        let out = command::run(cli(fabric, api, "kube uninstall --context other")?.env("KUBECONFIG", files))?;
+        says(out, code, &[told]).with_context(|| config.to_string())?;
+    }
+    Ok(())
+}
+
+/// The hosts also have one address in common, as Vagrant's do, and the rights of flannel's manifest with a config that asks for more.
+#[test]
+fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let api = ApiServer::new(&fabric)?;
+    let _controller = api.start_controller("daemonset")?;
+    let config = NET_CONF.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#);
+    let mut nodes = BTreeMap::new();
+    for (at, name) in ["a", "b"].into_iter().enumerate() {
+        api.add_node(name, HOSTS[at], &[&format!("10.244.{at}.0/24")])?;
+        let nat = "ip link add nat0 up type veth peer name nat1; ip link set nat1 up; ip address add 10.0.2.15/24 dev nat0";
+        fabric.hosts[at].ns.sh(&format!("{nat}; ip route replace default via 10.0.2.2"))?;
+        nodes.insert(name.to_owned(), api.pod(at, name, &config)?);
+    }
+    api.add_node("dead", HOSTS[2], &["10.244.2.0/24"])?;
+    api.request(
+        "PATCH",
+        "/api/v1/nodes/dead/status",
+        &json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}),
+    )?;
+    let flannel = add_flannel(&api, "kube-flannel", Shape::Release, &config)?;
+    let kubelets = &mut Kubelets::new(&api, nodes);
+    wait_for("the Nodes to announce their own addresses", LONG, || {
+        kubelets.step()?;
+        let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
+        ensure!(
+            HOSTS[..2].iter().all(|address| nodes.contains(&format!("public-ip\":\"{address}"))),
+            "{nodes}"
+        );
+        kubelets.nodes.values().try_for_each(|node| node.is_ready(true))
+    })?;
+
+    // Returns the daemons that have started. The command is killed when one with the image `until` has.
+    let mut run = |words: &str, until: &str, code, texts: &[&str]| {
+        kubelets.started.clear();
+        let log = tempfile::NamedTempFile::new()?;
+        let mut process = Process::spawn(
+            "cli",
+            cli(&fabric, &api, &format!("kube {words} --yes --timeout 60"))?,
+            log.path(),
+        )?;
+        while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
+            kubelets.step()?;
+        }
+        let status = if until.is_empty() {
+            process.wait_exit(PATIENCE)?.code()
+        } else {
+            process.kill9().map(|()| None)?
+        };
+        ensure!(
+            status == code && texts.iter().all(|text| process.log().contains(text)),
+            "{words}: {status:?}\n{}",
+            process.log()
+        );
+        Ok(kubelets
+            .started
+            .iter()
+            .map(|(node, image)| format!("{node} {image}"))
+            .collect::<Vec<_>>()
+            .join(", "))
+    };
+    let is_flannel = || {
+        let set = api.request("GET", &daemon_set("kube-flannel"), &Value::Null)?;
+        ensure!(
+            set["spec"] == flannel["spec"] && !set["metadata"]["annotations"].to_string().contains("weft"),
+            "{set}"
+        );
+        Ok(())
+    };
+    let started = run(
+        "install --image weft:missing",
+        "",
+        Some(3),
+        &["b: \"ImagePullBackOff", "when they are back: dead"],
+    )?;
+    ensure!(started.is_empty(), "{started}");
+    let started = run(
+        "install --image weft:cuts",
+        "",
+        Some(1),
+        &["a: a new pod there does not reach", "as it was before"],
+    )?;
+    ensure!(started == "a weft:cuts, a flannel:1", "{started}");
+    is_flannel()?;
+    run("install --image weft:crashes", "weft:crashes", None, &[])?;
+    let started = run(
+        "install --image weft:crashes",
+        "",
+        Some(1),
+        &["was interrupted", "b: kube-flannel has ended with code 1"],
+    )?;
+    ensure!(started == "b flannel:1, a flannel:1", "{started}");
+    is_flannel()?;
+    let started = run(
+        "install --image weft:1 --node b",
+        "",
+        Some(0),
+        &["a: the daemon runs, and a new pod reaches others (2 of 2)"],
+    )?;
+    ensure!(started == "b weft:1, a weft:1", "{started}");
+    let started = run("uninstall", "", Some(0), &["flannel runs"])?;
+    ensure!(started == "a flannel:1, b flannel:1", "{started}");
+    is_flannel()?;
+    says(
+        command::run(&mut cli(&fabric, &api, "health --kube")?)?,
+        1,
+        &["the data path is kernel, although rust was asked for"],
+    )?;
+    wait_for("the probes to be gone", PATIENCE, || {
+        kubelets.step()?;
+        ensure!(!api.request("GET", "/api/v1/pods", &Value::Null)?.to_string().contains("weft-probe"));
+        Ok(())
+    })
+}

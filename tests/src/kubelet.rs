@@ -1,0 +1,145 @@
+//! Stands in for scheduler and kubelets, which need control groups v1 here: `tests/kubernetes` has the real ones. The DaemonSet's controller,
+//! the daemons and the probes' packets are real.
+//!
+//! Every image runs overlayd and `cli`. Its tag chooses a fault: `missing` is not on the last Node, `crashes` ends its daemon there, and
+//! with `cuts` a Node forwards nothing.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use crate::fabric::Container;
+use crate::kube::{ApiServer, Pod};
+use crate::process::Process;
+use crate::programs;
+
+const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
+const CUT: &str =
+    "add table ip cut; add chain ip cut forward { type filter hook forward priority 0; policy drop; }";
+
+#[derive(Debug)]
+pub struct Kubelets<'a, 'f> {
+    api: &'a ApiServer<'f>,
+    /// By the Nodes' names.
+    pub nodes: BTreeMap<String, Pod<'f>>,
+    /// By the pods' names.
+    running: BTreeMap<String, (Process, Option<Container>)>,
+    /// The Node and the image of each daemon that was started.
+    pub started: Vec<(String, String)>,
+    containers: u8,
+}
+
+impl<'a, 'f> Kubelets<'a, 'f> {
+    pub fn new(api: &'a ApiServer<'f>, nodes: BTreeMap<String, Pod<'f>>) -> Self {
+        Self { api, nodes, running: BTreeMap::new(), started: Vec::new(), containers: 0 }
+    }
+
+    /// Binds, starts and ends pods once, and reports them.
+    ///
+    /// # Errors
+    /// A request fails, or a program does not start.
+    pub fn step(&mut self) -> Result<()> {
+        std::thread::sleep(Duration::from_millis(100));
+        let pods = self.api.request("GET", PODS, &Value::Null)?;
+        let pods = pods["items"].as_array().context("no list")?;
+        self.running.retain(|name, _| pods.iter().any(|pod| pod["metadata"]["name"] == **name));
+        for pod in pods.iter().filter(|pod| pod["metadata"]["generateName"].is_string()) {
+            let name = pod["metadata"]["name"].as_str().context("no name")?;
+            let (method, path, body) = match pod["spec"]["nodeName"].as_str() {
+                None => {
+                    let term = &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+                    let node = &term["nodeSelectorTerms"][0]["matchFields"][0]["values"][0];
+                    ("POST", "/binding", json!({"metadata": {"name": name}, "target": {"name": node}}))
+                }
+                Some(node) if !self.nodes.contains_key(node) => continue,
+                Some(node) if pod["metadata"]["deletionTimestamp"].is_string() => {
+                    if let Some((mut daemon, None)) = self.running.remove(name) {
+                        daemon.terminate(crate::wait::PATIENCE)?;
+                        self.nodes[node].host.ns.nft("add table ip cut; delete table ip cut")?;
+                    }
+                    ("DELETE", "?gracePeriodSeconds=0", Value::Null)
+                }
+                Some(node) => {
+                    let status = self.run(name, node, &pod["spec"])?;
+                    if pod["status"]["containerStatuses"][0]["state"]
+                        == status["containerStatuses"][0]["state"]
+                    {
+                        continue;
+                    }
+                    ("PATCH", "/status", json!({"status": status}))
+                }
+            };
+            // It may have been deleted meanwhile.
+            let _ = self.api.request(method, &format!("{PODS}/{name}{path}"), &body);
+        }
+        Ok(())
+    }
+
+    /// Returns the pod's status.
+    fn run(&mut self, name: &str, node: &str, spec: &Value) -> Result<Value> {
+        let container = &spec["containers"][0];
+        let image = container["image"].as_str().context("no image")?;
+        let (is_daemon, is_last) =
+            (spec["hostNetwork"] == true, self.nodes.keys().last().is_some_and(|it| it == node));
+        let ended = |code| json!({"terminated": {"exitCode": code, "startedAt": null, "finishedAt": null}});
+        let mut addresses = Vec::new();
+        let state = if image.ends_with(":missing") && is_last {
+            json!({"waiting": {"reason": "ImagePullBackOff"}})
+        } else if image.ends_with(":crashes") && is_last && is_daemon {
+            ended(Some(1))
+        } else {
+            if !self.running.contains_key(name) {
+                let started = if is_daemon {
+                    (self.start_daemon(node, image)?, None)
+                } else {
+                    self.start_probe(name, node, container)?
+                };
+                self.running.insert(name.to_owned(), started);
+            }
+            let (process, inside) = self.running.get_mut(name).context("it has just started")?;
+            addresses.extend(inside.as_ref().map(|it| json!({"ip": it.address})));
+            if process.is_running()? {
+                json!({"running": {"startedAt": null}})
+            } else {
+                ended(process.wait_exit(Duration::ZERO)?.code())
+            }
+        };
+        let is_ready = state["running"].is_object();
+        let own = json!({"name": container["name"], "image": image, "imageID": "", "restartCount": 0, "ready": is_ready, "state": state});
+        let conditions = [json!({"type": "Ready", "status": if is_ready { "True" } else { "False" }})];
+        Ok(
+            json!({"phase": "Running", "podIPs": addresses, "conditions": conditions, "containerStatuses": [own]}),
+        )
+    }
+
+    fn start_daemon(&mut self, node: &str, image: &str) -> Result<Process> {
+        self.started.push((node.to_owned(), image.to_owned()));
+        if image.ends_with(":cuts") {
+            self.nodes[node].host.ns.nft(CUT)?;
+        }
+        self.nodes[node].start(&[])
+    }
+
+    fn start_probe(
+        &mut self,
+        name: &str,
+        node: &str,
+        container: &Value,
+    ) -> Result<(Process, Option<Container>)> {
+        let (node, env) = (&self.nodes[node], self.nodes[node].env()?);
+        if node.host.ns.ip("link show docker0").is_err() {
+            node.host.add_docker0(&env.bip, env.mtu)?;
+        }
+        self.containers += 1;
+        let gateway: Ipv4Addr = env.bip.split('/').next().unwrap_or_default().parse()?;
+        let address = Ipv4Addr::from(u32::from(gateway) + u32::from(self.containers));
+        let inside = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
+        let words = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
+        let mut command = inside.ns.command(programs::ours("cli")?)?;
+        command.args(words.skip(1).filter_map(Value::as_str));
+        Ok((Process::spawn(name, command, &node.dir.join(name))?, Some(inside)))
+    }
+}
